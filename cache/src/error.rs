@@ -57,3 +57,8 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved cache state is damaged: invalid {0}")]
 pub struct FormatError(pub(crate) &'static str);
+
+/// Makes a client's argument fit for an error message.
+pub(crate) fn printable(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
+}

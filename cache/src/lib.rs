@@ -74,6 +74,7 @@
 #![forbid(unsafe_code)]
 
 pub mod acl;
+mod api;
 mod bindings;
 mod command;
 mod deadlines;
@@ -85,10 +86,13 @@ mod glob;
 mod hash;
 mod keyspace;
 pub mod local;
+mod messages;
 mod number;
+mod owner;
 pub mod partition;
 mod rdb;
 mod resp;
+mod router;
 mod s3fifo;
 #[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
 mod script;
@@ -97,6 +101,7 @@ mod slot;
 mod table;
 pub mod txn;
 mod value;
+mod waiters;
 
 pub use bindings::Bindings;
 pub use command::{Call, Command, Flags, Outcome};

@@ -8,13 +8,13 @@ use triune_transport::Nanos;
 use crate::Command;
 
 /// A database and a key in it.
-pub(super) type Key = (u8, Bytes);
+pub(crate) type Key = (u8, Bytes);
 
 /// The waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
-pub(super) type Line = (Key, Rivals);
+pub(crate) type Line = (Key, Rivals);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rivals {
+pub(crate) enum Rivals {
     /// With the family of the command, because a pop from a list finds nothing in a sorted set.
     Pops(&'static str),
     Fills,
@@ -24,7 +24,7 @@ pub(super) enum Rivals {
 }
 
 #[derive(Debug)]
-pub(super) struct Waiters<Id> {
+pub(crate) struct Waiters<Id> {
     entries: BTreeMap<Id, Entry>,
     queues: BTreeMap<(Line, u64), Id>,
     deadlines: BTreeSet<(Nanos, Id)>,
@@ -46,7 +46,7 @@ impl<Id> Default for Waiters<Id> {
 
 impl<Id: Copy + Ord> Waiters<Id> {
     /// Adds a waiter without a deadline. One that already waits keeps its place.
-    pub(super) fn insert(&mut self, id: Id, mut lines: Vec<Line>) {
+    pub(crate) fn insert(&mut self, id: Id, mut lines: Vec<Line>) {
         self.entries.entry(id).or_insert_with(|| {
             self.arrivals += 1;
             for line in &mut lines {
@@ -60,7 +60,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 
     /// A timeout of 0 means no limit.
-    pub(super) fn set_timeout(&mut self, id: Id, since: Nanos, timeout_ms: u64) {
+    pub(crate) fn set_timeout(&mut self, id: Id, since: Nanos, timeout_ms: u64) {
         if let Some(entry) = self.entries.get_mut(&id).filter(|_| timeout_ms > 0) {
             self.deadlines.remove(&(entry.deadline, id));
             entry.deadline = since.after(Nanos::from_millis(timeout_ms));
@@ -69,7 +69,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
     }
 
     /// Returns the lines that it was in.
-    pub(super) fn remove(&mut self, id: Id) -> Vec<Line> {
+    pub(crate) fn remove(&mut self, id: Id) -> Vec<Line> {
         let Some(Entry { lines, arrival, deadline }) = self.entries.remove(&id) else { return Vec::new() };
         self.deadlines.remove(&(deadline, id));
         for line in &lines {
@@ -78,37 +78,52 @@ impl<Id: Copy + Ord> Waiters<Id> {
         lines
     }
 
-    pub(super) fn first(&self, line: &Line) -> Option<Id> {
+    pub(crate) fn first(&self, line: &Line) -> Option<Id> {
         self.queues.range((line.clone(), 0)..=(line.clone(), u64::MAX)).next().map(|(_, id)| *id)
     }
 
-    pub(super) fn lines(&self, key: &Key) -> Vec<Line> {
+    pub(crate) fn lines(&self, key: &Key) -> Vec<Line> {
         let next = |after: (Line, u64)| self.queues.range(after..).next().map(|((line, _), _)| line);
         let lines =
             std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&line| next((line.clone(), u64::MAX)));
         lines.take_while(|line| line.0 == *key).cloned().collect()
     }
 
-    pub(super) fn all_lines(&self) -> Vec<Line> {
+    pub(crate) fn all_lines(&self) -> Vec<Line> {
         let mut lines: Vec<_> = self.queues.keys().map(|(line, _)| line.clone()).collect();
         lines.dedup();
         lines
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    pub(super) fn all(&self) -> Vec<Id> {
+    pub(crate) fn contains(&self, id: Id) -> bool {
+        self.entries.contains_key(&id)
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        let places = self
+            .entries
+            .iter()
+            .flat_map(|(id, entry)| entry.lines.iter().map(|line| ((line.clone(), entry.arrival), *id)));
+        assert!(places.collect::<BTreeMap<_, _>>() == self.queues, "the lines differ from the waiters");
+        for (deadline, id) in &self.deadlines {
+            assert!(self.entries.get(id).is_some_and(|entry| entry.deadline == *deadline), "a deadline has no waiter");
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Id> {
         self.entries.keys().copied().collect()
     }
 
-    pub(super) fn next_deadline(&self) -> Nanos {
+    pub(crate) fn next_deadline(&self) -> Nanos {
         self.deadlines.first().map_or(Nanos::MAX, |(deadline, _)| *deadline)
     }
 
     /// Clears a deadline that has passed and returns its waiter, which stays in the queues.
-    pub(super) fn pop_due(&mut self, now: Nanos) -> Option<Id> {
+    pub(crate) fn pop_due(&mut self, now: Nanos) -> Option<Id> {
         if self.next_deadline() > now {
             return None;
         }
@@ -117,7 +132,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 }
 
 /// The lines in which a blocking command waits. The destination of a move has none.
-pub(super) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
+pub(crate) fn lines_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<Line> {
     let rivals = match command.stream_read(args).map(|read| read.group) {
         None if command.name == "fill.get" => Rivals::Fills,
         None => Rivals::Pops(command.group()),

@@ -9,65 +9,16 @@ use std::sync::Arc;
 
 use triune_transport::Nanos;
 
-use super::calls::{Stop, Target};
+use super::Clients;
+use super::commands::Refusal;
 use super::connection::Connection;
-use super::message::ToOwner;
-use super::{Client, Effect, Flow, Server, UserRequest, UserResult};
-use crate::acl::{DEFAULT_USER, Denial, PackedRules, Password, User, Users};
+use super::login::Login;
+use super::progress::{Progress, Stop};
+use crate::acl::{Denial, Password, User, Users};
+use crate::error::printable;
+use crate::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
+use crate::owner::Effect;
 use crate::{Command, Flags, Parser};
-
-/// A user as one connection has it.
-#[derive(Clone, Debug)]
-pub(super) struct Login {
-    pub(super) user: Arc<User>,
-    /// The client has shown a password or a certificate.
-    proven: bool,
-    /// No command needs a check, except those that manage users.
-    unrestricted: bool,
-    may_manage_users: bool,
-}
-
-impl Login {
-    pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
-        let unrestricted = user.is_root || user.rules.get().allows_everything();
-        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users: user.is_root || !users.login_required }
-    }
-
-    /// The login of a client that has not sent `AUTH`.
-    pub(super) fn initial(users: &Users, client: &Client) -> Option<Self> {
-        let user = if users.login_required {
-            users.by_name.get(client.user.as_ref()?)
-        } else {
-            users.by_name.get(DEFAULT_USER).filter(|user| !users.needs_password(user))
-        };
-        user.filter(|user| user.enabled).map(|user| Self::new(users, user, users.login_required))
-    }
-
-    #[inline]
-    pub(super) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
-        // Users are shared with the other stores. `+@all` must not be enough to set the password of `root`.
-        if command.flags.contains(Flags::ADMIN) && command.name.starts_with("acl|") && !self.may_manage_users {
-            return Err(Denial::Command);
-        }
-        if self.unrestricted { Ok(()) } else { self.user.rules.get().check(command, args) }
-    }
-
-    pub(super) fn may_know_key(&self, key: &[u8]) -> bool {
-        self.unrestricted || self.user.rules.get().covers_key(key)
-    }
-
-    /// `None` if no command of a script needs a check.
-    pub(super) fn packed_rules(&self) -> Option<PackedRules> {
-        (!self.unrestricted).then(|| self.user.rules.get().pack())
-    }
-
-    /// Returns `None` if the login is no longer valid in the new table.
-    fn renewed(&self, users: &Users) -> Option<Self> {
-        let user = users.by_name.get(&self.user.name)?;
-        let proven = self.proven && user.enabled && user.generation == self.user.generation;
-        (proven || !users.login_required).then(|| Self::new(users, user, proven))
-    }
-}
 
 impl Connection {
     #[inline]
@@ -94,10 +45,10 @@ impl Connection {
     }
 }
 
-impl Server {
+impl Clients {
     /// Returns the error for the client if the command is not allowed.
     pub(super) fn authorize(&mut self, conn: &Connection, command: &Command, args: &[&[u8]]) -> Result<(), String> {
-        if command.flags.contains(Flags::NO_AUTH) || conn.progress.has_run() {
+        if command.flags.contains(Flags::NO_AUTH) || conn.pending.has_run() {
             return Ok(());
         }
         let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
@@ -141,31 +92,32 @@ impl Server {
 
     /// Like [`Self::ask_owner`], for the user table.
     pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
-        match conn.progress.from_users.take() {
+        match conn.pending.from_users.take() {
             Some(UserResult::Refused(error)) => Err(error.into()),
             Some(result) => Ok(result),
             None => {
-                let call = self.start_call(conn, Target::Users, false);
-                self.effects.push(Effect::User(call, request));
+                let call = self.start_call(conn, Progress::AwaitsUsers);
+                self.router.effects.push(Effect::User(call, request));
                 Err(Stop::Wait)
             }
         }
     }
 
-    pub(super) fn on_user_result(&mut self, call: u64, result: UserResult) {
-        self.with_caller(call, |server, conn| {
+    pub(crate) fn on_user_result(&mut self, call: u64, result: UserResult) {
+        self.with_caller(call, |clients, conn| {
             match result {
-                UserResult::Unknown => return server.close_in_doubt(conn),
+                UserResult::Unknown => return clients.close_in_doubt(conn),
                 UserResult::Conflict => {}
-                result => conn.progress.from_users = Some(result),
+                result => conn.pending.from_users = Some(result),
             }
-            server.end_call(conn);
-            server.runnable.push_back(conn.id);
+            clients.end_call(conn);
+            clients.runnable.push_back(conn.id);
         });
     }
 
-    pub(super) fn set_users(&mut self, users: Users) {
+    pub(crate) fn set_users(&mut self, users: Users) {
         self.users = users.with_default();
+        self.router.awaits_users = self.users.is_outdated;
         for id in self.other_connections().map(|conn| conn.id).collect::<Vec<_>>() {
             self.with_connection(id, Self::renew_login);
         }
@@ -173,8 +125,12 @@ impl Server {
     }
 
     /// Otherwise clients without credentials could occupy all connections forever.
-    pub(super) fn close_anonymous(&mut self) {
-        let (now, mut overdue) = (self.time.now, Vec::new());
+    pub(crate) fn close_anonymous(&mut self) {
+        if self.router.time.now < self.next_sweep {
+            return;
+        }
+        self.next_sweep = self.router.time.now.after(Nanos::from_secs(1));
+        let (now, mut overdue) = (self.router.time.now, Vec::new());
         for conn in self.connections.values_mut().flatten() {
             if conn.login.is_some() {
                 conn.had_login_at = now;
@@ -182,7 +138,26 @@ impl Server {
                 overdue.push(conn.id);
             }
         }
-        overdue.into_iter().for_each(|id| self.with_connection(id, |server, conn| server.close(conn, Flow::Abort)));
+        overdue.into_iter().for_each(|id| self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort)));
+    }
+
+    pub(super) fn log_denial(&mut self, conn: &Connection, command: &Command, denial: Denial<'_>) {
+        self.log_denied(conn, Denied::new(command, denial), if conn.multi.is_some() { "multi" } else { "toplevel" });
+    }
+
+    pub(super) fn log_denied(&mut self, conn: &Connection, Denied { reason, object }: Denied, context: &'static str) {
+        self.log_refusal(conn, Refusal { reason, context, object, user: conn.user().to_owned() });
+    }
+
+    fn log_failed_login(&mut self, conn: &Connection, name: &[u8]) {
+        let object = conn.last_command.to_uppercase();
+        self.log_refusal(conn, Refusal { reason: "auth".into(), context: "toplevel", object, user: printable(name) });
+    }
+
+    fn log_refusal(&mut self, conn: &Connection, refusal: Refusal) {
+        self.counters.denied += 1;
+        let client = self.describe(conn);
+        self.acl_log.add(refusal, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
     }
 
     fn renew_login(&mut self, conn: &mut Connection) {
@@ -197,23 +172,22 @@ impl Server {
             multi.rights_changed = true;
         }
         // A client that removes its own user still gets the reply.
-        if has_ended && !conn.progress.waits_for(Target::Users) || !conn.may_keep_subscriptions() {
+        if has_ended && !matches!(conn.progress, Progress::AwaitsUsers(_)) || !conn.may_keep_subscriptions() {
             return self.close(conn, Flow::Finish);
         }
-        let Some(call) = conn.progress.call.filter(|_| conn.progress.blocking) else { return };
+        if conn.progress.is_ready() || !conn.pending.is_blocking() || conn.may_run_first_command() {
+            return;
+        }
         // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
-        match call.target {
-            _ if conn.may_run_first_command() => {}
-            Target::Owner => self.send_to_owner(conn.progress.group, ToOwner::Cancel(call.id)),
-            Target::Element => self.retry_call(conn),
-            Target::Log | Target::Leader | Target::Link | Target::Users | Target::Pause => {
-                conn.progress.signalled = true
-            }
+        match conn.progress {
+            Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
+            Progress::AwaitsElement(_) => self.retry_call(conn),
+            _ => conn.pending.signal(),
         }
     }
 }
 
-/// Whether the command may call [`Server::ask_users`]. A transaction cannot wait for that.
+/// Whether the command may call [`Clients::ask_users`]. A transaction cannot wait for that.
 pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
     match command.name {
         "hello" => args.iter().any(|arg| arg.eq_ignore_ascii_case(b"auth")),

@@ -5,17 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Bytes, BytesMut};
 use triune_transport::{GroupId, Nanos};
 
-use super::access::Login;
-use super::calls::{Doubts, Progress, Target};
-use super::commands::control::ReplyMode;
-use super::interests::Kind;
-use super::tracking::TrackerId;
-use super::{ANONYMOUS_BYTES_MAX, Client, ConnectionId, Flow};
+use super::ANONYMOUS_BYTES_MAX;
+use super::login::Login;
+use super::progress::{Doubts, PendingCommand, Progress};
 use crate::acl::DEFAULT_USER;
+use crate::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
 use crate::{Batch, Class, Classes, Command, Parser, Protocol, Watch, Writer};
 
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     pub(super) id: ConnectionId,
     pub(super) client: Client,
     /// `None` until the client has logged in.
@@ -32,11 +30,12 @@ pub(super) struct Connection {
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
     pub(super) progress: Progress,
+    pub(super) pending: PendingCommand,
     pub(super) doubts: Doubts,
     pub(super) output: Vec<u8>,
     /// The size of the buffer that the embedder is writing.
     pub(super) unsent_bytes: usize,
-    /// This connection's part of [`MemoryUsage::clients`](super::MemoryUsage::clients).
+    /// This connection's part of [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
     pub(super) counted_bytes: u64,
     pub(super) flow: Flow,
 
@@ -67,9 +66,18 @@ pub(super) struct Connection {
     pub(super) subscriptions: Subscriptions,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    On,
+    Off,
+    /// Neither this command nor the next gets a reply.
+    SkipNext,
+    Skip,
+}
+
 /// The commands between `MULTI` and `EXEC`.
 #[derive(Debug, Default)]
-pub(super) struct Multi {
+pub(crate) struct Multi {
     pub(super) commands: Vec<(&'static Command, Vec<Bytes>)>,
     pub(super) bytes: usize,
     /// A command was rejected, so `EXEC` fails.
@@ -81,7 +89,7 @@ pub(super) struct Multi {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Subscriptions {
+pub(crate) struct Subscriptions {
     pub(super) channels: BTreeSet<Bytes>,
     pub(super) patterns: BTreeSet<Bytes>,
     pub(super) shards: BTreeSet<Bytes>,
@@ -102,7 +110,8 @@ impl Connection {
             input_capacity: 0,
             input_ended: false,
             parser: Parser::default(),
-            progress: Progress::default(),
+            progress: Progress::Ready,
+            pending: PendingCommand::default(),
             doubts: Doubts::default(),
             output: Vec::new(),
             unsent_bytes: 0,
@@ -137,20 +146,22 @@ impl Connection {
     /// leader is still read, because its hang-up must be noticed.
     pub(super) fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
-        let Self { input, progress, .. } = self;
-        if progress.waits_for(Target::Users) {
-            return input.len() > ANONYMOUS_BYTES_MAX;
+        match self.progress {
+            Progress::AwaitsUsers(_) => self.input.len() > ANONYMOUS_BYTES_MAX,
+            Progress::AtOwner(_) | Progress::AwaitsLink(_) | Progress::InLog(_) if !self.pending.is_blocking() => {
+                self.input.len() > READ_AHEAD_BYTES + self.pending.pipeline.iter().sum::<usize>()
+            }
+            _ => false,
         }
-        input.len() > READ_AHEAD_BYTES + progress.pipeline.iter().sum::<usize>()
-            && !progress.blocking
-            && [Target::Owner, Target::Link, Target::Log].into_iter().any(|target| progress.waits_for(target))
     }
 
     /// Whether it waits for another client or for the end of a pause.
     pub(super) fn is_blocked(&self) -> bool {
-        let progress = &self.progress;
-        progress.waits_for(Target::Pause)
-            || progress.blocking && (progress.has_blocked || !progress.waits_for(Target::Log))
+        match self.progress {
+            Progress::Paused(_) => true,
+            Progress::InLog(_) => self.pending.has_blocked(),
+            _ => self.pending.is_blocking(),
+        }
     }
 
     pub(super) fn port(&self) -> &str {
@@ -182,7 +193,7 @@ impl Connection {
     /// A command of which a part has run keeps its plan.
     #[inline]
     pub(super) fn adopt_classes(&mut self, classes: Classes) {
-        if self.classes != classes && !self.progress.has_run() {
+        if self.classes != classes && !self.pending.has_run() {
             let has_changed = |watch: &Watch| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
             self.has_void_watch |= self.watches.iter().any(has_changed);
             self.classes = classes;
@@ -198,7 +209,7 @@ impl Connection {
             revision: Batch::REVISION,
             tracker: self.tracker,
             // The second part of a command has no keys, and can no longer be routed again.
-            memory_databases: self.classes.to_field().filter(|_| !self.progress.has_run()),
+            memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),
             ..Batch::default()
         }
     }
@@ -207,6 +218,11 @@ impl Connection {
         (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
         (self.watch_epoch, self.has_void_watch) = (None, false);
         self.watch_groups.clear();
+    }
+
+    /// Whether a durable script may have committed. An error would be a lie then.
+    pub(super) fn has_script_in_doubt(&self) -> bool {
+        self.pending.in_doubt && self.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable)
     }
 }
 

@@ -1,64 +1,29 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
-//! Consecutive commands with the same destination are handled together: in place under one lease check, or as one batch.
+//! Consecutive commands with the same destination are handled together: in place under one lease check, or as one
+//! batch.
 
 use std::mem;
 
 use bytes::Buf as _;
 use triune_transport::Nanos;
 
+use super::Clients;
 use super::access::{asks_users, needs_current_users};
-use super::activity::{Answered, Stage, error_at};
-use super::calls::{Stop, Target};
-use super::commands::cluster::slot_of;
-use super::commands::control::ReplyMode;
-use super::connection::Connection;
-use super::message::Reply;
+use super::activity::{Answered, error_at};
+use super::calls::BATCH_BYTES_MAX;
+use super::commands::{flush_all, run_here, run_spanning};
+use super::connection::{Connection, ReplyMode};
 use super::prefetch::prefetch;
-use super::shard::{FIRST, locate};
-use super::waiters::lines_of;
-use super::{Clock, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Server};
+use super::progress::{Blocking, Progress, Sent, Stage, Stop};
+use super::route::{Route, has_effect, locate, slot_of};
+use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::partition::SlotMap;
+use crate::router::Node;
+use crate::waiters::lines_of;
 use crate::{Call, Class, Command, Parser, encode_request};
 
-/// Where a command runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Route {
-    /// At the member that holds the connection.
-    Here,
-    /// At the owner or through the log.
-    To(Class),
-    /// `FLUSHALL`.
-    Both,
-}
-
-impl Route {
-    pub(super) fn of(command: &Command, db: u8, conn: &Connection) -> Self {
-        let (class, mode) = (conn.classes.of(db), conn.client.mode);
-        match command.name {
-            // The cluster port shows only one database, so it must not delete keys of the other class.
-            "flushall"
-                if mode == Mode::Standalone && conn.classes.has(Class::Memory) && conn.classes.has(Class::Durable) =>
-            {
-                Self::Both
-            }
-            _ if command.is_data() => Self::To(class),
-            _ if command.changes_functions() => Self::To(Class::Durable),
-            _ if command.is_scripting() => Self::To(class),
-            "publish" | "spublish" => Self::To(Class::Memory),
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(class),
-            name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
-            _ => Self::Here,
-        }
-    }
-}
-
-/// Whether running the command twice differs from running it once.
-pub(super) fn has_effect(command: &Command) -> bool {
-    command.is_write() || matches!(command.name, "publish" | "spublish" | "eval" | "evalsha" | "fcall")
-}
-
-impl Server {
+impl Clients {
     /// Runs commands until the input is used up, the output is full, or a command has to wait.
     pub(super) fn dispatch(&mut self, clock: &dyn Clock, conn: &mut Connection) {
         if !conn.is_open() {
@@ -67,23 +32,23 @@ impl Server {
         conn.flow = Flow::Open;
         let (mut input, mut parser) = (mem::take(&mut conn.input), mem::take(&mut conn.parser));
         // The rest of a pipeline has waited as long as its first command.
-        let overdue = conn.progress.overdue && !conn.progress.optional;
-        while !input.is_empty() && conn.flow == Flow::Open && conn.progress.call.is_none() {
+        let overdue = conn.pending.overdue && !conn.pending.optional;
+        while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
             // A command that has waited goes on regardless: it may be the one that withholds the output.
-            if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.progress.started_at.is_none() {
+            if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
                 conn.flow = Flow::Resume;
                 break;
             }
-            conn.progress.overdue |= overdue;
-            conn.progress.check_generation(self.transfers.layout.generation());
-            conn.adopt_classes(self.transfers.layout.classes());
-            parser.before_login = conn.login.is_none() && !conn.progress.has_run();
+            conn.pending.overdue |= overdue;
+            conn.pending.check_generation(self.router.layout.generation());
+            conn.adopt_classes(self.router.layout.classes());
+            parser.before_login = conn.login.is_none() && !conn.pending.has_run();
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
-            if consumed == 0 && conn.progress.call.is_none() {
+            if consumed == 0 && conn.progress.is_ready() {
                 consumed = self.run_next(clock, conn, &mut parser, &input);
             }
             if consumed == 0 {
-                conn.progress.overdue = false;
+                conn.pending.overdue = false;
                 break;
             }
             input.advance(consumed);
@@ -92,8 +57,8 @@ impl Server {
         (conn.input, conn.parser) = (input, parser);
         conn.trim_input();
 
-        let progress = &conn.progress;
-        let runs = progress.call.is_some() && !progress.blocking && !progress.waits_for(Target::Leader);
+        // A client that has hung up still gets a reply that is on its way. It does not wait for a leader or an element.
+        let runs = !matches!(conn.progress, Progress::Ready | Progress::AwaitsLeader(_)) && !conn.pending.is_blocking();
         if conn.input_ended && conn.flow == Flow::Open && !runs {
             self.close(conn, Flow::Finish);
         }
@@ -101,7 +66,7 @@ impl Server {
 
     /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
     fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        if self.shards.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
+        if self.router.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
             return 0;
         }
         if conn.class() != Class::Memory
@@ -122,29 +87,29 @@ impl Server {
             && conn.output.len() < OUTPUT_PAUSE_BYTES
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
-            && let Ok(group) = locate(&self.map, command, &request)
+            && let Ok(group) = locate(&self.router.layout.map, command, &request)
             && *chosen.get_or_insert(group) == group
-            && let Some(owner) = &mut self.shards[group].owner
+            && let Some(owner) = &mut self.router.shards[group].owner
         {
             if consumed >= prefetched && request.consumed < rest.len() {
                 prefetched = consumed + owner.values().map_or(0, |values| prefetch(values, conn.db, rest));
             }
             let (is_quick, start) = (command.is_quick() && request.consumed <= quick_bytes_max, conn.output.len());
             if !is_quick && self.activity.statistics.has_tallies() {
-                self.activity.statistics.share_time(lap(&mut self.time, clock));
+                self.activity.statistics.share_time(lap(&mut self.router.time, clock));
             }
             if consumed == 0 {
                 conn.output.reserve(OUTPUT_BYTES_PER_INPUT_BYTE * rest.len().min(1024));
             }
-            let call = Call { command, args: &request, db: conn.db, now_ms: self.time.unix_ms, in_multi: false };
-            if !owner.run_in_place(&self.time, call, &mut conn.reply()) {
+            let call = Call { command, args: &request, db: conn.db, now_ms: self.router.time.unix_ms, in_multi: false };
+            if !owner.run_in_place(&self.router.time, call, &mut conn.reply()) {
                 break;
             }
             let error = error_at(&conn.output, start);
             if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
                 self.activity.statistics.tally(command);
             } else {
-                let duration = lap(&mut self.time, clock);
+                let duration = lap(&mut self.router.time, clock);
                 self.record(conn, Answered { command, args: &request, error, duration });
             }
             consumed += request.consumed;
@@ -153,16 +118,18 @@ impl Server {
             self.counters.commands += 1;
         }
         let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
-        self.activity.statistics.share_time(lap(&mut self.time, clock));
-        if self.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.time)) {
+        self.activity.statistics.share_time(lap(&mut self.router.time, clock));
+        if self.router.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             return consumed;
         }
         // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
         *parser = Parser::default();
-        conn.progress.stage = Stage::Recorded;
-        (conn.progress.pipeline, conn.progress.group) = (vec![consumed], group);
-        let caller = (self.settings.node, self.start_call(conn, Target::Owner, writes));
-        self.with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
+        conn.pending.stage = Stage::Recorded;
+        (conn.pending.pipeline, conn.pending.group) = (vec![consumed], group);
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
+        let caller = (self.router.settings.node, call);
+        self.router
+            .with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
         0
     }
 
@@ -186,7 +153,7 @@ impl Server {
             return 0;
         }
         let start = conn.output.len();
-        conn.progress.input_bytes = input.len();
+        conn.pending.input_bytes = input.len();
         match self.run_command(conn, &request, input.split_at(request.consumed)) {
             Ok(()) => {}
             Err(Stop::Wait) => return 0,
@@ -196,12 +163,12 @@ impl Server {
             }
             Err(Stop::Error(text)) => conn.reply().error(text),
         }
-        let began = conn.progress.started_at.filter(|_| !conn.progress.blocking).unwrap_or(self.time.now);
+        let began = conn.pending.started_at.filter(|_| !conn.pending.is_blocking()).unwrap_or(self.router.time.now);
         // Only a read of a near copy is quick and ends here.
-        if matches!(conn.progress.stage, Stage::Admitted(command) if !command.is_quick()) {
-            self.time = clock.read();
+        if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
+            self.router.time = clock.read();
         }
-        self.record_reply(conn, &request, start, self.time.now.since(began));
+        self.record_reply(conn, &request, start, self.router.time.now.since(began));
         conn.obey_reply_mode(start);
         self.counters.commands += 1;
         request.consumed
@@ -209,53 +176,56 @@ impl Server {
 
     /// `input` holds the command's own bytes and the bytes after it.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
-        conn.progress.group = FIRST;
+        conn.pending.group = FIRST;
         let command = self.admit(conn, args).inspect_err(|stop| {
             if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
                 multi.failed = true;
             }
         })?;
         if conn.queue_in_multi(command, args) {
-            conn.progress.stage = Stage::Recorded;
+            conn.pending.stage = Stage::Recorded;
             return Ok(());
         }
-        conn.progress.stage = Stage::Admitted(command);
-        if let Some(reply) = conn.progress.unblocked.take() {
+        conn.pending.stage = Stage::Admitted(command);
+        if let Some(reply) = conn.pending.blocking.as_mut().and_then(|blocking| blocking.unblocked.take()) {
             conn.output.extend_from_slice(&reply);
             return Ok(());
         }
         self.obey_pause(conn, command)?;
         let class = match Route::of(command, conn.db, conn) {
-            Route::Here => return self.run_here(conn, command, args),
-            Route::Both => return self.flush_all(conn, args),
+            Route::Here => return run_here(self, conn, command, args),
+            Route::Both => return flush_all(self, conn, args),
             Route::To(class) => class,
         };
-        let group = match locate(&self.map, command, args) {
-            Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
+        let group = match locate(&self.router.layout.map, command, args) {
+            Err(_) if command.spans_slots() => return run_spanning(self, conn, command, args),
             result => self.scripting_group(command).unwrap_or(result?),
         };
-        conn.progress.group = group;
-        if class == Class::Memory && self.read_near(conn, command, args) {
+        conn.pending.group = group;
+        if class == Class::Memory && self.copies.read(&mut self.router, conn, command, args) {
+            self.counters.near_hits += 1;
             return Ok(());
         }
         let mut pipeline = Pipeline::default();
         pipeline.push(command, args, input.0.len());
-        conn.progress.blocking = command.may_block(args);
+        if command.may_block(args) {
+            conn.pending.blocking.get_or_insert_default();
+        }
         self.require_leader(conn)?;
-        if conn.progress.blocking {
-            if !conn.progress.rewritten.is_empty() {
-                pipeline.commands.clone_from(&conn.progress.rewritten);
+        if let Some(Blocking { rewritten, .. }) = &conn.pending.blocking {
+            if !rewritten.is_empty() {
+                pipeline.commands.clone_from(rewritten);
             }
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
             }
-        } else if !conn.progress.travels_alone
+        } else if !conn.pending.travels_alone
             && conn.reply_mode == ReplyMode::On
-            && (conn.client.mode == Mode::Standalone || self.shards[group].owner.is_some())
+            && (conn.client.mode == Mode::Standalone || self.router.shards[group].owner.is_some())
         {
-            pipeline.extend(&self.map, conn, class, input.1);
+            pipeline.extend(&self.router.layout.map, conn, class, input.1);
         }
-        (conn.progress.pipeline, conn.progress.slow_commands) = (pipeline.sizes, pipeline.slow_commands);
+        (conn.pending.pipeline, conn.pending.slow_commands) = (pipeline.sizes, pipeline.slow_commands);
         if pipeline.has_scripts {
             return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
         }
@@ -287,11 +257,27 @@ impl Server {
             let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
             return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
         }
-        if conn.client.mode == Mode::Cluster && !conn.progress.withholds_output {
+        if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
             let slot = slot_of(command, args)?;
             self.redirect(conn, slot, command.is_write())?;
         }
         Ok(command)
+    }
+
+    /// Answers `MOVED` if another member serves the slot. Without a leader the command is held first.
+    pub(super) fn redirect(&mut self, conn: &mut Connection, slot: Option<u16>, writes: bool) -> Result<(), Stop> {
+        let Some(slot) = slot.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
+        conn.pending.group = self.router.layout.map.group_of(slot);
+        self.require_leader(conn)?;
+        // Members learn of a new owner at different times, and would send the client back and forth. And only this
+        // member can find out whether its earlier attempt has run.
+        let must_forward = self.router.layout.is_changing_owner(slot) || !conn.doubts.calls.is_empty();
+        match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
+            Some(Node { host, port, .. }) if writes || !conn.readonly => {
+                Err(format!("MOVED {slot} {host}:{port}").into())
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -322,9 +308,9 @@ impl Pipeline {
         while self.sizes.len() < BATCH_COMMANDS_MAX
             && let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, class, &request)
-            && locate(map, command, &request) == Ok(conn.progress.group)
+            && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
-            && (conn.progress.group == FIRST || !command.changes_functions())
+            && (conn.pending.group == FIRST || !command.changes_functions())
         {
             self.push(command, &request, request.consumed);
             rest = rest.get(request.consumed..).unwrap_or_default();
@@ -355,5 +341,3 @@ const QUICK_BYTES_MAX: usize = 16 << 10;
 /// A guess that spares a new output buffer most of its growth.
 const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;
 const BATCH_COMMANDS_MAX: usize = 128;
-/// A larger command travels alone.
-pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;

@@ -8,15 +8,14 @@ use std::mem;
 
 use bytes::Bytes;
 
-use super::calls::{Stop, Target};
+use super::Clients;
 use super::connection::Connection;
-use super::message::{Action, Reply, Status};
-use super::tracking::Changes;
-use super::waiters::{Key, Line};
-use super::{ConnectionId, DurableRequest, DurableResult, Server};
-use crate::{Batch, Class, Command, End, Error, Protocol, Replies};
+use super::progress::{Progress, Stop};
+use crate::messages::{Action, Changes, ConnectionId, DurableRequest, DurableResult, Reply, Status};
+use crate::waiters::{Key, Line};
+use crate::{Batch, ChangedKeys, Class, Command, End, Error, Protocol, Replies};
 
-impl Server {
+impl Clients {
     /// Runs a batch at the owner or through the log.
     pub(super) fn ask(
         &mut self,
@@ -25,7 +24,8 @@ impl Server {
         batch: Batch,
         writes: bool,
     ) -> Result<Reply, Stop> {
-        let (stream_node_entries, has_blocked) = (self.settings.tuning.stream_node_entries, conn.progress.has_blocked);
+        let (stream_node_entries, has_blocked) =
+            (self.router.settings.tuning.stream_node_entries, conn.pending.has_blocked());
         let batch = Batch { stream_node_entries, has_blocked, ..batch };
         match (class, writes) {
             (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
@@ -33,22 +33,13 @@ impl Server {
             (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
             (Class::Durable, true) => self.ask_log(
                 conn,
-                DurableRequest::Write(Batch { bytes_max: self.durable_bytes_max(conn.progress.group), ..batch }),
+                DurableRequest::Write(Batch { bytes_max: self.router.durable_bytes_max(conn.pending.group), ..batch }),
             ),
         }
     }
 
-    pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
-        if let Some(group) = self
-            .groups()
-            .find(|group| self.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call)))
-        {
-            return self.with_owner(group, |owner, time| owner.end_commit(time, result));
-        }
-        if !self.calls.contains_key(&call) {
-            return self.on_own_result(call, result);
-        }
-        self.with_caller(call, |server, conn| {
+    pub(crate) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+        self.with_caller(call, |clients, conn| {
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, end }) => match end {
                     End::Complete => {
@@ -56,8 +47,8 @@ impl Server {
                         Reply { bytes: bytes.into(), ends, ..Reply::default() }
                     }
                     End::Blocked { timeout_ms } => {
-                        conn.progress.rewrite(&bytes);
-                        return server.await_element(conn, timeout_ms);
+                        conn.pending.rewrite(&bytes);
+                        return clients.await_element(conn, timeout_ms);
                     }
                     End::Moved => Reply::with_status(Status::Moved),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
@@ -68,18 +59,23 @@ impl Server {
                 DurableResult::Stats(stats) => Reply::with_usage(&stats),
                 DurableResult::Refused(error) => Reply::refused(error),
                 DurableResult::Step(_) => unreachable!("connections take no steps"),
-                DurableResult::Unknown => return server.close_in_doubt(conn),
+                DurableResult::Unknown => return clients.close_in_doubt(conn),
             };
-            server.complete_call(conn, reply);
+            clients.complete_call(conn, reply);
         });
     }
 
-    pub(super) fn on_durable_installed(&mut self) {
+    pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys) {
+        self.on_durable_notices(mem::take(&mut keys.notices));
+        self.tracking.on_durable_changes(keys);
+    }
+
+    pub(crate) fn on_durable_installed(&mut self) {
         self.tracking.on_changes(Changes { all: true, ..Changes::default() });
         self.on_durable_ready(None);
     }
 
-    pub(super) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
+    pub(crate) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
         let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
         self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
     }
@@ -90,7 +86,7 @@ impl Server {
         let keys = command.keys(args).take_while(|_| !waiters.is_empty());
         keys.flat_map(|key| waiters.lines(&(db, Bytes::copy_from_slice(key))))
             .filter_map(|line| self.connections.get(&waiters.first(&line)?)?.as_ref())
-            .any(|first| first.progress.has_blocked && first.progress.has_write_in_log())
+            .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
     }
 
     fn signal_first(&mut self, lines: Vec<Line>) {
@@ -99,12 +95,12 @@ impl Server {
 
     fn signal(&mut self, waiters: Vec<ConnectionId>) {
         for id in waiters {
-            self.with_connection(id, |server, conn| {
-                if conn.progress.waits_for(Target::Element) {
-                    server.retry_call(conn);
+            self.with_connection(id, |clients, conn| {
+                if matches!(conn.progress, Progress::AwaitsElement(_)) {
+                    clients.retry_call(conn);
                 } else {
                     // The attempt in flight may precede the push in the log.
-                    conn.progress.signalled = true;
+                    conn.pending.signal();
                 }
             });
         }
@@ -116,25 +112,26 @@ impl Server {
     }
 
     pub(super) fn expire_durable_waiters(&mut self) {
-        while let Some(id) = self.durable_waiters.pop_due(self.time.now) {
-            self.with_connection(id, |server, conn| {
+        while let Some(id) = self.durable_waiters.pop_due(self.router.time.now) {
+            self.with_connection(id, |clients, conn| {
                 // An attempt in flight may still pop an element. If it does not, it sets the deadline again.
-                if conn.progress.waits_for(Target::Element) {
-                    server.durable_waiters.remove(id);
-                    server.complete_call(conn, Reply::timed_out(conn.protocol == Protocol::Resp3));
+                if matches!(conn.progress, Progress::AwaitsElement(_)) {
+                    clients.durable_waiters.remove(id);
+                    clients.complete_call(conn, Reply::timed_out(conn.protocol == Protocol::Resp3));
                 }
             });
         }
     }
 
     fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
-        conn.progress.has_blocked = true;
-        if mem::take(&mut conn.progress.signalled) {
+        let blocking = conn.pending.blocking.get_or_insert_default();
+        blocking.has_blocked = true;
+        if mem::take(&mut blocking.signalled) {
             return self.retry_call(conn);
         }
         self.end_call(conn);
-        self.start_call(conn, Target::Element, false);
-        self.durable_waiters.set_timeout(conn.id, conn.progress.started_at.unwrap_or(self.time.now), timeout_ms);
-        self.needs_flush = true;
+        self.start_call(conn, Progress::AwaitsElement);
+        self.durable_waiters.set_timeout(conn.id, conn.pending.started_at.unwrap_or(self.router.time.now), timeout_ms);
+        self.router.needs_flush = true;
     }
 }

@@ -14,52 +14,20 @@
 //!    pause, because they name their keys and wait for the recall beforehand. Evictions, flushes and scripts do not.
 //! 3. An owner lends only under its lease, and the next owner waits for one copy's life before it serves.
 
-#[path = "../owner/directory.rs"]
-pub(super) mod directory;
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use prost::Message;
 use triune_transport::Nanos;
 
-use super::Server;
 use super::connection::Connection;
-use super::message::ToOwner;
 use crate::hash::Hasher;
+use crate::messages::{Loan, REQUEST_BYTES_MAX, ToOwner, lendable_key};
+use crate::router::Router;
 use crate::{Batch, Command, Protocol, encode_request};
-
-/// Asks for a copy, and carries it back.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Loan {
-    /// One command.
-    #[prost(message, required, tag = "1")]
-    pub(super) read: Batch,
-    /// By the borrower's clock.
-    #[prost(uint64, tag = "2")]
-    asked_at_ns: u64,
-    /// The owner sets this field and the following ones.
-    #[prost(bytes = "vec", tag = "3")]
-    pub(super) key: Vec<u8>,
-    #[prost(bytes = "vec", tag = "4")]
-    pub(super) reply: Vec<u8>,
-    #[prost(uint64, tag = "5")]
-    pub(super) life_ns: u64,
-}
-
-/// Demands that all copies of a key are dropped, and comes back when they are.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Recall {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(super) key: Bytes,
-    /// Tells a late answer from the answer to a later recall of the same key.
-    #[prost(uint64, tag = "2")]
-    until_ns: u64,
-}
 
 /// The copies that this member holds.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
+pub(crate) struct Copies {
     by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
     /// Recalled and replaced copies count until the next tick.
     bytes: usize,
@@ -79,6 +47,40 @@ struct NearCopy {
 }
 
 impl Copies {
+    /// Answers a memory-class command from a copy, if there is one. Borrows a copy if the request is frequent.
+    pub(super) fn read(
+        &mut self,
+        router: &mut Router,
+        conn: &mut Connection,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> bool {
+        let (group, now) = (conn.pending.group, router.time.now);
+        // A tracking client has its own copy, and the owner must see its read.
+        let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none();
+        let Some(key) = lendable_key(command, args).filter(|_| is_useful && router.settings.copy_life > Nanos::ZERO)
+        else {
+            return false;
+        };
+        self.request.clear();
+        encode_request(args, &mut self.request);
+        let wanted = (u32::from(conn.db), conn.protocol == Protocol::Resp3, &*self.request);
+        let fits =
+            |NearCopy { read, until, .. }: &&NearCopy| now < *until && (read.db, read.resp3, &*read.commands) == wanted;
+        let copy = self.by_key.get(key).into_iter().flatten().find(fits);
+        let renew_at = copy.inspect(|copy| conn.reply().raw(&copy.reply)).map(|copy| copy.renew_at);
+        if renew_at.is_none_or(|at| at <= now) && self.becomes_hot(Hasher(router.settings.seed)) {
+            let read = conn.batch(self.request.clone());
+            // One renewal is enough, however many reads arrive before its answer.
+            let renewed = self.by_key.get_mut(key).into_iter().flatten().filter(|copy| copy.read == read);
+            renewed.for_each(|copy| copy.renew_at = Nanos::MAX);
+            if router.reachable_leader(group).is_some() {
+                router.send_to_owner(group, ToOwner::Borrow(Loan { read, asked_at_ns: now.0, ..Loan::default() }));
+            }
+        }
+        renew_at.is_some()
+    }
+
     pub(super) fn insert(&mut self, loan: Loan, drift_ppm: u32) {
         let Loan { mut read, asked_at_ns, key, reply, life_ns } = loan;
         if self.bytes >= COPIES_BYTES_MAX {
@@ -124,53 +126,6 @@ impl Copies {
     }
 }
 
-impl Server {
-    /// Answers a memory-class command from a copy, if there is one. Borrows a copy if the request is frequent.
-    pub(super) fn read_near(&mut self, conn: &mut Connection, command: &Command, args: &[&[u8]]) -> bool {
-        let (group, now, copies) = (conn.progress.group, self.time.now, &mut self.copies);
-        // A tracking client has its own copy, and the owner must see its read.
-        let is_useful = self.shards[group].uplink.is_some() && conn.tracker.is_none();
-        let Some(key) = lendable_key(command, args).filter(|_| is_useful && self.settings.copy_life > Nanos::ZERO)
-        else {
-            return false;
-        };
-        copies.request.clear();
-        encode_request(args, &mut copies.request);
-        let wanted = (u32::from(conn.db), conn.protocol == Protocol::Resp3, &*copies.request);
-        let fits =
-            |NearCopy { read, until, .. }: &&NearCopy| now < *until && (read.db, read.resp3, &*read.commands) == wanted;
-        let copy = copies.by_key.get(key).into_iter().flatten().find(fits);
-        let renew_at = copy.inspect(|copy| conn.reply().raw(&copy.reply)).map(|copy| copy.renew_at);
-        if renew_at.is_none_or(|at| at <= now) && copies.becomes_hot(Hasher(self.settings.seed)) {
-            let read = conn.batch(copies.request.clone());
-            // One renewal is enough, however many reads arrive before its answer.
-            let renewed = copies.by_key.get_mut(key).into_iter().flatten().filter(|copy| copy.read == read);
-            renewed.for_each(|copy| copy.renew_at = Nanos::MAX);
-            if self.reachable_leader(group).is_some() {
-                self.send_to_owner(group, ToOwner::Borrow(Loan { read, asked_at_ns: now.0, ..Loan::default() }));
-            }
-        }
-        self.counters.near_hits += u64::from(renew_at.is_some());
-        renew_at.is_some()
-    }
-}
-
-/// Returns the key of a short request whose reply depends only on that key's value.
-pub(super) fn lendable_key<'a>(command: &Command, args: &[&'a [u8]]) -> Option<&'a [u8]> {
-    let is_lendable = match command.name {
-        "get" | "strlen" | "getrange" | "getbit" | "hget" | "hmget" | "hgetall" | "hexists" | "hlen" => true,
-        "lindex" | "lrange" | "llen" | "sismember" | "smembers" | "scard" => true,
-        "zscore" | "zrank" | "zrevrank" | "zrange" | "zrevrange" | "zcard" => true,
-        "exists" | "mget" => args.len() == 2,
-        _ => false,
-    };
-    let is_short = || args.iter().map(|arg| arg.len() + 8).sum::<usize>() <= REQUEST_BYTES_MAX;
-    args.get(1).copied().filter(|_| is_lendable && is_short())
-}
-
-/// Larger values and replies are not lent.
-pub(super) const VALUE_BYTES_MAX: usize = 64 << 10;
-const REQUEST_BYTES_MAX: usize = 512;
 /// Covers the key and the request.
 const COPY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
 const COPIES_BYTES_MAX: usize = 16 << 20;

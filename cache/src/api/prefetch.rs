@@ -1,7 +1,7 @@
 //! Looks ahead in a pipeline, so that the processor waits for the memory of many keys at once.
 //!
-//! In a large keyspace a lookup misses the processor's caches twice, at the slot and at the string. One after the other,
-//! those misses take more time than all the rest of a `GET`.
+//! In a large keyspace a lookup misses the processor's caches twice, at the slot and at the string. One after the
+//! other, those misses take more time than all the rest of a `GET`.
 
 use crate::{Command, Keyspace, Parser};
 

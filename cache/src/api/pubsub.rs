@@ -8,15 +8,15 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::GroupId;
 
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::interests::{Kind, Topic, matching};
-use crate::server::memory::SUBSCRIPTION_BYTES;
-use crate::server::message::{Action, Interest, Publication, ToOwner};
-use crate::server::{ConnectionId, Effect, Flow, Server};
-use crate::{Batch, Class};
+use super::connection::Connection;
+use super::progress::Stop;
+use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
+use crate::keyspace;
+use crate::messages::{ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching, publications};
+use crate::owner::Effect;
+use crate::router::{CLOSE_AFTER, Node};
 
-impl Server {
+impl Clients {
     pub(super) fn change_subscriptions(
         &mut self,
         conn: &mut Connection,
@@ -24,7 +24,7 @@ impl Server {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
-        if !conn.progress.withholds_output {
+        if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             if names.is_empty() {
                 names.extend(conn.subscriptions.of(kind).iter().cloned());
@@ -40,17 +40,10 @@ impl Server {
         if conn.multi.is_some() {
             return Ok(());
         }
-        conn.progress.withholds_output = true;
-        let barrier =
-            |server: &mut Self, conn: &mut Connection| server.ask_owner(conn, Action::Barrier, Batch::default());
-        match self.ask_each(conn, Class::Memory, self.groups(), barrier) {
-            Err(Stop::Wait) => Err(Stop::Wait),
-            // If there is no owner, the next one learns the subscription when this member registers.
-            _ => Ok(()),
-        }
+        self.await_owners(conn)
     }
 
-    pub(in crate::server) fn unsubscribe_all(&mut self, conn: &mut Connection) {
+    pub(super) fn unsubscribe_all(&mut self, conn: &mut Connection) {
         for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
             for name in mem::take(conn.subscriptions.of(kind)) {
                 self.set_subscription(conn, (kind, name), false);
@@ -59,13 +52,13 @@ impl Server {
     }
 
     /// Tells a new owner about all subscriptions on this member.
-    pub(in crate::server) fn register_subscriptions(&mut self, group: GroupId) {
+    pub(super) fn register_subscriptions(&mut self, group: GroupId) {
         for topic in self.subscribers.keys().cloned().collect::<Vec<_>>() {
             self.register(group, topic);
         }
     }
 
-    pub(in crate::server) fn deliver(&mut self, publication: &Publication) {
+    pub(super) fn deliver(&mut self, publication: &Publication) {
         let topics = matching(&self.subscribers, publication);
         let audience: Vec<_> =
             topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();
@@ -78,19 +71,59 @@ impl Server {
 
     /// Writes a message that answers no request. One message can go to all connections, so each copy is checked against
     /// the memory limit.
-    pub(in crate::server) fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
-        self.with_connection(id, |server, conn| {
+    pub(super) fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
+        self.with_connection(id, |clients, conn| {
             if !conn.is_open() {
                 return;
             }
             if conn.output.len() > SUBSCRIBER_BYTES_MAX {
-                server.counters.overflows += 1;
-                return server.close(conn, Flow::Abort);
+                clients.counters.overflows += 1;
+                return clients.close(conn, Flow::Abort);
             }
-            server.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
+            clients.router.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
             write(conn);
         });
         self.limit_memory();
+    }
+
+    /// Every member applies the log, so each gives the events of the durable class to its own subscribers.
+    pub(super) fn on_durable_notices(&mut self, notices: Vec<keyspace::Notice>) {
+        if !self.subscribers.is_empty() {
+            publications(notices, self.router.settings.keyspace_events)
+                .for_each(|publication| self.deliver(&publication));
+        }
+    }
+
+    /// Tells this member's subscribers of `+switch-master` about a new owner.
+    pub(super) fn announce_master(&mut self) {
+        let Some(Node { host, port, .. }) = self.router.reachable_leader(FIRST).and(self.router.sentinel_master())
+        else {
+            return;
+        };
+        let new = format!("{host} {port}");
+        if let Some(old) = self.announced_master.replace(new.clone()).filter(|old| *old != new) {
+            let payload = format!("{SENTINEL_SERVICE} {old} {new}").into();
+            self.deliver(&Publication { sharded: false, channel: "+switch-master".into(), payload });
+        }
+    }
+
+    /// The other members may have a new owner, which knows nothing of this member's subscribers.
+    pub(crate) fn check_contact(&mut self) {
+        if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
+            self.close_subscribers();
+        }
+        let first = &self.router.shards[FIRST];
+        if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
+            self.contact_at = self.router.time.now;
+        } else if let Some(uplink) = first.uplink.as_ref().filter(|uplink| uplink.connected) {
+            self.contact_at = self.contact_at.max(uplink.link.heard_at);
+        }
+    }
+
+    pub(super) fn close_subscribers(&mut self) {
+        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
+            self.with_connection(id, |clients, conn| clients.close(conn, Flow::Finish));
+        }
     }
 
     fn set_subscription(&mut self, conn: &mut Connection, topic: Topic, subscribed: bool) {
@@ -106,12 +139,12 @@ impl Server {
         if ids.is_empty() {
             self.subscribers.remove(&topic);
         }
-        self.groups().for_each(|group| self.register(group, topic.clone()));
+        self.router.groups().for_each(|group| self.register(group, topic.clone()));
     }
 
     fn register(&mut self, group: GroupId, topic: Topic) {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
-        self.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
+        self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
     }
 }
 
@@ -135,5 +168,5 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
     parts.iter().for_each(|part| out.bulk(part));
 }
 
-/// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
-pub(in crate::server) const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
+/// The nodes of the trees that list a subscription at the connection, its member and the owner.
+const SUBSCRIPTION_BYTES: usize = 640;

@@ -1,4 +1,4 @@
-//! The client's side of scripts, and what the server does between its owners and the embedder.
+//! The client's side of scripts.
 //!
 //! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
 //! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
@@ -9,76 +9,53 @@ use std::ops::ControlFlow::Continue;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::{Context, Notice, Question, Round, named_scripts};
+use super::Clients;
+use super::calls::accepted;
+use super::commands::run_here;
+use super::connection::{Connection, Multi};
+use super::progress::{Attempts, Progress, Sent, Stop};
+use super::route::Route;
+use crate::messages::{
+    Action, Client, ConnectionId, Context, FIRST, Job, Mode, Notice, Reply, Report, SUSPECT_AFTER, Status, ToOwner,
+    for_each_command, named_scripts,
+};
+use crate::owner::Question;
 use crate::script::{SOURCE_BYTES_MAX, Sources, sha1};
-use crate::server::calls::{Stop, Target, accepted};
-use crate::server::connection::{Connection, Multi};
-use crate::server::dispatch::Route;
-use crate::server::message::{Action, Job, Reply, Status, ToClients, ToOwner};
-use crate::server::owner::for_each_command;
-use crate::server::routing::SUSPECT_AFTER;
-use crate::server::shard::FIRST;
-use crate::server::{Client, ConnectionId, Effect, Mode, Server};
-use crate::{Batch, Class, Command, Flags};
+use crate::{Batch, Class, Command, Flags, Parser};
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct KnownScripts {
-    pub(in crate::server) sources: Sources,
+pub(crate) struct KnownScripts {
+    pub(super) sources: Sources,
     /// The groups with a busy script, each with its error and the time of the last notice.
     busy: BTreeMap<GroupId, (String, Nanos)>,
 }
 
-/// What a member keeps between the attempts at one batch with scripts.
-#[derive(Debug)]
-pub(in crate::server) struct Attempts {
-    pub(in crate::server) class: Class,
-    group: GroupId,
-    serial: u64,
-    began_ms: u64,
-    sends_sources: bool,
-    was_busy: bool,
-    /// The owner has said so during a pause.
-    pub(in crate::server) may_write: bool,
-}
-
-impl Connection {
-    /// Whether a durable script may have committed. An error would be a lie then.
-    pub(in crate::server) fn has_script_in_doubt(&self) -> bool {
-        self.progress.in_doubt && self.progress.script.as_ref().is_some_and(|script| script.class == Class::Durable)
-    }
-}
-
-impl Server {
-    /// Answers a command for [`ScriptHost::ask`](super::ScriptHost::ask). The round has checked the user's rights.
-    pub fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
+impl Clients {
+    pub(crate) fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
-        let mut conn = Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.time.now);
+        let mut conn =
+            Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
         // Inside a transaction no handler waits.
-        conn.adopt_classes(self.transfers.layout.classes());
+        conn.adopt_classes(self.router.layout.classes());
         (conn.protocol, conn.multi) = (protocol, Some(Multi::default()));
         if Route::of(command, 0, &conn) != Route::Here {
-            self.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
-        } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
+            self.router.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
+        } else if let Err(Stop::Error(text)) = run_here(self, &mut conn, command, &args) {
             conn.reply().error(text);
         }
         conn.output
     }
 
     /// Like [`Self::ask`], for a batch with scripts.
-    pub(in crate::server) fn ask_scripts(
-        &mut self,
-        conn: &mut Connection,
-        class: Class,
-        batch: Batch,
-    ) -> Result<Reply, Stop> {
-        if let Some(reply) = conn.progress.reply(class) {
+    pub(super) fn ask_scripts(&mut self, conn: &mut Connection, class: Class, batch: Batch) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(class) {
             return accepted(reply);
         }
-        let (group, is_in_doubt) = (conn.progress.group, conn.has_script_in_doubt());
+        let (group, is_in_doubt) = (conn.pending.group, conn.has_script_in_doubt());
         // A busy script would only block the next owner too. Receipts do not move with their slots.
         if conn
-            .progress
+            .pending
             .script
             .as_ref()
             .is_some_and(|script| script.was_busy || is_in_doubt && (script.group, script.class) != (group, class))
@@ -89,19 +66,18 @@ impl Server {
         self.require_leader(conn)?;
         self.require_room_in_link(conn, &batch)?;
         self.tracking.begin_call(&batch);
-        let is_paused = self.pause.is_some() && !conn.progress.has_run();
-        let call = self.start_call(conn, Target::Owner, true);
-        conn.progress.count_request(&batch);
+        let is_paused = self.pause.is_some() && !conn.pending.has_run();
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, true, Some(&batch))));
         let first = Attempts {
             class,
             group,
             serial: call,
-            began_ms: self.time.unix_ms,
+            began_ms: self.router.time.unix_ms,
             sends_sources: false,
             was_busy: false,
             may_write: false,
         };
-        let attempts = conn.progress.script.get_or_insert(Box::new(first));
+        let attempts = conn.pending.script.get_or_insert(Box::new(first));
         (attempts.group, attempts.class) = (group, class);
         let context = Context {
             rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
@@ -110,9 +86,12 @@ impl Server {
             sources: self.scripts.exchange_sources(
                 &batch,
                 attempts.sends_sources,
-                self.settings.capacities.script_bytes,
+                self.router.settings.capacities.script_bytes,
             ),
-            receipt_key: [self.settings.node.0, self.settings.seed, conn.id.0].map(u64::to_be_bytes).concat().into(),
+            receipt_key: [self.router.settings.node.0, self.router.settings.seed, conn.id.0]
+                .map(u64::to_be_bytes)
+                .concat()
+                .into(),
             serial: attempts.serial,
             in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
             is_monitored: !self.activity.monitors.is_empty(),
@@ -120,7 +99,7 @@ impl Server {
             is_durable: class == Class::Durable,
             ..Context::default()
         };
-        let bytes_max = if class == Class::Durable { self.durable_bytes_max(group) } else { 0 };
+        let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
         // Durable scripts have receipts instead.
         let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
         let (batch, context) = (Batch { bytes_max, ..batch }, Some(Box::new(context)));
@@ -131,30 +110,30 @@ impl Server {
             watch_epoch: conn.watch_epoch,
             context,
             earlier_calls,
-            layout_version: self.transfers.layout.version,
+            layout_version: self.router.layout.version,
             ..Job::default()
         };
-        self.counters.forwarded += u64::from(self.shards[group].owner.is_none());
-        self.send_to_owner(group, ToOwner::Job(job));
+        self.counters.forwarded += u64::from(self.router.shards[group].owner.is_none());
+        self.router.send_to_owner(group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
 
     /// Returns true if the reply is not for the client, and has been dealt with.
-    pub(in crate::server) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
+    pub(super) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
         let is_in_doubt = conn.has_script_in_doubt();
-        let Some(attempts) = &mut conn.progress.script else { return false };
+        let Some(attempts) = &mut conn.pending.script else { return false };
         // A receipt can cover more of a pipeline than the client may still run.
-        let is_too_long = (1..reply.ends.len()).contains(&conn.progress.pipeline.len());
+        let is_too_long = (1..reply.ends.len()).contains(&conn.pending.pipeline.len());
         match reply.status() {
             Status::NeedsSources => attempts.sends_sources = true,
             Status::Paused => attempts.may_write = true,
-            Status::InDoubt => (conn.progress.in_doubt, conn.progress.overdue) = (true, false),
+            Status::InDoubt => (conn.pending.in_doubt, conn.pending.overdue) = (true, false),
             status if status == Status::Unknown || is_too_long || is_in_doubt && status == Status::Refused => {
                 self.close_in_doubt(conn);
                 return true;
             }
             _ => {
-                conn.progress.reports.extend(reply.report.as_deref().cloned());
+                conn.pending.reports.extend(reply.report.as_deref().cloned());
                 return false;
             }
         }
@@ -162,74 +141,65 @@ impl Server {
         true
     }
 
-    pub(in crate::server) fn knows_busy_script(&self) -> bool {
+    pub(super) fn knows_busy_script(&self) -> bool {
         !self.scripts.busy.is_empty()
     }
 
     /// Returns the error for a command that must not run while a script is busy.
-    pub(in crate::server) fn busy_error(&self, conn: &Connection, command: &Command) -> Option<String> {
+    pub(super) fn busy_error(&self, conn: &Connection, command: &Command) -> Option<String> {
         let (error, _) = self.scripts.busy.values().next()?;
-        let has_begun = conn.progress.has_run() || conn.progress.in_doubt || conn.progress.blocking;
+        let has_begun = conn.pending.has_run() || conn.pending.in_doubt || conn.pending.is_blocking();
         (!has_begun && !command.flags.contains(Flags::ALLOW_BUSY)).then(|| error.clone())
     }
 
     /// The group for a command that manages scripts or functions, if it matters.
-    pub(in crate::server) fn scripting_group(&self, command: &Command) -> Option<GroupId> {
+    pub(super) fn scripting_group(&self, command: &Command) -> Option<GroupId> {
         let busy = self.scripts.busy.keys().next().filter(|_| command.flags.contains(Flags::ALLOW_BUSY));
         busy.copied().or(command.changes_functions().then_some(FIRST))
     }
 
-    pub(in crate::server) fn on_round(&mut self, round: Round) {
-        self.sequence += 1;
-        let (group, call) = (round.group, self.sequence);
-        let Some(owner) = self.shards[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
-        let (notice, commit) = owner.end_round(&self.time, round, call);
-        // The keyspace may have missed a `CONFIG SET`.
-        self.configure_owners();
-        // The next round may take the keyspace in this step, so under steady load this is the only chance.
-        self.limit_memory();
-        self.defragment();
-        self.effects.extend(commit.map(|request| Effect::Durable(call, group, request)));
-        self.announce_scripts(group, notice);
-    }
-
-    pub(in crate::server) fn watch_scripts(&mut self) {
-        self.scripts.busy.retain(|_, (_, heard_at)| self.time.now.since(*heard_at) < SUSPECT_AFTER);
-        for group in self.groups() {
-            let notice = self.shards[group].owner.as_mut().and_then(|owner| owner.watch_round(&self.time));
-            self.announce_scripts(group, notice);
-        }
-    }
-
-    pub(in crate::server) fn on_script_notice(&mut self, group: GroupId, notice: Notice) {
+    pub(super) fn on_script_notice(&mut self, group: GroupId, notice: Notice) {
         self.scripts.busy.remove(&group);
-        self.scripts.busy.extend(notice.busy.map(|error| (group, (error, self.time.now))));
-        if notice.node == self.settings.node.0 {
+        self.scripts.busy.extend(notice.busy.map(|error| (group, (error, self.router.time.now))));
+        if notice.node == self.router.settings.node.0 {
             self.with_caller(notice.call, |_, conn| {
-                conn.progress.script.iter_mut().for_each(|script| script.was_busy = true)
+                conn.pending.script.iter_mut().for_each(|script| script.was_busy = true)
             });
         }
         if notice.flushed {
             self.scripts.sources = Sources::default();
-            for other in self.groups().filter(|other| *other != group) {
-                self.with_owner(other, |owner, _| owner.flush_scripts());
+            for other in self.router.groups().filter(|other| *other != group) {
+                self.router.with_owner(other, |owner, _| owner.flush_scripts());
             }
         }
         for source in notice.loaded {
-            self.scripts.sources.insert(&sha1(&source), &source, self.settings.capacities.script_bytes);
+            self.scripts.sources.insert(&sha1(&source), &source, self.router.settings.capacities.script_bytes);
         }
     }
 
-    fn announce_scripts(&mut self, group: GroupId, notice: Option<Notice>) {
-        let Some(notice) = notice else { return };
-        let links = self.shards[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
-        for node in links.map(|(node, _)| *node).chain([self.settings.node]).collect::<Vec<_>>() {
-            self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
+    /// Follows the record of the command that ran the scripts.
+    pub(super) fn record_scripts(&mut self, conn: &Connection, report: Report) {
+        for tally in &report.tallies {
+            self.activity.statistics.add_calls(Command::find_row(&tally.name), tally);
+        }
+        report.denied.into_iter().for_each(|denied| self.log_denied(conn, denied, "lua"));
+        let (mut parser, mut rest) = (Parser::default(), &*report.monitored);
+        while let Some(&db) = rest.split_off_first()
+            && let Ok(Some(args)) = parser.parse(rest)
+            && let Ok(command) = Command::lookup(&args)
+        {
+            self.show_to_monitors((db, "lua"), command, &args);
+            rest = rest.split_at(args.consumed).1;
         }
     }
 }
 
 impl KnownScripts {
+    /// The notice of a busy script is repeated at every tick, so an old one comes from an owner that is gone.
+    pub(super) fn expire_notices(&mut self, now: Nanos) {
+        self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
+    }
+
     /// Remembers the sources in the batch. If `wanted`, returns those that the batch names.
     fn exchange_sources(&mut self, batch: &Batch, wanted: bool, bytes_max: usize) -> Vec<Bytes> {
         let mut named = BTreeMap::new();
@@ -247,6 +217,3 @@ impl KnownScripts {
         named.into_values().collect()
     }
 }
-
-/// A member that is this far behind gets no notices. None of them is needed for correctness.
-const BACKLOG_BYTES_MAX: usize = 64 << 20;

@@ -225,6 +225,25 @@ impl Keyspace {
         self.counters = Stats::default();
     }
 
+    /// Checks the counts of bytes and deadlines against the keys. It is meant for tests. O(keys).
+    ///
+    /// # Panics
+    /// If an invariant is broken, which is a bug in this crate.
+    pub fn check_invariants(&self) {
+        for db in 0..TABLES {
+            let (mut bytes, mut volatile) = (0, 0);
+            for entry in self.databases[db].iter() {
+                assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
+                assert!(entry.version <= self.ledger.counter, "a later change could repeat a key's version");
+                bytes += entry.bytes();
+                volatile += u64::from(entry.deadline().is_some());
+            }
+            assert_eq!(self.ledger.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
+            assert_eq!(self.ledger.volatile[db], volatile, "the deadlines of database {db} are miscounted");
+        }
+        assert_eq!(self.ledger.bytes, self.ledger.database_bytes.0.iter().sum::<u64>(), "the total is miscounted");
+    }
+
     pub(crate) fn used_bytes(&self) -> u64 {
         self.ledger.bytes + self.ledger.eviction.queues.bytes()
     }

@@ -2,26 +2,27 @@
 //!
 //! They are protobuf on a link, and plain values when both ends are on the same member.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
-use super::config::Assignment;
-use super::interests::Kind;
-use super::near::{Loan, Recall};
+use super::copies::{Changes, Loan, Recall};
+use super::pubsub::{Interest, Publication};
 use super::scripts::{Context, Notice, Report};
-use super::tracking::Changes;
-use crate::{Batch, Stats};
+use crate::partition::Chunk;
+use crate::{Batch, Command, Parser, Stats};
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Envelope {
+pub(crate) struct Envelope {
     #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33")]
-    pub(super) to_owner: Option<ToOwner>,
+    pub(crate) to_owner: Option<ToOwner>,
     #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 40")]
-    pub(super) to_clients: Option<ToClients>,
+    pub(crate) to_clients: Option<ToClients>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum ToOwner {
+pub(crate) enum ToOwner {
     /// Gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
@@ -45,7 +46,7 @@ pub(super) enum ToOwner {
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(super) enum ToClients {
+pub(crate) enum ToClients {
     #[prost(message, tag = "8")]
     Reply(Reply),
     #[prost(message, tag = "9")]
@@ -65,31 +66,31 @@ pub(super) enum ToClients {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Job {
+pub(crate) struct Job {
     #[prost(uint64, tag = "1")]
-    pub(super) call: u64,
+    pub(crate) call: u64,
     #[prost(enumeration = "Action", tag = "2")]
-    pub(super) action: i32,
+    pub(crate) action: i32,
     #[prost(message, required, tag = "3")]
-    pub(super) batch: Batch,
+    pub(crate) batch: Batch,
     #[prost(uint64, optional, tag = "4")]
-    pub(super) watch_epoch: Option<u64>,
+    pub(crate) watch_epoch: Option<u64>,
     /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
     #[prost(uint64, tag = "5")]
-    pub(super) waited_ms: u64,
+    pub(crate) waited_ms: u64,
     /// Set if the batch has scripts. It may then belong to the durable class.
     #[prost(message, optional, boxed, tag = "40")]
-    pub(super) context: Option<Box<Context>>,
+    pub(crate) context: Option<Box<Context>>,
     /// Earlier attempts at these commands that got no reply.
     #[prost(uint64, repeated, tag = "14")]
-    pub(super) earlier_calls: Vec<u64>,
+    pub(crate) earlier_calls: Vec<u64>,
     /// The layout by which the client's member chose the group.
     #[prost(uint64, tag = "15")]
-    pub(super) layout_version: u64,
+    pub(crate) layout_version: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
-pub(super) enum Action {
+pub(crate) enum Action {
     /// Run commands that change nothing.
     Read = 0,
     Write = 1,
@@ -101,29 +102,29 @@ pub(super) enum Action {
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Reply {
+pub(crate) struct Reply {
     #[prost(uint64, tag = "1")]
-    pub(super) call: u64,
+    pub(crate) call: u64,
     #[prost(enumeration = "Status", tag = "2")]
-    pub(super) status: i32,
+    pub(crate) status: i32,
     #[prost(bytes = "bytes", tag = "3")]
-    pub(super) bytes: Bytes,
+    pub(crate) bytes: Bytes,
     /// Where each command's reply ends in `bytes`. Outside `MULTI`, only the first commands may have run.
     #[prost(uint64, repeated, tag = "4")]
-    pub(super) ends: Vec<u64>,
+    pub(crate) ends: Vec<u64>,
     #[prost(uint64, repeated, tag = "5")]
-    pub(super) versions: Vec<u64>,
+    pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
-    pub(super) usage: Option<Box<Usage>>,
+    pub(crate) usage: Option<Box<Usage>>,
     /// With [`Status::Moved`], the last layout in the group's log.
     #[prost(uint64, tag = "15")]
-    pub(super) layout_version: u64,
+    pub(crate) layout_version: u64,
     #[prost(message, optional, boxed, tag = "40")]
-    pub(super) report: Option<Box<Report>>,
+    pub(crate) report: Option<Box<Report>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
-pub(super) enum Status {
+pub(crate) enum Status {
     Done = 0,
     /// Nothing ran. The client's member may send the job again. If there are `bytes`, they replace its blocking
     /// command.
@@ -145,57 +146,76 @@ pub(super) enum Status {
     Paused = 43,
 }
 
-/// The number of a member's connections that subscribe to a channel or a pattern.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Interest {
-    #[prost(enumeration = "Kind", tag = "1")]
-    pub(super) kind: i32,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(super) name: Bytes,
-    #[prost(uint32, tag = "3")]
-    pub(super) count: u32,
+/// The value that `CONFIG SET` has given to a parameter.
+#[derive(Clone, PartialEq, PartialOrd, Message)]
+pub(crate) struct Assignment {
+    /// Milliseconds since 1970, or more if the previous version was not lower.
+    #[prost(uint64, tag = "1")]
+    pub(crate) version: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(string, tag = "3")]
+    pub(crate) value: String,
 }
 
+/// One chunk of a stream of memory-class keys.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Publication {
-    #[prost(bool, tag = "1")]
-    pub(super) sharded: bool,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub(super) channel: Bytes,
-    #[prost(bytes = "bytes", tag = "3")]
-    pub(super) payload: Bytes,
+pub(crate) struct ChunkMessage {
+    #[prost(message, required, tag = "1")]
+    pub(crate) chunk: Chunk,
+    /// Set for moving slots. Otherwise these are all values of the owner with this number.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) move_number: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(crate) owner_number: u64,
+    /// With the same hash function, `SCAN` cursors stay valid.
+    #[prost(fixed64, tag = "4")]
+    pub(crate) seed: u64,
+    /// Comes with the last chunk.
+    #[prost(uint64, repeated, tag = "5")]
+    pub(crate) unanswered: Vec<u64>,
+}
+
+/// Answers a [`ChunkMessage`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Receipt {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) stream: u64,
+    /// The number of the chunk to send now. `None` refuses the stream.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) next: Option<u64>,
 }
 
 /// The wire form of [`Stats`].
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Usage {
+pub(crate) struct Usage {
     #[prost(uint64, tag = "1")]
-    pub(super) used_bytes: u64,
+    pub(crate) used_bytes: u64,
     #[prost(uint64, tag = "2")]
-    pub(super) hits: u64,
+    pub(crate) hits: u64,
     #[prost(uint64, tag = "3")]
-    pub(super) misses: u64,
+    pub(crate) misses: u64,
     #[prost(uint64, tag = "4")]
-    pub(super) expired: u64,
+    pub(crate) expired: u64,
     #[prost(uint64, tag = "5")]
-    pub(super) evicted: u64,
+    pub(crate) evicted: u64,
     /// Indexed by database, like `expires`.
     #[prost(uint64, repeated, tag = "6")]
-    pub(super) keys: Vec<u64>,
+    pub(crate) keys: Vec<u64>,
     #[prost(uint64, repeated, tag = "7")]
-    pub(super) expires: Vec<u64>,
+    pub(crate) expires: Vec<u64>,
 }
 
 impl ToClients {
     /// Replies are bounded by one call for each connection. These messages are not.
-    pub(super) fn can_pile_up(&self) -> bool {
+    pub(crate) fn can_pile_up(&self) -> bool {
         matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_))
     }
 }
 
 impl Usage {
     /// Adds the figures of another group.
-    pub(super) fn plus(mut self, other: Self) -> Self {
+    pub(crate) fn plus(mut self, other: Self) -> Self {
         self.used_bytes += other.used_bytes;
         self.hits += other.hits;
         self.misses += other.misses;
@@ -208,24 +228,24 @@ impl Usage {
 }
 
 impl Reply {
-    pub(super) fn with_status(status: Status) -> Self {
+    pub(crate) fn with_status(status: Status) -> Self {
         Self { status: status.into(), ..Self::default() }
     }
 
-    pub(super) fn single(bytes: Vec<u8>) -> Self {
+    pub(crate) fn single(bytes: Vec<u8>) -> Self {
         Self { ends: vec![bytes.len() as u64], bytes: bytes.into(), ..Self::default() }
     }
 
-    pub(super) fn refused(error: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn refused(error: impl AsRef<[u8]>) -> Self {
         Self { bytes: Bytes::copy_from_slice(error.as_ref()), ..Self::with_status(Status::Refused) }
     }
 
     /// The reply of a blocking command whose timeout has passed.
-    pub(super) fn timed_out(resp3: bool) -> Self {
+    pub(crate) fn timed_out(resp3: bool) -> Self {
         Self::single(if resp3 { b"_\r\n".to_vec() } else { b"*-1\r\n".to_vec() })
     }
 
-    pub(super) fn with_usage(stats: &Stats) -> Self {
+    pub(crate) fn with_usage(stats: &Stats) -> Self {
         let Stats { used_bytes, hits, misses, expired, evicted, .. } = *stats;
         let (keys, expires) = stats.databases.iter().map(|db| (db.keys, db.expires)).unzip();
         let usage = Usage { used_bytes, hits, misses, expired, evicted, keys, expires };
@@ -233,8 +253,23 @@ impl Reply {
     }
 
     /// The reply to command number `index`.
-    pub(super) fn part(&self, index: usize) -> Option<&[u8]> {
+    pub(crate) fn part(&self, index: usize) -> Option<&[u8]> {
         let start = if index == 0 { 0 } else { *self.ends.get(index - 1)? };
         self.bytes.get(start as usize..*self.ends.get(index)? as usize)
+    }
+}
+
+/// Visits the commands until `visit` breaks or one is not understood.
+pub(crate) fn for_each_command<B>(
+    batch: &Batch,
+    mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
+) -> Option<B> {
+    let (mut parser, mut rest) = (Parser::default(), &*batch.commands);
+    loop {
+        let request = parser.parse(rest).ok()??;
+        if let ControlFlow::Break(value) = visit(Command::resolve(&request).ok()?, &request) {
+            return Some(value);
+        }
+        rest = rest.get(request.consumed..)?;
     }
 }

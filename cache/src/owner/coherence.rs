@@ -1,5 +1,5 @@
 //! The owner's duties towards copies of its values: it lends and recalls near copies, and reports changed keys to the
-//! members that have tracking clients. `near/mod.rs` and `tracking/mod.rs` describe the protocols.
+//! members that have tracking clients. `api/near.rs` and `api/tracking/` describe the protocols.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -8,12 +8,12 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Owner, database, for_each_command};
-use crate::server::message::ToClients;
-use crate::server::near::directory::Directory;
-use crate::server::near::{Loan, Recall, VALUE_BYTES_MAX, lendable_key};
-use crate::server::tracking::{Changes, TrackerId};
-use crate::server::{Reading, Settings};
+use super::directory::Directory;
+use super::{Owner, database};
+use crate::messages::{
+    Changes, Loan, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, for_each_command, lendable_key,
+    publications,
+};
 use crate::txn::Txn;
 use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
 
@@ -60,6 +60,13 @@ impl Owner {
     pub(super) fn drain_changes(&mut self, by: Option<TrackerId>) {
         if let Some(keys) = self.keyspace.take_changes(by) {
             keys.into_changes().for_each(|(key, by)| self.coherence.on_change(key, by));
+        }
+    }
+
+    pub(super) fn publish_notices(&mut self) {
+        for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
+            let nodes = self.interests.audience(&publication).0.into_iter();
+            self.unconfirmed.extend(nodes.map(|node| (node, ToClients::Publication(publication.clone()))));
         }
     }
 

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::Recall;
-use crate::server::message::ToClients;
+use crate::messages::{Recall, ToClients};
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct Directory {
+pub(crate) struct Directory {
     /// The members that hold each key, and the end of the latest loan.
     loans: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
     recalls: BTreeSet<(Nanos, Bytes)>,
@@ -17,29 +16,29 @@ pub(in crate::server) struct Directory {
     has_stale_copy: bool,
     /// Until this time, copies of an earlier owner may exist.
     inherited_until: Option<Nanos>,
-    pub(in crate::server) outbox: Vec<(NodeId, ToClients)>,
+    pub(super) outbox: Vec<(NodeId, ToClients)>,
 }
 
 impl Directory {
-    pub(in crate::server) fn new(inherited_until: Option<Nanos>) -> Self {
+    pub(super) fn new(inherited_until: Option<Nanos>) -> Self {
         Self { inherited_until, has_stale_copy: inherited_until.is_some(), ..Self::default() }
     }
 
-    pub(in crate::server) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.loans.is_empty()
     }
 
     /// Whether every copy equals the owner's value.
-    pub(in crate::server) fn is_coherent(&self) -> bool {
+    pub(super) fn is_coherent(&self) -> bool {
         !self.has_stale_copy
     }
 
     /// Nothing is lent during a recall. A write to several keys would otherwise never find them all returned.
-    pub(in crate::server) fn may_lend(&self) -> bool {
+    pub(super) fn may_lend(&self) -> bool {
         self.recalls.is_empty() && self.loans.len() < KEYS_MAX
     }
 
-    pub(in crate::server) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
+    pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
         assert!(self.recalls.is_empty(), "a recalled loan is not extended");
         let (holders, latest) = self.loans.entry(Bytes::copy_from_slice(key)).or_default();
         holders.insert(node);
@@ -47,7 +46,7 @@ impl Directory {
     }
 
     /// Starts a recall, unless one is under way. Returns whether the key may still have a copy.
-    pub(in crate::server) fn recall(&mut self, key: &[u8], now: Nanos) -> bool {
+    pub(super) fn recall(&mut self, key: &[u8], now: Nanos) -> bool {
         let Some((key, (holders, until))) = self.loans.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
             return false;
         };
@@ -59,14 +58,14 @@ impl Directory {
     }
 
     /// The key has changed already. `None` stands for all keys.
-    pub(in crate::server) fn invalidate(&mut self, key: Option<&[u8]>) {
+    pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
         match key {
             Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
             None => self.loans.keys().cloned().collect::<Vec<_>>().iter().for_each(|key| self.invalidate(Some(key))),
         }
     }
 
-    pub(in crate::server) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
+    pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
         let Some((holders, _)) = self.loans.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
         holders.remove(&node);
         if holders.is_empty() {
@@ -76,7 +75,7 @@ impl Directory {
         }
     }
 
-    pub(in crate::server) fn expire(&mut self, now: Nanos) {
+    pub(super) fn expire(&mut self, now: Nanos) {
         self.inherited_until.take_if(|until| *until <= now);
         self.loans.retain(|_, (_, until)| now < *until);
         self.recalls.retain(|(until, _)| now < *until);
@@ -84,8 +83,15 @@ impl Directory {
     }
 
     /// When a copy ends that the owner is waiting for.
-    pub(in crate::server) fn next_deadline(&self) -> Nanos {
+    pub(super) fn next_deadline(&self) -> Nanos {
         self.inherited_until.or(self.recalls.first().map(|(until, _)| *until)).unwrap_or(Nanos::MAX)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        for (until, key) in &self.recalls {
+            assert!(self.loans.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no loan");
+        }
+        assert!(self.is_coherent() || self.next_deadline() < Nanos::MAX, "the owner waits for a copy that never ends");
     }
 }
 

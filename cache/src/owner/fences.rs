@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::TxnId;
+use crate::messages::TxnId;
 use crate::txn::Txn;
 use crate::{Class, Command};
 
 #[derive(Debug, Default)]
-pub(super) struct Fences {
+pub(crate) struct Fences {
     txns: BTreeMap<TxnId, Txn>,
     /// A fence covers the name in every database, because `MOVE` and `COPY` reach into a second one.
     keys: BTreeSet<Bytes>,
@@ -56,5 +56,15 @@ impl Fences {
         // Commands without keys, such as `SCAN` and `FLUSHDB`, and the patterns of `SORT` can touch any key.
         let mut keys = command.keys(args).peekable();
         keys.peek().is_none() || command.name.starts_with("sort") || keys.any(|key| self.blocks_key(key))
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let mut fenced = BTreeMap::new();
+        for (id, txn) in &self.txns {
+            for (_, key) in txn.keys(Class::Memory) {
+                assert_eq!(*fenced.entry(key).or_insert(id), id, "two transactions have fenced one key");
+            }
+        }
+        assert!(fenced.into_keys().eq(&self.keys), "the fenced keys differ from those of the transactions");
     }
 }

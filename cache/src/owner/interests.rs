@@ -5,24 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use prost::Enumeration;
 use triune_transport::NodeId;
 
-use super::message::{Interest, Publication};
+use crate::messages::{Interest, Kind, Publication, Topic, matching};
 use crate::{Writer, glob_match};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
-pub(super) enum Kind {
-    Channel = 0,
-    Shard = 1,
-    Pattern = 2,
-}
-
-/// Something that a connection can subscribe to.
-pub(super) type Topic = (Kind, Bytes);
-
 #[derive(Debug, Default)]
-pub(super) struct Interests(BTreeMap<Topic, BTreeMap<NodeId, u32>>);
+pub(crate) struct Interests(BTreeMap<Topic, BTreeMap<NodeId, u32>>);
 
 impl Interests {
     pub(super) fn set(&mut self, node: NodeId, interest: &Interest) {
@@ -79,15 +68,4 @@ impl Interests {
             names(kind).filter(wanted).for_each(|name| out.bulk(name));
         }
     }
-}
-
-/// The entries that a message matches: first its channel, then the patterns.
-pub(super) fn matching<'a, T>(
-    topics: &'a BTreeMap<Topic, T>,
-    publication: &'a Publication,
-) -> impl Iterator<Item = (&'a Topic, &'a T)> {
-    let Publication { sharded, channel, .. } = publication;
-    let exact = topics.get_key_value(&(if *sharded { Kind::Shard } else { Kind::Channel }, channel.clone()));
-    let patterns = topics.range((Kind::Pattern, Bytes::new())..).take_while(|_| !*sharded);
-    exact.into_iter().chain(patterns.filter(|((_, pattern), _)| glob_match(pattern, channel)))
 }

@@ -7,8 +7,7 @@ use triune_transport::NodeId;
 
 use super::Owner;
 use crate::Stats;
-use crate::server::memory::{LINK_BYTES_MAX, reply_bytes_max, value_bytes_max};
-use crate::server::{Reading, Settings};
+use crate::messages::{LINK_BYTES_MAX, Reading, Settings, reply_bytes_max, value_bytes_max};
 
 /// The bytes of the replies that each member has not received yet.
 #[derive(Debug, Default)]
@@ -26,7 +25,7 @@ impl Backlogs {
 
 impl Owner {
     /// `share` is this owner's part of `maxmemory`.
-    pub(in crate::server) fn configure(&mut self, settings: &Settings, share: u64) {
+    pub(crate) fn configure(&mut self, settings: &Settings, share: u64) {
         self.keyspace.set_limit(value_bytes_max(share), settings.policy);
         self.keyspace.report_events(settings.keyspace_events);
         self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
@@ -34,21 +33,22 @@ impl Owner {
         self.reply_bytes_max = reply_bytes_max(settings);
     }
 
-    pub(in crate::server) fn stats(&self) -> Stats {
+    pub(crate) fn stats(&self) -> Stats {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
 
-    pub(in crate::server) const fn fill_bytes(&self) -> usize {
+    pub(crate) const fn fill_bytes(&self) -> usize {
         self.keyspace.fill_bytes()
     }
 
     #[inline]
-    pub(in crate::server) fn used_bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.used_bytes(), |lent| lent.stats.used_bytes)
     }
 
-    /// Returns false if the policy leaves too little to evict. While the values must not change, the eviction is put off.
-    pub(in crate::server) fn evict_to(&mut self, time: &Reading, bytes_max: u64) -> bool {
+    /// Returns false if the policy leaves too little to evict. While the values must not change, the eviction is put
+    /// off.
+    pub(crate) fn evict_to(&mut self, time: &Reading, bytes_max: u64) -> bool {
         if !self.serves(time) || self.scripts.lent.is_some() {
             return true;
         }
@@ -57,14 +57,14 @@ impl Owner {
         has_room
     }
 
-    pub(in crate::server) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
+    pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
         if self.backlogs.0.insert(node, bytes).is_some_and(|before| before > LINK_BYTES_MAX) && bytes <= LINK_BYTES_MAX
         {
             self.retry_held();
         }
     }
 
-    pub(in crate::server) fn set_congested(&mut self, congested: bool) {
+    pub(crate) fn set_congested(&mut self, congested: bool) {
         if mem::replace(&mut self.congested, congested) && !congested {
             self.retry_held();
         }

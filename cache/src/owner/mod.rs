@@ -13,45 +13,55 @@
 //! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
 
 mod coherence;
-#[path = "transfer.rs"]
-mod custody;
+mod directory;
+mod effect;
+mod fences;
+mod interests;
+mod invariants;
 mod memory;
 mod read_through;
+mod rounds;
 mod scripts;
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::ops::{ControlFlow, RangeBounds};
 
 use bytes::Bytes;
+use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::coherence::Coherence;
-pub(super) use self::custody::{Stage, Unanswered};
-use self::custody::{TransferState, set_up};
+pub use self::effect::Effect;
+use self::fences::Fences;
+use self::interests::Interests;
 use self::memory::Backlogs;
 use self::read_through::ReadThrough;
+pub use self::rounds::{Question, Round, ScriptHost};
 use self::scripts::Scripts;
-use super::fences::Fences;
-use super::interests::Interests;
-use super::message::{Action, Job, Publication, Reply, Status, ToClients, ToOwner};
-use super::notifications::publications;
-use super::shard::FIRST;
-use super::waiters::{Line, Waiters, lines_of};
-use super::{Clock, Effect, OUTPUT_PAUSE_BYTES, Reading, Settings, TxnId};
+pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
+use self::transfer::{TransferState, set_up};
+use crate::messages::{
+    Action, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status, ToClients, ToOwner,
+    TxnId, for_each_command,
+};
 use crate::partition::SlotMap;
 use crate::txn::Txn;
-use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Parser, Protocol, Watch, Writer};
+use crate::waiters::{Line, Waiters, lines_of};
+use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
 
 #[derive(Debug)]
-pub(super) struct Owner {
+pub(crate) struct Owner {
+    /// Only for the log.
+    node: NodeId,
     group: GroupId,
     epoch: u64,
     keyspace: Keyspace,
     begun: bool,
-    pub(super) transfer: TransferState,
+    pub(crate) transfer: TransferState,
     /// Something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
-    pub(super) is_used: bool,
+    pub(crate) is_used: bool,
     may_keep_awake: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
@@ -85,7 +95,7 @@ pub(super) struct Owner {
 }
 
 /// A member and the number of its call.
-pub(super) type Caller = (NodeId, u64);
+pub(crate) type Caller = (NodeId, u64);
 
 #[derive(Debug)]
 enum Task {
@@ -100,11 +110,12 @@ enum Attempt {
 }
 
 impl Owner {
-    pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
+    pub(crate) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
         let mut keyspace = Keyspace::new(settings.seed ^ epoch);
         keyspace.set_slots(SlotMap::default().slots_of(group));
         set_up(&mut keyspace, settings, group, epoch);
         Self {
+            node: settings.node,
             group,
             epoch,
             keyspace,
@@ -134,41 +145,48 @@ impl Owner {
         }
     }
 
-    pub(super) fn begin(&mut self, time: &Reading) {
+    pub(crate) fn begin(&mut self, time: &Reading) {
+        debug!(
+            node = self.node.0,
+            group = self.group.0,
+            epoch = self.epoch,
+            "the cache owner begins, because all entries of earlier terms are applied"
+        );
         self.begun = true;
         self.had_lease_at = time.now;
         self.retry_held();
     }
 
     /// Ends the term. Returns the last messages, which tell the members what has not run.
-    pub(super) fn end(mut self) -> Vec<(NodeId, ToClients)> {
+    pub(crate) fn end(mut self, reason: &str) -> Vec<(NodeId, ToClients)> {
+        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "the cache owner ends");
         self.cancel(..);
         self.outbox
     }
 
     /// A near copy that may be stale stops the owner like a missing lease.
-    pub(super) fn serves(&self, time: &Reading) -> bool {
+    pub(crate) fn serves(&self, time: &Reading) -> bool {
         self.has_lease(time) && self.coherence.directory.is_coherent()
     }
 
-    pub(super) fn has_lease(&self, time: &Reading) -> bool {
+    pub(crate) fn has_lease(&self, time: &Reading) -> bool {
         self.begun
             && self.transfer.stage == Stage::Serving
             && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
     /// Group 0 never sleeps.
-    pub(super) fn allow_keep_awake(&mut self) {
+    pub(crate) fn allow_keep_awake(&mut self) {
         self.may_keep_awake = self.group != FIRST;
         self.is_used |= !self.coherence.followers.is_empty();
     }
 
-    pub(super) fn has_subscribers_at(&self, node: NodeId) -> bool {
+    pub(crate) fn has_subscribers_at(&self, node: NodeId) -> bool {
         self.interests.has_member(node)
     }
 
     /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
-    pub(super) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
+    pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         if !self.serves(time)
             || self.scripts.lent.is_some()
@@ -187,12 +205,12 @@ impl Owner {
     }
 
     /// Sends the reply as soon as the lease is seen to hold.
-    pub(super) fn reply(&mut self, (node, call): Caller, reply: Reply) {
+    pub(crate) fn reply(&mut self, (node, call): Caller, reply: Reply) {
         self.backlogs.add(node, reply.bytes.len());
         self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 
-    pub(super) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
+    pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
         match message {
             ToOwner::Job(job) => match job.action() {
                 Action::Usage => self.reply_now((from, job.call), Reply::with_usage(&self.stats())),
@@ -214,7 +232,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn cancel_member(&mut self, node: NodeId) {
+    pub(crate) fn cancel_member(&mut self, node: NodeId) {
         self.cancel((node, 0)..=(node, u64::MAX));
     }
 
@@ -241,7 +259,7 @@ impl Owner {
     }
 
     /// Drops everything that belongs to the member's link. After a restart it reuses call numbers.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(crate) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
         self.interests.remove_member(node);
         self.set_follower(node, false);
@@ -250,14 +268,14 @@ impl Owner {
         self.outbox.retain(|(to, _)| *to != node);
     }
 
-    pub(super) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
+    pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
         // Before `begin` it is left over from an earlier term, and nobody would lift its fences.
         if self.begun {
             self.queue.push_back((time.now, Task::Prepare(id, txn)));
         }
     }
 
-    pub(super) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
+    pub(crate) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
         self.retry_held();
         match (self.fences.remove(id), held) {
             (Some(txn), Some(held)) => {
@@ -269,7 +287,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn wake(&mut self, time: &Reading) {
+    pub(crate) fn wake(&mut self, time: &Reading) {
         let may_be_asleep = self.group != FIRST && self.held.is_empty();
         if self.keeps_lease(time) || may_be_asleep {
             self.had_lease_at = time.now;
@@ -288,7 +306,7 @@ impl Owner {
         self.retry_held();
     }
 
-    pub(super) fn next_deadline(&self) -> Nanos {
+    pub(crate) fn next_deadline(&self) -> Nanos {
         if self.expiry_due && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
@@ -298,7 +316,7 @@ impl Owner {
     }
 
     /// Runs what can run, and returns the messages that may leave.
-    pub(super) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
+    pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
         if self.may_keep_awake && mem::take(&mut self.is_used) {
@@ -323,6 +341,12 @@ impl Owner {
                 && time.now.since(self.had_lease_at) >= RESIGN_WAIT
             {
                 self.had_lease_at = time.now;
+                debug!(
+                    node = self.node.0,
+                    group = self.group.0,
+                    epoch = self.epoch,
+                    "the cache owner resigns, because commands wait and it has given up its lease"
+                );
                 effects.push(Effect::Resign(self.group));
             }
         }
@@ -489,13 +513,6 @@ impl Owner {
         Outcome::Done
     }
 
-    fn publish_notices(&mut self) {
-        for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
-            let nodes = self.interests.audience(&publication).0.into_iter();
-            self.unconfirmed.extend(nodes.map(|node| (node, ToClients::Publication(publication.clone()))));
-        }
-    }
-
     fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
         match command.name {
             "select" => false,
@@ -562,21 +579,6 @@ impl Owner {
     /// For replies that reveal no value.
     fn reply_now(&mut self, (node, call): Caller, reply: Reply) {
         self.outbox.push((node, ToClients::Reply(Reply { call, ..reply })));
-    }
-}
-
-/// Visits the commands until `visit` breaks or one is not understood.
-pub(super) fn for_each_command<B>(
-    batch: &Batch,
-    mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
-) -> Option<B> {
-    let (mut parser, mut rest) = (Parser::default(), &*batch.commands);
-    loop {
-        let request = parser.parse(rest).ok()??;
-        if let ControlFlow::Break(value) = visit(Command::resolve(&request).ok()?, &request) {
-            return Some(value);
-        }
-        rest = rest.get(request.consumed..)?;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The owner's side of read-through: one load for all misses of a bound key. `source.rs` describes the protocol.
+//! The owner's side of read-through: one load for all misses of a bound key. `messages/source.rs` has the protocol.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 use triune_transport::NodeId;
 
 use super::Owner;
-use crate::server::message::ToClients;
-use crate::server::{Effect, Load, Reading, SourceEvent, SourceValue};
+use super::effect::Effect;
+use crate::messages::{Load, Reading, SourceEvent, SourceValue, ToClients};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadThrough {
@@ -60,7 +60,7 @@ impl Owner {
         has_room
     }
 
-    pub(in crate::server) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {
+    pub(crate) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {
         // Loading and unloading do not change what a key shows. Clients must hear only of the source's changes.
         self.keyspace.report_changes(false);
         match event {

@@ -15,12 +15,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Attempt, Caller, Owner, for_each_command};
+use super::effect::Effect;
+use super::rounds::{Engine, Failure, Round, Store, Task, write_stats};
+use super::{Attempt, Caller, Owner};
 use crate::hash::Hasher;
+use crate::messages::{
+    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients,
+    for_each_command,
+};
 use crate::script::{Control, KILLED};
-use crate::server::message::{Job, Publication, Reply, Status, ToClients};
-use crate::server::scripts::{Engine, Failure, Notice, Round, Store, Task, write_stats};
-use crate::server::{DurableRequest, DurableResult, Effect, Reading, Settings, TICK};
 use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
 
 #[derive(Debug)]
@@ -112,6 +115,12 @@ impl Scripts {
     pub(super) fn next_deadline(&self) -> Nanos {
         self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notice)
     }
+
+    pub(super) fn check_invariants(&self) {
+        assert_ne!(self.engine.is_some(), self.running.is_some(), "the interpreter is not with its round");
+        assert!(self.lent.is_none() || self.running.is_some(), "the keyspace is lent to no round");
+        assert!(self.gathered.is_empty(), "jobs are gathered, but their round has not begun");
+    }
 }
 
 impl Owner {
@@ -190,28 +199,28 @@ impl Owner {
         effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks })));
     }
 
-    pub(in crate::server) fn end_scripts(&mut self, time: &Reading) {
+    pub(crate) fn end_scripts(&mut self, time: &Reading) {
         self.scripts.has_ended = true;
         if let Some(round) = self.scripts.running.as_ref().filter(|round| round.is_killable(time)) {
             round.control.stop(Error::new(KILLED));
         }
     }
 
-    pub(in crate::server) fn has_lent_values(&self) -> bool {
+    pub(crate) fn has_lent_values(&self) -> bool {
         self.scripts.lent.is_some()
     }
 
-    pub(in crate::server) fn has_busy_script(&self) -> bool {
+    pub(crate) fn has_busy_script(&self) -> bool {
         self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
     }
 
     /// False for the round of an earlier owner.
-    pub(in crate::server) fn awaits(&self, round: &Round) -> bool {
+    pub(crate) fn awaits(&self, round: &Round) -> bool {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
 
     /// Returns a notice for the members, and a commit whose result is expected under the number `call`.
-    pub(in crate::server) fn end_round(
+    pub(crate) fn end_round(
         &mut self,
         time: &Reading,
         round: Round,
@@ -251,11 +260,11 @@ impl Owner {
         (notice, None)
     }
 
-    pub(in crate::server) fn commits_under(&self, call: u64) -> bool {
+    pub(crate) fn commits_under(&self, call: u64) -> bool {
         self.scripts.committing.as_ref().is_some_and(|(number, ..)| *number == call)
     }
 
-    pub(in crate::server) fn end_commit(&mut self, time: &Reading, result: DurableResult) {
+    pub(crate) fn end_commit(&mut self, time: &Reading, result: DurableResult) {
         let Some((_, Store::Durable(mut workspace), mut tasks)) = self.scripts.committing.take() else { return };
         let conflicts = mem::take(&mut self.scripts.conflicts) + 1;
         self.retry_held();
@@ -288,7 +297,7 @@ impl Owner {
     }
 
     /// Enforces the time limits. Returns a notice if a script is busy.
-    pub(in crate::server) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
+    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
         self.scripts.committed.take_if(|(at, _)| time.now.since(*at) > COPIES_KEPT);
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
@@ -312,7 +321,7 @@ impl Owner {
         Some(Notice { busy: Some(busy_error(script.function.is_some())), node: node.0, call, ..Notice::default() })
     }
 
-    pub(in crate::server) fn flush_scripts(&mut self) {
+    pub(crate) fn flush_scripts(&mut self) {
         self.scripts.must_flush = true;
     }
 
@@ -325,7 +334,7 @@ impl Owner {
     }
 
     /// For `PUBLISH` it only counts the receivers.
-    pub(in crate::server) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
+    pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
         match (command.name, args) {
             (name @ ("publish" | "spublish"), [_, channel, _]) => {
                 let (sharded, channel) = (name == "spublish", Bytes::copy_from_slice(channel));

@@ -1,35 +1,43 @@
-//! How values reach an owner and leave it. `transfer/` decides when.
+//! How values reach an owner and leave it. `server/transfer/` decides when.
 
 use std::collections::BTreeMap;
 
+use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
+use crate::messages::{Job, Reading, Reply, Settings, Status, ToClients, value_bytes_max};
 use crate::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
-use crate::server::memory::value_bytes_max;
-use crate::server::message::{Job, Reply, Status, ToClients};
-use crate::server::transfer::RetainedValues;
-use crate::server::{Reading, Settings};
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct TransferState {
-    pub(in crate::server) stage: Stage,
+pub(crate) struct TransferState {
+    pub(crate) stage: Stage,
     /// This owner's number in its group, once the log has assigned it.
-    pub(in crate::server) owner_number: Option<u64>,
+    pub(crate) owner_number: Option<u64>,
     /// The last one in this group's log.
-    pub(in crate::server) layout: Layout,
+    pub(crate) layout: Layout,
     /// This owner has the newest values of the released slots, and has not given them away.
-    pub(in crate::server) owes_values: bool,
+    pub(crate) owes_values: bool,
     /// The values of the incoming slots are complete and in use, although the log does not say so yet.
-    pub(in crate::server) has_received: bool,
-    pub(in crate::server) unanswered: Unanswered,
+    pub(crate) has_received: bool,
+    pub(crate) unanswered: Unanswered,
     /// Set while strays are being deleted.
-    pub(in crate::server) next_sweep: Option<Nanos>,
+    pub(crate) next_sweep: Option<Nanos>,
+}
+
+/// The values of an owner whose term has ended. Only the next owner may inherit them.
+#[derive(Debug)]
+pub(crate) struct RetainedValues {
+    pub(crate) keyspace: Keyspace,
+    pub(crate) unanswered: Unanswered,
+    pub(crate) owner_number: u64,
+    /// The term in which this member got them. They are offered to the leaders of later terms.
+    pub(crate) epoch: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::server) enum Stage {
+pub(crate) enum Stage {
     /// The values of the previous owner may still arrive.
     Starting,
     #[default]
@@ -41,35 +49,35 @@ pub(in crate::server) enum Stage {
 /// Calls whose effects are among the values, but whose replies may be lost. Running one again would repeat its effect.
 /// Each has the time until which it is remembered, in ms since 1970.
 #[derive(Clone, Debug, Default)]
-pub(in crate::server) struct Unanswered(BTreeMap<Caller, u64>);
+pub(crate) struct Unanswered(BTreeMap<Caller, u64>);
 
 impl Unanswered {
-    pub(in crate::server) fn add(&mut self, time: &Reading, callers: impl Iterator<Item = Caller>) {
+    pub(crate) fn add(&mut self, time: &Reading, callers: impl Iterator<Item = Caller>) {
         self.0.retain(|_, until_ms| time.unix_ms < *until_ms);
         self.0.extend(callers.map(|caller| (caller, time.unix_ms + UNANSWERED_KEPT_MS)));
     }
 
-    pub(in crate::server) fn encode(&self) -> Vec<u64> {
+    pub(crate) fn encode(&self) -> Vec<u64> {
         self.0.iter().flat_map(|((node, call), until_ms)| [node.0, *call, *until_ms]).collect()
     }
 
-    pub(in crate::server) fn merge(&mut self, encoded: &[u64]) {
+    pub(crate) fn merge(&mut self, encoded: &[u64]) {
         self.0.extend(encoded.as_chunks().0.iter().map(|&[node, call, until_ms]| ((NodeId(node), call), until_ms)));
     }
 }
 
 impl Owner {
     /// Returns `None` before the term has begun, and while scripts have the values.
-    pub(in crate::server) fn values(&mut self) -> Option<&mut Keyspace> {
+    pub(crate) fn values(&mut self) -> Option<&mut Keyspace> {
         (self.begun && self.scripts.lent.is_none()).then_some(&mut self.keyspace)
     }
 
-    pub(in crate::server) fn has_fences(&self) -> bool {
+    pub(crate) fn has_fences(&self) -> bool {
         !self.fences.is_empty()
     }
 
     /// Adopts a new layout from this group's log.
-    pub(in crate::server) fn follow(&mut self, layout: &Layout) {
+    pub(crate) fn follow(&mut self, layout: &Layout) {
         let (before, slots) = (self.keyspace.slots(), layout.map.slots_of(self.group));
         let has_lost = !slots.includes(&before);
         self.transfer.owes_values =
@@ -86,6 +94,13 @@ impl Owner {
             self.keyspace.acquire(slots);
         }
         if has_lost {
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                version = layout.version,
+                "the cache owner stops serving slots, because its group has released them"
+            );
             // The last chunk waits until the near copies are back.
             self.keyspace.invalidate_all();
             self.drain_changes(None);
@@ -95,7 +110,15 @@ impl Owner {
     }
 
     /// Ends [`Stage::Starting`].
-    pub(in crate::server) fn inherit(&mut self, settings: &Settings, retained: Option<RetainedValues>) {
+    pub(crate) fn inherit(&mut self, settings: &Settings, retained: Option<RetainedValues>) {
+        debug!(
+            node = self.node.0,
+            group = self.group.0,
+            epoch = self.epoch,
+            owner_number = self.transfer.owner_number,
+            inherits = retained.is_some(),
+            "the cache owner starts to serve, because it waits for no further values"
+        );
         if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
             (self.keyspace, self.transfer.unanswered) = (keyspace, unanswered);
             self.keyspace.end_export();
@@ -108,14 +131,22 @@ impl Owner {
         self.retry_held();
     }
 
-    pub(in crate::server) fn freeze(&mut self, time: &Reading) {
+    pub(crate) fn freeze(&mut self, time: &Reading) {
         if self.values().is_some() {
+            if self.transfer.stage != Stage::Frozen {
+                debug!(
+                    node = self.node.0,
+                    group = self.group.0,
+                    epoch = self.epoch,
+                    "the cache owner stops serving, because its successor has caught up"
+                );
+            }
             (self.transfer.stage, self.had_lease_at) = (Stage::Frozen, time.now);
         }
     }
 
     /// Takes the values at the end of the term.
-    pub(in crate::server) fn retain_values(&mut self) -> Option<RetainedValues> {
+    pub(crate) fn retain_values(&mut self) -> Option<RetainedValues> {
         let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
         // Their transactions may still commit.
@@ -125,7 +156,7 @@ impl Owner {
     }
 
     /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.
-    pub(in crate::server) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
+    pub(crate) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
         // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
@@ -140,6 +171,13 @@ impl Owner {
         self.keyspace.make_room();
         let result = self.keyspace.import(chunk);
         if result == StepResult::Done && chunk.is_last {
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                move_number,
+                "the cache owner serves the incoming slots, because their last chunk has arrived"
+            );
             *has_received = true;
             self.keyspace.acquire(layout.next().map.slots_of(self.group));
             self.retry_held();
@@ -149,12 +187,12 @@ impl Owner {
     }
 
     /// The slots to export in a move: none, if this owner does not have their newest values.
-    pub(in crate::server) fn exportable(&self, slots: SlotSet) -> SlotSet {
+    pub(crate) fn exportable(&self, slots: SlotSet) -> SlotSet {
         if self.transfer.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
     }
 
     /// Notes the replies that wait here, and those in `sent`, as possibly lost.
-    pub(in crate::server) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
+    pub(crate) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
         let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
             ToClients::Reply(reply) => Some((*node, reply.call)),
             _ => None,

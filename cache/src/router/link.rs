@@ -8,19 +8,18 @@
 
 use std::collections::VecDeque;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
-use super::message::{Envelope, Status, ToClients};
-use super::transfer::{ChunkMessage, Receipt};
+use crate::messages::{ChunkMessage, Envelope, Receipt, Status, ToClients};
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Frame {
+pub(crate) struct Frame {
     #[prost(uint64, tag = "1")]
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     #[prost(fixed64, tag = "2")]
-    pub(super) link: u64,
+    pub(crate) link: u64,
     /// The position of `bytes` in the sender's stream.
     #[prost(uint64, tag = "3")]
     offset: u64,
@@ -34,34 +33,34 @@ pub(super) struct Frame {
     probe: bool,
     /// The owner has closed this link.
     #[prost(bool, tag = "7")]
-    pub(super) closed: bool,
+    pub(crate) closed: bool,
     #[prost(uint32, tag = "13")]
-    pub(super) group: u32,
+    pub(crate) group: u32,
     /// A frame with a chunk or a receipt belongs to no link.
     #[prost(message, optional, boxed, tag = "14")]
-    pub(super) chunk: Option<Box<ChunkMessage>>,
+    pub(crate) chunk: Option<Box<ChunkMessage>>,
     #[prost(message, optional, tag = "15")]
-    pub(super) receipt: Option<Receipt>,
+    pub(crate) receipt: Option<Receipt>,
 }
 
 impl Frame {
-    pub(super) fn with_chunk(group: GroupId, epoch: u64, message: ChunkMessage) -> Bytes {
+    pub(crate) fn with_chunk(group: GroupId, epoch: u64, message: ChunkMessage) -> Bytes {
         Self { group: group.0, epoch, chunk: Some(Box::new(message)), ..Self::default() }.encode_to_vec().into()
     }
 
-    pub(super) fn with_receipt(receipt: Receipt) -> Bytes {
+    pub(crate) fn with_receipt(receipt: Receipt) -> Bytes {
         Self { receipt: Some(receipt), ..Self::default() }.encode_to_vec().into()
     }
 
-    pub(super) fn refusal(&self) -> Self {
+    pub(crate) fn refusal(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Link {
-    pub(super) id: u64,
-    pub(super) heard_at: Nanos,
+pub(crate) struct Link {
+    pub(crate) id: u64,
+    pub(crate) heard_at: Nanos,
     group: GroupId,
     epoch: u64,
 
@@ -86,11 +85,11 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(group: GroupId, epoch: u64, id: u64, now: Nanos) -> Self {
+    pub(crate) fn new(group: GroupId, epoch: u64, id: u64, now: Nanos) -> Self {
         Self { group, epoch, id, heard_at: now, ..Self::default() }
     }
 
-    pub(super) fn send(&mut self, envelope: &Envelope) {
+    pub(crate) fn send(&mut self, envelope: &Envelope) {
         envelope.encode_length_delimited(&mut self.outgoing).expect("the buffer grows");
         if envelope.to_clients.as_ref().is_some_and(ToClients::can_pile_up) {
             let size = envelope.encoded_len();
@@ -111,7 +110,7 @@ impl Link {
         self.probe = true;
     }
 
-    pub(super) fn backlog_bytes(&self) -> usize {
+    pub(crate) fn backlog_bytes(&self) -> usize {
         self.outgoing.len()
     }
 
@@ -120,7 +119,7 @@ impl Link {
         self.outgoing.len().saturating_sub(self.publication_bytes)
     }
 
-    pub(super) fn held_bytes(&self) -> u64 {
+    pub(crate) fn held_bytes(&self) -> u64 {
         (self.outgoing.len() + self.incoming.len()) as u64
     }
 
@@ -148,7 +147,7 @@ impl Link {
     }
 
     /// Returns the messages that the frame completes.
-    pub(super) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
+    pub(crate) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
         self.heard_at = now;
         self.acknowledge(frame.received);
         let known = self.received.checked_sub(frame.offset);
@@ -161,7 +160,7 @@ impl Link {
         std::iter::from_fn(|| self.next_message()).collect()
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.owes_frame |= self.received > self.reported;
         if self.in_flight > 0 {
             self.stalled_ticks += 1;
@@ -206,7 +205,7 @@ const RESEND_TICKS: u32 = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::message::Reply;
+    use crate::messages::Reply;
 
     #[test]
     fn messages_larger_than_the_window_arrive_once_although_frames_are_lost_and_repeated() {

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use triune_transport::Nanos;
 
-use crate::server::Server;
-use crate::server::calls::Stop;
+use super::Activity;
+use crate::api::progress::Stop;
+use crate::router::Router;
 use crate::{Command, Flags, Writer};
 
 pub(super) type Spikes = BTreeMap<&'static str, Series>;
@@ -17,10 +18,16 @@ pub(super) struct Series {
     ms_max: u64,
 }
 
-impl Server {
-    pub(in crate::server) fn latency(&mut self, name: &str, operands: &[&[u8]], out: &mut Writer) -> Result<(), Stop> {
+impl Activity {
+    pub(crate) fn latency(
+        &mut self,
+        router: &Router,
+        name: &str,
+        operands: &[&[u8]],
+        out: &mut Writer,
+    ) -> Result<(), Stop> {
         let is_named = |name: &str| operands.is_empty() || operands.contains(&name.as_bytes());
-        let spikes = &mut self.activity.spikes;
+        let spikes = &mut self.spikes;
         let named = spikes.iter().find(|(event, _)| is_named(event));
         match name {
             "latest" => {
@@ -41,12 +48,12 @@ impl Server {
             "graph" => {
                 let missing = || [b"ERR No samples available for event '", &*operands.concat(), b"'"].concat();
                 let (event, series) = named.ok_or_else(missing)?;
-                out.verbatim((series.summary(event) + &series.graph(self.time.day_ms() / 1000)).as_bytes());
+                out.verbatim((series.summary(event) + &series.graph(router.time.day_ms() / 1000)).as_bytes());
             }
             "reset" => out.count(spikes.extract_if(.., |event, _| is_named(event)).count()),
             "doctor" => {
                 let summaries: String = spikes.iter().map(|(event, series)| series.summary(event)).collect();
-                let advice = match self.settings.tuning.latency_threshold_ms {
+                let advice = match router.settings.tuning.latency_threshold_ms {
                     _ if !spikes.is_empty() => "SLOWLOG GET shows the commands.\n",
                     0 => "Monitoring is off. Turn it on with CONFIG SET latency-monitor-threshold <milliseconds>.\n",
                     _ => "No command has reached latency-monitor-threshold.\n",
@@ -58,13 +65,13 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn note_if_spike(&mut self, command: &Command, duration: Nanos) {
-        let (second, ms) = (self.time.day_ms() / 1000, duration.as_millis());
-        if !(1..=ms).contains(&self.settings.tuning.latency_threshold_ms) {
+    pub(super) fn note_if_spike(&mut self, router: &Router, command: &Command, duration: Nanos) {
+        let (second, ms) = (router.time.day_ms() / 1000, duration.as_millis());
+        if !(1..=ms).contains(&router.settings.tuning.latency_threshold_ms) {
             return;
         }
         let event = if command.flags.contains(Flags::FAST) { "fast-command" } else { "command" };
-        let Series { samples, ms_max } = self.activity.spikes.entry(event).or_default();
+        let Series { samples, ms_max } = self.spikes.entry(event).or_default();
         *ms_max = ms.max(*ms_max);
         match samples.back_mut() {
             Some([at, longest]) if *at == second => *longest = ms.max(*longest),
@@ -78,7 +85,7 @@ impl Server {
     fn write_histograms(&self, names: &[&[u8]], out: &mut Writer) {
         let is_named =
             |name: &str| names.is_empty() || names.iter().any(|arg| arg.eq_ignore_ascii_case(name.as_bytes()));
-        let mut rows = self.activity.statistics.by_name();
+        let mut rows = self.statistics.by_name();
         rows.retain(|name, row| row.calls > 0 && (is_named(name) || name.split('|').next().is_some_and(is_named)));
         out.map(rows.len());
         for (name, row) in rows {

@@ -18,13 +18,14 @@ use triune_transport::Nanos;
 use self::latency::Spikes;
 use self::slowlog::Slowlog;
 use self::statistics::Statistics;
+use super::Clients;
 use super::connection::Connection;
-use super::message::{Reply, Status};
-use super::{ConnectionId, Server};
-use crate::{Command, Parser};
+use super::progress::Stage;
+use crate::messages::{ConnectionId, Reply, Status};
+use crate::{Command, Parser, Protocol};
 
 #[derive(Debug, Default)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     pub(super) statistics: Statistics,
     pub(super) monitors: BTreeSet<ConnectionId>,
     slowlog: Slowlog,
@@ -33,7 +34,7 @@ pub(super) struct Activity {
 
 /// A command that has its reply.
 #[derive(Clone, Copy)]
-pub(super) struct Answered<'a> {
+pub(crate) struct Answered<'a> {
     pub(super) command: &'static Command,
     pub(super) args: &'a [&'a [u8]],
     /// The text of an error reply, without the leading `-`.
@@ -41,37 +42,26 @@ pub(super) struct Answered<'a> {
     pub(super) duration: Nanos,
 }
 
-/// How far a command has come at its client's member.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) enum Stage {
-    /// An error now is a rejection.
-    #[default]
-    Received,
-    Admitted(&'static Command),
-    /// It was recorded already, or `EXEC` will do that.
-    Recorded,
-}
-
-impl Server {
+impl Clients {
     /// Whether even short string commands must be recorded one by one.
     #[inline]
     pub(super) fn records_each_command(&self) -> bool {
-        !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.settings.tuning.slowlog_threshold_us)
+        !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.router.settings.tuning.slowlog_threshold_us)
     }
 
-    pub(super) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
+    pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
         let Answered { command, args, error, duration } = answered;
         if !self.activity.statistics.count(command, error, duration) {
             return;
         }
-        self.note_if_slow(conn, answered);
-        self.note_if_spike(command, duration);
+        self.activity.note_if_slow(&self.router, conn, answered);
+        self.activity.note_if_spike(&self.router, command, duration);
         self.show_to_monitors((conn.db, &conn.client.remote), command, args);
     }
 
     /// Records a command whose reply begins at `start` in the output.
     pub(super) fn record_reply(&mut self, conn: &Connection, args: &[&[u8]], start: usize, duration: Nanos) {
-        match (conn.progress.stage, error_at(&conn.output, start)) {
+        match (conn.pending.stage, error_at(&conn.output, start)) {
             (Stage::Admitted(command), error) => self.record(conn, Answered { command, args, error, duration }),
             (Stage::Received, Some(error)) => self.activity.statistics.reject(Command::lookup(args).ok(), error),
             _ => {}
@@ -80,16 +70,17 @@ impl Server {
 
     /// Records the first `count` commands of the input. Those that can be slow share the time of their batch.
     pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, reply: &Reply) {
-        let progress = &conn.progress;
-        if matches!(progress.stage, Stage::Recorded) {
+        let pending = &conn.pending;
+        if matches!(pending.stage, Stage::Recorded) {
             return;
         }
-        let total = progress.started_at.filter(|_| !progress.blocking).map_or(0, |at| self.time.now.since(at).0);
+        let total =
+            pending.started_at.filter(|_| !pending.is_blocking()).map_or(0, |at| self.router.time.now.since(at).0);
         let (mut parser, mut rest) = (Parser::default(), &*conn.input);
         for index in 0..count {
             let Ok(Some(args)) = parser.parse(rest) else { return };
             let Ok(command) = Command::lookup(&args) else { return };
-            let duration = Nanos(match progress.slow_commands.min(count) {
+            let duration = Nanos(match pending.slow_commands.min(count) {
                 0 => total / count as u64,
                 _ if command.is_quick() => 0,
                 slow => total / slow as u64,
@@ -99,6 +90,44 @@ impl Server {
             self.record(conn, Answered { command, args: &args, error, duration });
             rest = rest.split_at(args.consumed).1;
         }
+    }
+
+    /// The connection's line in `CLIENT LIST`.
+    pub(super) fn describe(&self, conn: &Connection) -> String {
+        let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
+        let seconds_since = |time| self.router.time.now.since(time).as_millis() / 1000;
+        let flags = [
+            self.activity.monitors.contains(&conn.id),
+            !subscriptions.is_empty(),
+            conn.multi.is_some(),
+            conn.is_blocked(),
+            conn.readonly,
+        ];
+        let flags: String = "OPxbr".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
+        let flags = flags + self.tracking.flags(conn);
+        let (qbuf, free) = (conn.input.len().max(conn.pending.input_bytes), conn.input.capacity() - conn.input.len());
+        let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());
+        format!(
+            "id={id} addr={remote} laddr={local} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
+             sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} qbuf-free={free} argv-mem=0 multi-mem={queued} \
+             rbs={rbs} rbp={rbs} obl=0 oll=0 omem={omem} tot-mem={total} events=r cmd={last_command} user={user} \
+             redir={redir} resp={resp} lib-name={library} lib-ver={library_version}\n",
+            id = conn.id.0,
+            remote = client.remote,
+            local = client.local,
+            age = seconds_since(conn.opened_at),
+            idle = seconds_since(conn.active_at),
+            flags = if flags.is_empty() { "N" } else { &flags },
+            sub = subscriptions.channels.len(),
+            psub = subscriptions.patterns.len(),
+            ssub = subscriptions.shards.len(),
+            multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
+            total = size_of::<Connection>() as u64 + conn.counted_bytes,
+            omem = conn.output.len(),
+            user = conn.user(),
+            redir = self.tracking.redirection(conn),
+            resp = if conn.protocol == Protocol::Resp3 { 3 } else { 2 },
+        )
     }
 }
 

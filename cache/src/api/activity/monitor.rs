@@ -1,14 +1,15 @@
 //! `MONITOR`.
 
 use super::redacted;
-use crate::server::calls::Stop;
-use crate::server::commands::pubsub::SUBSCRIBER_BYTES_MAX;
-use crate::server::connection::Connection;
-use crate::server::{Effect, Flow, Server};
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
+use crate::api::{Clients, SUBSCRIBER_BYTES_MAX};
+use crate::messages::Flow;
+use crate::owner::Effect;
 use crate::{Command, Flags};
 
-impl Server {
-    pub(in crate::server) fn monitor(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+impl Clients {
+    pub(crate) fn monitor(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         if conn.multi.is_some() {
             return Err("ERR MONITOR isn't allowed for DENY BLOCKING client".into());
         }
@@ -19,25 +20,25 @@ impl Server {
     }
 
     /// `origin` is the database, and the client's address or `lua`.
-    pub(in crate::server) fn show_to_monitors(&mut self, origin: (u8, &str), command: &Command, args: &[&[u8]]) {
+    pub(crate) fn show_to_monitors(&mut self, origin: (u8, &str), command: &Command, args: &[&[u8]]) {
         if self.activity.monitors.is_empty() || command.flags.contains(Flags::ADMIN) {
             return;
         }
-        let ((db, client), ms) = (origin, self.time.day_ms());
+        let ((db, client), ms) = (origin, self.router.time.day_ms());
         let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
         redacted(command, args).for_each(|arg| quote(arg, &mut line));
         line.extend(b"\r\n");
         for id in self.activity.monitors.clone() {
-            self.with_connection(id, |server, conn| {
+            self.with_connection(id, |clients, conn| {
                 if conn.output.len() + line.len() > SUBSCRIBER_BYTES_MAX {
-                    server.counters.overflows += 1;
-                    return server.close(conn, Flow::Abort);
+                    clients.counters.overflows += 1;
+                    return clients.close(conn, Flow::Abort);
                 }
                 if !Command::find(b"monitor").is_some_and(|monitor| conn.may_run(monitor, &[b"monitor"])) {
-                    return server.close(conn, Flow::Finish);
+                    return clients.close(conn, Flow::Finish);
                 }
                 if conn.output.is_empty() {
-                    server.effects.push(Effect::Wake(id));
+                    clients.router.effects.push(Effect::Wake(id));
                 }
                 conn.output.extend_from_slice(&line);
             });

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use super::{Answered, redacted};
-use crate::server::Server;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
+use super::{Activity, Answered, redacted};
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
+use crate::router::Router;
 use crate::{Flags, Protocol, Writer, parse_int};
 
 #[derive(Debug, Default)]
@@ -15,10 +15,16 @@ pub(super) struct Slowlog {
     next_id: i64,
 }
 
-impl Server {
-    pub(in crate::server) fn slowlog(&mut self, name: &str, operands: &[&[u8]], out: &mut Writer) -> Result<(), Stop> {
-        let entries = &mut self.activity.slowlog.entries;
-        entries.truncate(self.settings.tuning.slowlog_entries_max);
+impl Activity {
+    pub(crate) fn slowlog(
+        &mut self,
+        router: &Router,
+        name: &str,
+        operands: &[&[u8]],
+        out: &mut Writer,
+    ) -> Result<(), Stop> {
+        let entries = &mut self.slowlog.entries;
+        entries.truncate(router.settings.tuning.slowlog_entries_max);
         match (name, operands) {
             ("len", _) => out.count(entries.len()),
             ("reset", _) => {
@@ -37,17 +43,22 @@ impl Server {
         Ok(())
     }
 
-    pub(super) fn note_if_slow(&mut self, conn: &Connection, Answered { command, args, duration, .. }: Answered<'_>) {
-        let (tuning, us) = (&self.settings.tuning, (duration.0 / 1000).cast_signed());
+    pub(super) fn note_if_slow(
+        &mut self,
+        router: &Router,
+        conn: &Connection,
+        Answered { command, args, duration, .. }: Answered<'_>,
+    ) {
+        let (tuning, us) = (&router.settings.tuning, (duration.0 / 1000).cast_signed());
         // The commands of a transaction are not timed one by one, so a slow `EXEC` stands for them.
         let is_skipped = command.flags.contains(Flags::SKIP_SLOWLOG) && tuning.slowlog_threshold_us == 0;
         if !(0..=us).contains(&tuning.slowlog_threshold_us) || is_skipped {
             return;
         }
-        let (Slowlog { entries, next_id }, mut entry) = (&mut self.activity.slowlog, Vec::new());
+        let (Slowlog { entries, next_id }, mut entry) = (&mut self.slowlog, Vec::new());
         let out = &mut Writer::new(&mut entry, Protocol::Resp2);
         out.array(6);
-        [*next_id, (self.time.day_ms() / 1000).cast_signed(), us].into_iter().for_each(|number| out.int(number));
+        [*next_id, (router.time.day_ms() / 1000).cast_signed(), us].into_iter().for_each(|number| out.int(number));
         out.array(args.len().min(ARGS_MAX));
         for (at, arg) in redacted(command, args).take(ARGS_MAX).enumerate() {
             match arg.split_at_checked(ARG_BYTES_MAX) {

@@ -6,17 +6,17 @@ use std::ptr;
 use triune_transport::Nanos;
 
 use crate::Command;
-use crate::server::scripts::Tally;
+use crate::messages::Tally;
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct Statistics {
+pub(crate) struct Statistics {
     /// Sorted by the address of the command.
     rows: Vec<(&'static Command, Box<Row>)>,
     /// Calls whose duration is not known yet. Each command is listed once.
     tallies: Vec<(&'static Command, u64)>,
     /// By the first word of the reply.
     errors: BTreeMap<String, u64>,
-    pub(in crate::server) error_replies: u64,
+    pub(crate) error_replies: u64,
 }
 
 #[derive(Debug, Default)]
@@ -32,18 +32,18 @@ pub(super) struct Row {
 impl Statistics {
     /// Counts a successful call. [`Self::share_time`] must follow.
     #[inline]
-    pub(in crate::server) fn tally(&mut self, command: &'static Command) {
+    pub(crate) fn tally(&mut self, command: &'static Command) {
         match self.tallies.iter_mut().find(|(listed, _)| ptr::eq(*listed, command)) {
             Some((_, calls)) => *calls += 1,
             None => self.tallies.push((command, 1)),
         }
     }
 
-    pub(in crate::server) fn has_tallies(&self) -> bool {
+    pub(crate) fn has_tallies(&self) -> bool {
         !self.tallies.is_empty()
     }
 
-    pub(in crate::server) fn share_time(&mut self, time: Nanos) {
+    pub(crate) fn share_time(&mut self, time: Nanos) {
         let all: u64 = self.tallies.iter().map(|(_, calls)| calls).sum();
         while let Some((command, calls)) = self.tallies.pop() {
             self.row(command).add(calls, Nanos(time.0 / all));
@@ -51,7 +51,7 @@ impl Statistics {
     }
 
     /// Returns false if the error means that the command did not run.
-    pub(in crate::server) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
+    pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
             // A script passes on the errors of its commands.
             let is_from_script = command.is_scripting() && code(error) == "OOM";
@@ -66,7 +66,7 @@ impl Statistics {
         true
     }
 
-    pub(in crate::server) fn reject(&mut self, command: Option<&'static Command>, error: &[u8]) {
+    pub(crate) fn reject(&mut self, command: Option<&'static Command>, error: &[u8]) {
         self.count_error(error, 1);
         if let Some(command) = command {
             self.row(command).rejected += 1;
@@ -74,7 +74,7 @@ impl Statistics {
     }
 
     /// Adds commands that scripts have called.
-    pub(in crate::server) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
+    pub(crate) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
         let errors = if tally.code.is_empty() { 0 } else { tally.calls };
         if errors > tally.returned {
             // A code counts as one only if a space follows it.
@@ -90,7 +90,7 @@ impl Statistics {
         }
     }
 
-    pub(in crate::server) fn command_lines(&self) -> String {
+    pub(crate) fn command_lines(&self) -> String {
         let line = |(name, Row { calls, total, rejected, failed, .. }): (_, &Row)| {
             let (us, each) = (total.0 / 1000, total.0 as f64 / 1000.0 / (*calls).max(1) as f64);
             format!(
@@ -101,11 +101,11 @@ impl Statistics {
         self.by_name().into_iter().map(line).collect()
     }
 
-    pub(in crate::server) fn error_lines(&self) -> String {
+    pub(crate) fn error_lines(&self) -> String {
         self.errors.iter().map(|(code, count)| format!("errorstat_{code}:count={count}\r\n")).collect()
     }
 
-    pub(in crate::server) fn percentile_lines(&self) -> String {
+    pub(crate) fn percentile_lines(&self) -> String {
         let line = |(name, row): (_, &Row)| {
             let at = |permille| Some(row.cumulative().find(|(_, calls)| calls * 1000 >= row.calls * permille)?.0);
             let (p50, p99, p999) = (at(500)?, at(990)?, at(999)?);

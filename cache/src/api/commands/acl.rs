@@ -1,120 +1,129 @@
 //! `ACL`. Users belong to the whole cluster, so changes go through the embedder.
 
-use super::{SYNTAX, integer, printable, text_field};
-use crate::acl::{DEFAULT_USER, Denial, Selector, Update, User};
+use super::{SYNTAX, integer, text_field};
+use crate::acl::{DEFAULT_USER, Denial, Selector, Update, User, Users};
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::login::Login;
+use crate::api::progress::Stop;
 use crate::command::Category;
-use crate::server::access::Login;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::{Server, UserRequest, UserResult};
+use crate::error::printable;
+use crate::messages::{UserRequest, UserResult};
 use crate::{Command, Writer};
 
-impl Server {
-    pub(super) fn acl(&mut self, conn: &mut Connection, subcommand: &str, operands: &[&[u8]]) -> Result<(), Stop> {
-        match (subcommand, operands) {
-            ("setuser", [name, modifiers @ ..]) => {
-                // The modifiers may be invalid for the user that they have produced.
-                if !matches!(conn.progress.from_users, Some(UserResult::Changed(_))) {
-                    let update = Box::new(Update::parse(&self.users, name, modifiers)?);
-                    self.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
-                }
-                conn.reply().ok();
+pub(super) fn run(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<(), Stop> {
+    match (subcommand, operands) {
+        ("setuser", [name, modifiers @ ..]) => {
+            // The modifiers may be invalid for the user that they have produced.
+            if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
+                let update = Box::new(Update::parse(&clients.users, name, modifiers)?);
+                clients.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
             }
-            ("deluser", names) => self.delete_users(conn, names)?,
-            ("getuser", [name]) => conn.reply().or_null(self.users.get(name), |out, user| self.write_user(user, out)),
-            ("list", _) => conn.reply().bulks(self.users.by_name.values().map(|user| self.user_line(user))),
-            ("users", _) => conn.reply().bulks(self.users.by_name.keys()),
-            ("whoami", _) => {
-                let name = conn.user().to_owned();
-                conn.reply().bulk(name.as_bytes());
-            }
-            ("cat", []) => conn.reply().bulks(Category::ALL.map(Category::bare_name)),
-            ("cat", [name]) => {
-                let category = Category::find(name).ok_or(format!("ERR Unknown category '{}'", printable(name)))?;
-                let commands = Command::rows().filter(|command| category.contains(command));
-                conn.reply().bulks(commands.map(|command| command.name).collect::<Vec<_>>());
-            }
-            ("dryrun", [name, args @ ..]) => self.dry_run(name, args, &mut conn.reply())?,
-            ("genpass", []) => self.generate_password(conn, 256)?,
-            ("genpass", [bits]) => self.generate_password(conn, integer(bits)?)?,
-            ("log", [] | [_]) => self.acl_log(operands.first().copied(), &mut conn.reply())?,
-            ("load" | "save", _) => return Err(NO_FILE.into()),
-            _ => {
-                let error = "ERR unknown subcommand or wrong number of arguments";
-                return Err(format!("{error} for '{subcommand}'. Try ACL HELP.").into());
-            }
+            conn.reply().ok();
         }
-        Ok(())
-    }
-
-    fn delete_users(&mut self, conn: &mut Connection, names: &[&[u8]]) -> Result<(), Stop> {
-        if names.contains(&DEFAULT_USER.as_bytes()) {
-            return Err("ERR The 'default' user cannot be removed".into());
+        ("deluser", names) => delete_users(clients, conn, names)?,
+        ("getuser", [name]) => {
+            conn.reply().or_null(clients.users.get(name), |out, user| write_user(&clients.users, user, out))
         }
-        let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
-        let request = UserRequest::Delete { names, by: conn.proven_user() };
-        let UserResult::Changed(count) = self.ask_users(conn, request)? else {
-            unreachable!("the result belongs to another request")
-        };
-        conn.reply().count(count);
-        Ok(())
-    }
-
-    fn generate_password(&mut self, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
-        let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
-        let UserResult::Random(bytes) = self.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
-            unreachable!("the result belongs to another request")
-        };
-        conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());
-        Ok(())
-    }
-
-    fn dry_run(&self, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
-        let user = self.users.get(name).ok_or(format!("ERR User '{}' not found", printable(name)))?;
-        let first = args.first().ok_or(SYNTAX)?;
-        Command::lookup(args).or(Err(format!("ERR Command '{}' not found", printable(first))))?;
-        let command = Command::resolve(args)?;
-        let action: [&[u8]; 3] = match Login::new(&self.users, user, true).check(command, args) {
-            Ok(()) => {
-                out.ok();
-                return Ok(());
-            }
-            Err(Denial::Command) => [b"run the '", command.name.as_bytes(), b"' command"],
-            Err(Denial::Key(_, key)) => [b"access the '", key, b"' key"],
-            Err(Denial::Channel(_, channel)) => [b"access the '", channel, b"' channel"],
-            Err(Denial::SortOption(option)) => [b"use the '", option.as_bytes(), b"' option"],
-        };
-        out.bulk(&[b"This user has no permissions to ", action.concat().as_slice()].concat());
-        Ok(())
-    }
-
-    fn write_user(&self, user: &User, out: &mut Writer<'_>) {
-        let flags = self.user_flags(user);
-        out.map(6);
-        out.bulk(b"flags");
-        out.set(flags.len());
-        flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
-        out.bulk(b"passwords");
-        out.bulks(vec![HIDDEN_HASH; user.passwords]);
-        write_selector(&user.rules.get().main, out);
-        out.bulk(b"selectors");
-        out.array(user.rules.get().others.len());
-        for selector in &user.rules.get().others {
-            out.map(3);
-            write_selector(selector, out);
+        ("list", _) => conn.reply().bulks(clients.users.by_name.values().map(|user| user_line(&clients.users, user))),
+        ("users", _) => conn.reply().bulks(clients.users.by_name.keys()),
+        ("whoami", _) => {
+            let name = conn.user().to_owned();
+            conn.reply().bulk(name.as_bytes());
+        }
+        ("cat", []) => conn.reply().bulks(Category::ALL.map(Category::bare_name)),
+        ("cat", [name]) => {
+            let category = Category::find(name).ok_or(format!("ERR Unknown category '{}'", printable(name)))?;
+            let commands = Command::rows().filter(|command| category.contains(command));
+            conn.reply().bulks(commands.map(|command| command.name).collect::<Vec<_>>());
+        }
+        ("dryrun", [name, args @ ..]) => dry_run(&clients.users, name, args, &mut conn.reply())?,
+        ("genpass", []) => generate_password(clients, conn, 256)?,
+        ("genpass", [bits]) => generate_password(clients, conn, integer(bits)?)?,
+        ("log", [] | [_]) => {
+            clients.acl_log.run(operands.first().copied(), clients.router.time.now, &mut conn.reply())?
+        }
+        ("load" | "save", _) => return Err(NO_FILE.into()),
+        _ => {
+            let error = "ERR unknown subcommand or wrong number of arguments";
+            return Err(format!("{error} for '{subcommand}'. Try ACL HELP.").into());
         }
     }
+    Ok(())
+}
 
-    fn user_line(&self, user: &User) -> String {
-        let (flags, passwords) = (self.user_flags(user).join(" "), format!(" #{HIDDEN_HASH}").repeat(user.passwords));
-        let others: String = user.rules.get().others.iter().map(|selector| format!(" ({selector})")).collect();
-        format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.get().main)
+fn delete_users(clients: &mut Clients, conn: &mut Connection, names: &[&[u8]]) -> Result<(), Stop> {
+    if names.contains(&DEFAULT_USER.as_bytes()) {
+        return Err("ERR The 'default' user cannot be removed".into());
     }
+    let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
+    let request = UserRequest::Delete { names, by: conn.proven_user() };
+    let UserResult::Changed(count) = clients.ask_users(conn, request)? else {
+        unreachable!("the result belongs to another request")
+    };
+    conn.reply().count(count);
+    Ok(())
+}
 
-    fn user_flags(&self, user: &User) -> Vec<&'static str> {
-        let nopass = (!self.users.needs_password(user)).then_some("nopass");
-        [if user.enabled { "on" } else { "off" }].into_iter().chain(nopass).collect()
+fn generate_password(clients: &mut Clients, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
+    let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
+    let UserResult::Random(bytes) = clients.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
+        unreachable!("the result belongs to another request")
+    };
+    conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());
+    Ok(())
+}
+
+fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
+    let user = users.get(name).ok_or(format!("ERR User '{}' not found", printable(name)))?;
+    let first = args.first().ok_or(SYNTAX)?;
+    Command::lookup(args).or(Err(format!("ERR Command '{}' not found", printable(first))))?;
+    let command = Command::resolve(args)?;
+    let action: [&[u8]; 3] = match Login::new(users, user, true).check(command, args) {
+        Ok(()) => {
+            out.ok();
+            return Ok(());
+        }
+        Err(Denial::Command) => [b"run the '", command.name.as_bytes(), b"' command"],
+        Err(Denial::Key(_, key)) => [b"access the '", key, b"' key"],
+        Err(Denial::Channel(_, channel)) => [b"access the '", channel, b"' channel"],
+        Err(Denial::SortOption(option)) => [b"use the '", option.as_bytes(), b"' option"],
+    };
+    out.bulk(&[b"This user has no permissions to ", action.concat().as_slice()].concat());
+    Ok(())
+}
+
+fn write_user(users: &Users, user: &User, out: &mut Writer<'_>) {
+    let flags = user_flags(users, user);
+    out.map(6);
+    out.bulk(b"flags");
+    out.set(flags.len());
+    flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
+    out.bulk(b"passwords");
+    out.bulks(vec![HIDDEN_HASH; user.passwords]);
+    write_selector(&user.rules.get().main, out);
+    out.bulk(b"selectors");
+    out.array(user.rules.get().others.len());
+    for selector in &user.rules.get().others {
+        out.map(3);
+        write_selector(selector, out);
     }
+}
+
+fn user_line(users: &Users, user: &User) -> String {
+    let (flags, passwords) = (user_flags(users, user).join(" "), format!(" #{HIDDEN_HASH}").repeat(user.passwords));
+    let others: String = user.rules.get().others.iter().map(|selector| format!(" ({selector})")).collect();
+    format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.get().main)
+}
+
+fn user_flags(users: &Users, user: &User) -> Vec<&'static str> {
+    let nopass = (!users.needs_password(user)).then_some("nopass");
+    [if user.enabled { "on" } else { "off" }].into_iter().chain(nopass).collect()
 }
 
 fn write_selector(selector: &Selector, out: &mut Writer<'_>) {

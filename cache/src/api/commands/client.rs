@@ -1,11 +1,14 @@
 //! `CLIENT`. It sees the connections of this member only.
 
-use super::{SYNTAX, keyword, printable};
+use super::{SYNTAX, keyword};
 use crate::acl::Users;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::{Flow, Server};
-use crate::{Protocol, parse_int};
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
+use crate::api::tracking::{resume_tracking, set_tracking};
+use crate::error::printable;
+use crate::messages::Flow;
+use crate::parse_int;
 
 /// A condition of `CLIENT LIST` or `CLIENT KILL`.
 enum Filter<'a> {
@@ -17,124 +20,90 @@ enum Filter<'a> {
     User(&'a [u8]),
 }
 
-impl Server {
-    pub(super) fn client(&mut self, conn: &mut Connection, subcommand: &str, operands: &[&[u8]]) -> Result<(), Stop> {
-        let id = conn.id.0;
-        match (subcommand, operands) {
-            ("id", _) => conn.reply().int(id.cast_signed()),
-            ("getname", _) => {
-                let name = conn.name.clone();
-                conn.reply().optional((!name.is_empty()).then_some(name.as_bytes()));
-            }
-            ("setname", [name]) => {
-                conn.name = client_name("Client names", name)?;
-                conn.reply().ok();
-            }
-            ("setinfo", [attribute, value]) => {
-                let field = match keyword(attribute).as_str() {
-                    "lib-name" => &mut conn.library,
-                    "lib-ver" => &mut conn.library_version,
-                    _ => return Err(format!("ERR Unrecognized option '{}'", printable(attribute)).into()),
-                };
-                *field = client_name(&printable(attribute), value)?;
-                conn.reply().ok();
-            }
-            ("tracking", [switch, options @ ..]) => self.set_tracking(conn, switch, options)?,
-            ("caching", [answer]) => self.set_caching(conn, answer)?,
-            ("trackinginfo", _) => self.describe_tracking(conn),
-            ("resume", _) => self.resume_tracking(conn, operands)?,
-            ("getredir", _) => {
-                let id = self.redirection(conn);
-                conn.reply().int(id);
-            }
-            ("reply", [mode]) => conn.set_reply_mode(mode)?,
-            ("pause", [ms]) => self.pause_clients(conn, ms, b"all")?,
-            ("pause", [ms, mode]) => self.pause_clients(conn, ms, mode)?,
-            ("unpause", _) => {
-                self.end_pause();
-                conn.reply().ok();
-            }
-            ("unblock", [id]) => self.unblock_client(conn, id, b"timeout")?,
-            ("unblock", [id, reason]) => self.unblock_client(conn, id, reason)?,
-            ("info", _) => self.list(conn, &[Filter::Ids(vec![id])]),
-            ("list", []) => self.list(conn, &[]),
-            ("list", [option, name]) if keyword(option) == "type" => self.list(conn, &[Filter::of_type(name)?]),
-            ("list", [option, ids @ ..]) if keyword(option) == "id" && !ids.is_empty() => {
-                self.list(conn, &[Filter::of_ids(ids).ok_or("ERR Invalid client ID")?]);
-            }
-            ("kill", [addr]) => match self.kill(conn, &[Filter::Remote(addr)]) {
-                0 => return Err("ERR No such client".into()),
-                _ => conn.reply().ok(),
-            },
-            ("kill", _) => {
-                let count = self.kill(conn, &kill_filters(&self.users, id, operands)?);
-                conn.reply().count(count);
-            }
-            _ => return Err(SYNTAX.into()),
+pub(super) fn run(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<(), Stop> {
+    let id = conn.id.0;
+    match (subcommand, operands) {
+        ("id", _) => conn.reply().int(id.cast_signed()),
+        ("getname", _) => {
+            let name = conn.name.clone();
+            conn.reply().optional((!name.is_empty()).then_some(name.as_bytes()));
         }
-        Ok(())
-    }
-
-    fn select_clients<'a>(&'a self, conn: &'a Connection, filters: &[Filter<'_>]) -> Vec<&'a Connection> {
-        let mut selected: Vec<_> = self.other_connections().chain([conn]).collect();
-        selected.retain(|conn| filters.iter().all(|filter| filter.matches(conn)));
-        selected.sort_by_key(|conn| conn.id);
-        selected
-    }
-
-    fn list(&self, conn: &mut Connection, filters: &[Filter<'_>]) {
-        let text: String = self.select_clients(conn, filters).into_iter().map(|conn| self.describe(conn)).collect();
-        conn.reply().verbatim(text.as_bytes());
-    }
-
-    fn kill(&mut self, conn: &mut Connection, filters: &[Filter<'_>]) -> usize {
-        let ids: Vec<_> = self.select_clients(conn, filters).into_iter().map(|conn| conn.id).collect();
-        for id in &ids {
-            if *id == conn.id {
-                self.close(conn, Flow::Finish);
-            } else {
-                self.with_connection(*id, |server, other| server.close(other, Flow::Abort));
-            }
+        ("setname", [name]) => {
+            conn.name = client_name("Client names", name)?;
+            conn.reply().ok();
         }
-        ids.len()
+        ("setinfo", [attribute, value]) => {
+            let field = match keyword(attribute).as_str() {
+                "lib-name" => &mut conn.library,
+                "lib-ver" => &mut conn.library_version,
+                _ => return Err(format!("ERR Unrecognized option '{}'", printable(attribute)).into()),
+            };
+            *field = client_name(&printable(attribute), value)?;
+            conn.reply().ok();
+        }
+        ("tracking", [switch, options @ ..]) => set_tracking(clients, conn, switch, options)?,
+        ("caching", [answer]) => clients.tracking.set_caching(conn, answer)?,
+        ("trackinginfo", _) => clients.tracking.describe(conn),
+        ("resume", _) => resume_tracking(clients, conn, operands)?,
+        ("getredir", _) => {
+            let id = clients.tracking.redirection(conn);
+            conn.reply().int(id);
+        }
+        ("reply", [mode]) => conn.set_reply_mode(mode)?,
+        ("pause", [ms]) => clients.pause_clients(conn, ms, b"all")?,
+        ("pause", [ms, mode]) => clients.pause_clients(conn, ms, mode)?,
+        ("unpause", _) => {
+            clients.end_pause();
+            conn.reply().ok();
+        }
+        ("unblock", [id]) => clients.unblock_client(conn, id, b"timeout")?,
+        ("unblock", [id, reason]) => clients.unblock_client(conn, id, reason)?,
+        ("info", _) => list(clients, conn, &[Filter::Ids(vec![id])]),
+        ("list", []) => list(clients, conn, &[]),
+        ("list", [option, name]) if keyword(option) == "type" => list(clients, conn, &[Filter::of_type(name)?]),
+        ("list", [option, ids @ ..]) if keyword(option) == "id" && !ids.is_empty() => {
+            list(clients, conn, &[Filter::of_ids(ids).ok_or("ERR Invalid client ID")?]);
+        }
+        ("kill", [addr]) => match kill(clients, conn, &[Filter::Remote(addr)]) {
+            0 => return Err("ERR No such client".into()),
+            _ => conn.reply().ok(),
+        },
+        ("kill", _) => {
+            let count = kill(clients, conn, &kill_filters(&clients.users, id, operands)?);
+            conn.reply().count(count);
+        }
+        _ => return Err(SYNTAX.into()),
     }
+    Ok(())
+}
 
-    pub(super) fn describe(&self, conn: &Connection) -> String {
-        let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
-        let seconds_since = |time| self.time.now.since(time).as_millis() / 1000;
-        let flags = [
-            self.activity.monitors.contains(&conn.id),
-            !subscriptions.is_empty(),
-            conn.multi.is_some(),
-            conn.is_blocked(),
-            conn.readonly,
-        ];
-        let flags: String = "OPxbr".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
-        let flags = flags + self.tracking_flags(conn);
-        let (qbuf, free) = (conn.input.len().max(conn.progress.input_bytes), conn.input.capacity() - conn.input.len());
-        let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());
-        format!(
-            "id={id} addr={remote} laddr={local} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
-             sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} qbuf-free={free} argv-mem=0 multi-mem={queued} \
-             rbs={rbs} rbp={rbs} obl=0 oll=0 omem={omem} tot-mem={total} events=r cmd={last_command} user={user} \
-             redir={redir} resp={resp} lib-name={library} lib-ver={library_version}\n",
-            id = conn.id.0,
-            remote = client.remote,
-            local = client.local,
-            age = seconds_since(conn.opened_at),
-            idle = seconds_since(conn.active_at),
-            flags = if flags.is_empty() { "N" } else { &flags },
-            sub = subscriptions.channels.len(),
-            psub = subscriptions.patterns.len(),
-            ssub = subscriptions.shards.len(),
-            multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
-            total = size_of::<Connection>() as u64 + conn.counted_bytes,
-            omem = conn.output.len(),
-            user = conn.user(),
-            redir = self.redirection(conn),
-            resp = if conn.protocol == Protocol::Resp3 { 3 } else { 2 },
-        )
+fn select_clients<'a>(clients: &'a Clients, conn: &'a Connection, filters: &[Filter<'_>]) -> Vec<&'a Connection> {
+    let mut selected: Vec<_> = clients.other_connections().chain([conn]).collect();
+    selected.retain(|conn| filters.iter().all(|filter| filter.matches(conn)));
+    selected.sort_by_key(|conn| conn.id);
+    selected
+}
+
+fn list(clients: &Clients, conn: &mut Connection, filters: &[Filter<'_>]) {
+    let text: String = select_clients(clients, conn, filters).into_iter().map(|conn| clients.describe(conn)).collect();
+    conn.reply().verbatim(text.as_bytes());
+}
+
+fn kill(clients: &mut Clients, conn: &mut Connection, filters: &[Filter<'_>]) -> usize {
+    let ids: Vec<_> = select_clients(clients, conn, filters).into_iter().map(|conn| conn.id).collect();
+    for id in &ids {
+        if *id == conn.id {
+            clients.close(conn, Flow::Finish);
+        } else {
+            clients.with_connection(*id, |clients, other| clients.close(other, Flow::Abort));
+        }
     }
+    ids.len()
 }
 
 impl Filter<'_> {

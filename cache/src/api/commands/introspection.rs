@@ -1,7 +1,7 @@
 //! `COMMAND` and the `HELP` subcommands, answered from the command table.
 
 use super::{SYNTAX, keyword, text_field};
-use crate::server::calls::Stop;
+use crate::api::progress::Stop;
 use crate::{Command, Flags, Writer, glob_match};
 
 pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {

@@ -1,55 +1,65 @@
 //! The commands that the member of the connection answers, one family in each file.
+//!
+//! As in `families/`, a command is a function. It gets [`Clients`], or the part of it that it needs.
 
 mod acl;
-pub(super) mod acl_log;
+mod acl_log;
 mod client;
-pub(super) mod cluster;
-pub(super) mod control;
+mod cluster;
+mod config;
+mod control;
 mod info;
 mod introspection;
 mod multi;
-#[path = "../pubsub.rs"]
-pub(super) mod pubsub;
 mod sentinel;
-pub(super) mod session;
+mod session;
 mod spanning;
 
-use super::calls::Stop;
+pub(crate) use self::acl_log::{AclLog, Refusal};
+pub(crate) use self::config::Assignments;
+pub(crate) use self::control::Pause;
+pub(crate) use self::info::Figures;
+pub(crate) use self::spanning::{flush_all, run_spanning};
+use super::Clients;
 use super::connection::Connection;
-use super::interests::Kind;
-use super::{Mode, Server};
+use super::progress::Stop;
+use crate::error::printable;
+use crate::messages::{Kind, Mode};
 use crate::{Command, Writer, parse_int};
 
-impl Server {
-    pub(super) fn run_here(&mut self, conn: &mut Connection, command: &Command, args: &[&[u8]]) -> Result<(), Stop> {
-        let (name, subcommand) = command.name.split_once('|').unwrap_or((command.name, ""));
-        let operands = args.get(if subcommand.is_empty() { 1 } else { 2 }..).unwrap_or_default();
-        match name {
-            "cluster" | "asking" | "readonly" | "readwrite" if conn.client.mode == Mode::Standalone => {
-                Err("ERR This instance has cluster support disabled".into())
-            }
-            _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
-            "acl" => self.acl(conn, subcommand, operands),
-            "client" => self.client(conn, subcommand, operands),
-            "cluster" => self.cluster(conn, subcommand, operands),
-            "command" => introspection::command(subcommand, operands, &mut conn.reply()),
-            "config" => self.config(conn, subcommand, operands),
-            "latency" => self.latency(subcommand, operands, &mut conn.reply()),
-            "memory" => self.describe_memory(conn, subcommand),
-            "monitor" => self.monitor(conn),
-            "slowlog" => self.slowlog(subcommand, operands, &mut conn.reply()),
-            "info" => self.info(conn, operands),
-            "role" => self.role(conn.client.mode, &mut conn.reply()),
-            "sentinel" => self.sentinel(subcommand, operands, &mut conn.reply()),
-            "multi" => multi::begin(conn),
-            "exec" => self.exec(conn),
-            "discard" => multi::discard(conn),
-            "watch" => self.watch(conn, operands),
-            "subscribe" | "unsubscribe" => self.change_subscriptions(conn, name, Kind::Channel, operands),
-            "psubscribe" | "punsubscribe" => self.change_subscriptions(conn, name, Kind::Pattern, operands),
-            "ssubscribe" | "sunsubscribe" => self.change_subscriptions(conn, name, Kind::Shard, operands),
-            _ => self.session(conn, name, operands),
+pub(super) fn run_here(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<(), Stop> {
+    let (name, subcommand) = command.name.split_once('|').unwrap_or((command.name, ""));
+    let operands = args.get(if subcommand.is_empty() { 1 } else { 2 }..).unwrap_or_default();
+    match name {
+        "cluster" | "asking" | "readonly" | "readwrite" if conn.client.mode == Mode::Standalone => {
+            Err("ERR This instance has cluster support disabled".into())
         }
+        _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+        "acl" => acl::run(clients, conn, subcommand, operands),
+        "client" => client::run(clients, conn, subcommand, operands),
+        "cluster" => cluster::run(&clients.router, conn, subcommand, operands),
+        "command" => introspection::command(subcommand, operands, &mut conn.reply()),
+        "config" => config::run(clients, conn, subcommand, operands),
+        "latency" => clients.activity.latency(&clients.router, subcommand, operands, &mut conn.reply()),
+        "memory" => info::describe_memory(clients, conn, subcommand),
+        "monitor" => clients.monitor(conn),
+        "slowlog" => clients.activity.slowlog(&clients.router, subcommand, operands, &mut conn.reply()),
+        "info" => info::run(clients, conn, operands),
+        "role" => sentinel::role(&clients.router, conn.client.mode, &mut conn.reply()),
+        "sentinel" => sentinel::run(&clients.router, subcommand, operands, &mut conn.reply()),
+        "multi" => multi::begin(conn),
+        "exec" => multi::exec(clients, conn),
+        "discard" => multi::discard(conn),
+        "watch" => multi::watch(clients, conn, operands),
+        "subscribe" | "unsubscribe" => clients.change_subscriptions(conn, name, Kind::Channel, operands),
+        "psubscribe" | "punsubscribe" => clients.change_subscriptions(conn, name, Kind::Pattern, operands),
+        "ssubscribe" | "sunsubscribe" => clients.change_subscriptions(conn, name, Kind::Shard, operands),
+        _ => session::run(clients, conn, name, operands),
     }
 }
 
@@ -66,11 +76,6 @@ fn integer_field(out: &mut Writer<'_>, name: &str, value: i64) {
 
 fn integer(text: &[u8]) -> Result<i64, &'static str> {
     parse_int(text).ok_or("ERR value is not an integer or out of range")
-}
-
-/// Makes a client's argument fit for an error message.
-pub(super) fn printable(arg: &[u8]) -> String {
-    String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
 /// Normalizes an option for matching.

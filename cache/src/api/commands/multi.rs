@@ -10,16 +10,15 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::session::database;
+use super::run_here;
 use crate::acl::Denial;
+use crate::api::Clients;
+use crate::api::activity::{Answered, error_at};
+use crate::api::connection::{Connection, Multi};
+use crate::api::progress::Stop;
+use crate::api::route::{Route, common, group_of_keys, has_effect};
+use crate::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::partition::SlotMap;
-use crate::server::activity::{Answered, error_at};
-use crate::server::calls::Stop;
-use crate::server::connection::{Connection, Multi};
-use crate::server::dispatch::{Route, has_effect};
-use crate::server::message::{Action, Reply, Status};
-use crate::server::shard::{FIRST, common, group_of_keys};
-use crate::server::{DurableRequest, Flow, Mode, Server};
 use crate::{Batch, Class, Command, Watch, encode_request, slot};
 
 /// A transaction divided by class.
@@ -64,14 +63,14 @@ pub(super) fn discard(conn: &mut Connection) -> Result<(), Stop> {
 
 impl Connection {
     /// Ends the transaction because `EXEC` itself was rejected, and returns the error.
-    pub(in crate::server) fn abort_multi(&mut self, reason: &str) -> Stop {
+    pub(crate) fn abort_multi(&mut self, reason: &str) -> Stop {
         self.multi = None;
         self.unwatch();
         discarded(reason.into())
     }
 
     /// Returns false if the command must run now.
-    pub(in crate::server) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
+    pub(crate) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
         let Some(multi) = &mut self.multi else { return false };
         if matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset") {
             return false;
@@ -83,136 +82,134 @@ impl Connection {
     }
 }
 
-impl Server {
-    pub(super) fn watch(&mut self, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
-        if conn.multi.is_some() {
-            return Err("ERR WATCH inside MULTI is not allowed".into());
-        }
-        conn.progress.group = common(keys.iter().map(|key| self.group_of(key)))?.unwrap_or(FIRST);
-        let db = conn.db;
-        let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
-        let watch = |key, version| Watch { db: db.into(), key, version };
-        let reply = if conn.class() == Class::Durable {
-            self.ask_log(conn, DurableRequest::Versions(db, keys.clone().collect()))?
-        } else {
-            let watches = keys.clone().map(|key| watch(key, 0)).collect();
-            let reply = self.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
-            conn.watch_epoch.get_or_insert(conn.progress.answered_by.1);
-            reply
+pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
+    if conn.multi.is_some() {
+        return Err("ERR WATCH inside MULTI is not allowed".into());
+    }
+    conn.pending.group = common(keys.iter().map(|key| clients.router.group_of(key)))?.unwrap_or(FIRST);
+    let db = conn.db;
+    let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
+    let watch = |key, version| Watch { db: db.into(), key, version };
+    let reply = if conn.class() == Class::Durable {
+        clients.ask_log(conn, DurableRequest::Versions(db, keys.clone().collect()))?
+    } else {
+        let watches = keys.clone().map(|key| watch(key, 0)).collect();
+        let reply = clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
+        conn.watch_epoch.get_or_insert(conn.pending.answered_by.1);
+        reply
+    };
+    // The slots may have left that group while its reply was on the way.
+    conn.watch_groups.insert(conn.pending.answered_by.0);
+    conn.watched_key_bytes += keys.clone().map(|key| key.len()).sum::<usize>();
+    conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
+    conn.reply().ok();
+    Ok(())
+}
+
+pub(super) fn exec(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
+    authorize_queued(clients, conn);
+    let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
+    let result = if multi.failed {
+        Err("EXECABORT Transaction discarded because of previous errors.".into())
+    } else {
+        let plan = Plan::new(&clients.router.layout.map, conn, multi);
+        run_plan(clients, conn, plan)
+    };
+    if !matches!(result, Err(Stop::Wait)) {
+        conn.multi = None;
+        conn.unwatch();
+    }
+    result
+}
+
+/// Rights may have changed since the commands were queued. As in Redis, the other commands still run.
+fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
+    // The plan must stay the same once a part of it has run.
+    let (Some(multi), Some(login), false) = (&conn.multi, &conn.login, conn.pending.has_run()) else { return };
+    let mut denied = BTreeMap::new();
+    for (index, (command, args)) in multi.commands.iter().enumerate().filter(|_| multi.rights_changed) {
+        let Err(denial) = login.check(command, &slices(args)) else { continue };
+        clients.log_denial(conn, command, denial);
+        let action = match denial {
+            Denial::Command => "execute the command or subcommand",
+            Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
+            Denial::Channel(..) => "access one of the channels used as arguments",
         };
-        // The slots may have left that group while its reply was on the way.
-        conn.watch_groups.insert(conn.progress.answered_by.0);
-        conn.watched_key_bytes += keys.clone().map(|key| key.len()).sum::<usize>();
-        conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
-        conn.reply().ok();
-        Ok(())
+        denied.insert(index, action);
     }
+    conn.multi.get_or_insert_default().denied = denied;
+}
 
-    pub(super) fn exec(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        self.authorize_queued(conn);
-        let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
-        let result = if multi.failed {
-            Err("EXECABORT Transaction discarded because of previous errors.".into())
-        } else {
-            let plan = Plan::new(&self.map, conn, multi);
-            self.run_plan(conn, plan)
-        };
-        if !matches!(result, Err(Stop::Wait)) {
-            conn.multi = None;
-            conn.unwatch();
-        }
-        result
-    }
-
-    /// Rights may have changed since the commands were queued. As in Redis, the other commands still run.
-    fn authorize_queued(&mut self, conn: &mut Connection) {
-        // The plan must stay the same once a part of it has run.
-        let (Some(multi), Some(login), false) = (&conn.multi, &conn.login, conn.progress.has_run()) else { return };
-        let mut denied = BTreeMap::new();
-        for (index, (command, args)) in multi.commands.iter().enumerate().filter(|_| multi.rights_changed) {
-            let Err(denial) = login.check(command, &slices(args)) else { continue };
-            self.log_denial(conn, command, denial);
-            let action = match denial {
-                Denial::Command => "execute the command or subcommand",
-                Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
-                Denial::Channel(..) => "access one of the channels used as arguments",
-            };
-            denied.insert(index, action);
-        }
-        conn.multi.get_or_insert_default().denied = denied;
-    }
-
-    fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
-        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
-        match plan.group() {
-            // The slots may have moved since the first part ran.
-            group if conn.progress.has_run() => conn.progress.group = group.unwrap_or(FIRST),
-            Err(error) => return Err(error.into()),
-            // Versions of different groups or classes are not comparable.
-            Ok(group) if conn.has_void_watch || conn.watch_groups.iter().any(|watched| *watched != group) => {
-                if conn.doubts.calls.is_empty() {
-                    conn.reply().null_array()
-                } else {
-                    self.close_in_doubt(conn)
-                }
-                return Ok(());
+fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
+    clients.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
+    match plan.group() {
+        // The slots may have moved since the first part ran.
+        group if conn.pending.has_run() => conn.pending.group = group.unwrap_or(FIRST),
+        Err(error) => return Err(error.into()),
+        // Versions of different groups or classes are not comparable.
+        Ok(group) if conn.has_void_watch || conn.watch_groups.iter().any(|watched| *watched != group) => {
+            if conn.doubts.calls.is_empty() {
+                conn.reply().null_array()
+            } else {
+                clients.close_in_doubt(conn)
             }
-            Ok(group) => conn.progress.group = group,
-        }
-        let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
-            (true, true) => return Err(discarded(BOTH_CLASSES.into())),
-            (false, true) => (Class::Durable, Class::Memory),
-            (_, false) => (Class::Memory, Class::Durable),
-        };
-        self.run_part(conn, first, plan.part(first)).map_err(discarded)?;
-        if plan.part(first).reply.status() == Status::WatchFailed {
-            conn.reply().null_array();
             return Ok(());
         }
-        let late_error = match self.run_part(conn, second, plan.part(second)) {
-            Err(Stop::Wait) => return Err(Stop::Wait),
-            Err(Stop::Error(text)) => text,
-            Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
-        };
-        // `multi` stays set, which tells the handlers that they must not wait.
-        let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
-        conn.reply().array(commands.len());
-        for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
-            if let Some(action) = denied.get(&index) {
-                conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
-                continue;
-            }
-            let (start, args) = (conn.output.len(), &slices(args));
-            match source.map(|(class, index)| plan.part(class).reply.part(index)) {
-                Some(Some(reply)) => conn.reply().raw(reply),
-                Some(None) => conn.reply().error(&late_error),
-                None => {
-                    if let Err(Stop::Error(text)) = self.run_here(conn, command, args) {
-                        conn.reply().error(text);
-                    }
+        Ok(group) => conn.pending.group = group,
+    }
+    let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
+        (true, true) => return Err(discarded(BOTH_CLASSES.into())),
+        (false, true) => (Class::Durable, Class::Memory),
+        (_, false) => (Class::Memory, Class::Durable),
+    };
+    run_part(clients, conn, first, plan.part(first)).map_err(discarded)?;
+    if plan.part(first).reply.status() == Status::WatchFailed {
+        conn.reply().null_array();
+        return Ok(());
+    }
+    let late_error = match run_part(clients, conn, second, plan.part(second)) {
+        Err(Stop::Wait) => return Err(Stop::Wait),
+        Err(Stop::Error(text)) => text,
+        Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
+    };
+    // `multi` stays set, which tells the handlers that they must not wait.
+    let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
+    conn.reply().array(commands.len());
+    for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
+        if let Some(action) = denied.get(&index) {
+            conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
+            continue;
+        }
+        let (start, args) = (conn.output.len(), &slices(args));
+        match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+            Some(Some(reply)) => conn.reply().raw(reply),
+            Some(None) => conn.reply().error(&late_error),
+            None => {
+                if let Err(Stop::Error(text)) = run_here(clients, conn, command, args) {
+                    conn.reply().error(text);
                 }
             }
-            self.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
         }
-        // A `SUBSCRIBE` may have lost its right while the batch was in flight.
-        if !conn.may_keep_subscriptions() {
-            self.close(conn, Flow::Finish);
-        }
-        Ok(())
+        clients.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
     }
+    // A `SUBSCRIBE` may have lost its right while the batch was in flight.
+    if !conn.may_keep_subscriptions() {
+        clients.close(conn, Flow::Finish);
+    }
+    Ok(())
+}
 
-    fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
-        if part.count > 0 || part.has_keys {
-            let (db, watches) = (conn.any_database(class).into(), mem::take(&mut part.watches));
-            let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
-            part.reply = if part.has_scripts {
-                self.ask_scripts(conn, class, batch)?
-            } else {
-                self.ask(conn, class, batch, part.writes)?
-            };
-        }
-        Ok(())
+fn run_part(clients: &mut Clients, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
+    if part.count > 0 || part.has_keys {
+        let (db, watches) = (conn.any_database(class).into(), mem::take(&mut part.watches));
+        let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+        part.reply = if part.has_scripts {
+            clients.ask_scripts(conn, class, batch)?
+        } else {
+            clients.ask(conn, class, batch, part.writes)?
+        };
     }
+    Ok(())
 }
 
 impl Plan {
@@ -234,7 +231,7 @@ impl Plan {
             }
             let args = slices(args);
             if let ("select", [_, index]) = (command.name, &*args) {
-                db = database(mode, index).map_or(db, |index| conn.initial_db + index);
+                db = mode.database(index).map_or(db, |index| conn.initial_db + index);
             }
             if mode == Mode::Cluster {
                 plan.slots.extend(command.keys(&args).map(slot));

@@ -5,104 +5,100 @@
 
 use triune_transport::GroupId;
 
-use super::cluster::CROSS_SLOT;
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
+use crate::api::route::CROSS_SLOT;
 use crate::hash::Rng;
+use crate::messages::Reply;
 use crate::partition::GROUPS_MAX;
-use crate::server::Server;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::message::Reply;
 use crate::{Batch, Class, Command, encode_request};
 
-impl Server {
-    pub(in crate::server) fn run_spanning(
-        &mut self,
-        conn: &mut Connection,
-        command: &Command,
-        args: &[&[u8]],
-    ) -> Result<(), Stop> {
-        let groups = self.groups_shown(conn.client.mode);
-        match command.name {
-            "swapdb" => return Err(CROSS_SLOT.into()),
-            "scan" => return self.scan(conn, &groups, args),
-            _ => {}
-        }
-        let replies = self.ask_groups(conn, &groups, (conn.db, args), command.is_write())?;
-        let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
-        let (total, mut out) = (parts().filter_map(|(number, _)| number).sum::<u64>() as usize, conn.reply());
-        match command.name {
-            "dbsize" => out.count(total),
-            "keys" => {
-                out.array(total);
-                parts().for_each(|(_, keys)| out.raw(keys));
-            }
-            "randomkey" => {
-                let keys: Vec<_> = parts().filter_map(|(length, rest)| rest.get(..length? as usize)).collect();
-                out.optional(keys.get(Rng(self.sequence).below(keys.len().max(1))).copied());
-            }
-            _ => out.ok(),
-        }
-        Ok(())
+pub(crate) fn run_spanning(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<(), Stop> {
+    let groups = clients.router.groups_shown(conn.client.mode);
+    match command.name {
+        "swapdb" => return Err(CROSS_SLOT.into()),
+        "scan" => return scan(clients, conn, &groups, args),
+        _ => {}
     }
-
-    /// The durable class goes first, because only it can refuse.
-    pub(in crate::server) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-        for class in [Class::Durable, Class::Memory] {
-            self.ask_groups(conn, &self.map.groups(), (conn.any_database(class), args), true)?;
+    let replies = ask_groups(clients, conn, &groups, (conn.db, args), command.is_write())?;
+    let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
+    let (total, mut out) = (parts().filter_map(|(number, _)| number).sum::<u64>() as usize, conn.reply());
+    match command.name {
+        "dbsize" => out.count(total),
+        "keys" => {
+            out.array(total);
+            parts().for_each(|(_, keys)| out.raw(keys));
         }
-        conn.reply().ok();
-        Ok(())
+        "randomkey" => {
+            let keys: Vec<_> = parts().filter_map(|(length, rest)| rest.get(..length? as usize)).collect();
+            out.optional(keys.get(Rng(clients.router.sequence).below(keys.len().max(1))).copied());
+        }
+        _ => out.ok(),
     }
+    Ok(())
+}
 
-    /// A cursor holds the map's generation, a group, and 32 bits for that group. It starts over when slots have moved,
-    /// which repeats keys but misses none.
-    fn scan(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
-        let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
-        let generation = self.transfers.layout.generation() % GENERATIONS;
-        let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
-        let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
-        let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else {
-            unreachable!("a port shows a group")
+/// The durable class goes first, because only it can refuse.
+pub(crate) fn flush_all(clients: &mut Clients, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+    for class in [Class::Durable, Class::Memory] {
+        ask_groups(clients, conn, &clients.router.layout.map.groups(), (conn.any_database(class), args), true)?;
+    }
+    conn.reply().ok();
+    Ok(())
+}
+
+/// A cursor holds the map's generation, a group, and 32 bits for that group. It starts over when slots have moved,
+/// which repeats keys but misses none.
+fn scan(clients: &mut Clients, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
+    let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
+    let generation = clients.router.layout.generation() % GENERATIONS;
+    let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
+    let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
+    let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else { unreachable!("a port shows a group") };
+    let inner = current.map_or(0, |_| cursor as u32).to_string();
+    let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
+    for reply in ask_groups(clients, conn, &[*group], (conn.db, &args), false)? {
+        let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
+        let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
+            None | Some(0) => later.first().map_or(0, start_of),
+            Some(inner) => start_of(group) | inner,
         };
-        let inner = current.map_or(0, |_| cursor as u32).to_string();
-        let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
-        for reply in self.ask_groups(conn, &[*group], (conn.db, &args), false)? {
-            let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
-            let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
-                None | Some(0) => later.first().map_or(0, start_of),
-                Some(inner) => start_of(group) | inner,
-            };
-            let mut out = conn.reply();
-            out.array(2);
-            out.bulk(next.to_string().as_bytes());
-            out.raw(lines.next().unwrap_or_default());
-        }
-        Ok(())
+        let mut out = conn.reply();
+        out.array(2);
+        out.bulk(next.to_string().as_bytes());
+        out.raw(lines.next().unwrap_or_default());
     }
+    Ok(())
+}
 
-    /// Stops at the first error.
-    fn ask_groups(
-        &mut self,
-        conn: &mut Connection,
-        groups: &[GroupId],
-        (db, args): (u8, &[&[u8]]),
-        writes: bool,
-    ) -> Result<Vec<Reply>, Stop> {
-        let mut commands = Vec::new();
-        encode_request(args, &mut commands);
-        let batch = Batch { db: db.into(), ..conn.batch(commands) };
-        let class = conn.classes.of(db);
-        conn.progress.generation = Some(self.transfers.layout.generation());
-        self.ask_each(conn, class, groups.iter().copied(), |server, conn| {
-            let slots_digest = server.map.slots_of(conn.progress.group).digest();
-            let reply = server.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
-            conn.progress.in_doubt |= writes;
-            match &*reply.bytes {
-                [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
-                _ => Ok(reply),
-            }
-        })
-    }
+/// Stops at the first error.
+fn ask_groups(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    groups: &[GroupId],
+    (db, args): (u8, &[&[u8]]),
+    writes: bool,
+) -> Result<Vec<Reply>, Stop> {
+    let mut commands = Vec::new();
+    encode_request(args, &mut commands);
+    let batch = Batch { db: db.into(), ..conn.batch(commands) };
+    let class = conn.classes.of(db);
+    conn.pending.generation = Some(clients.router.layout.generation());
+    clients.ask_each(conn, class, groups.iter().copied(), |clients, conn| {
+        let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
+        let reply = clients.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
+        conn.pending.in_doubt |= writes;
+        match &*reply.bytes {
+            [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
+            _ => Ok(reply),
+        }
+    })
 }
 
 /// Returns the number in a reply's first line, and what follows that line.

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 
-use super::{Invalidation, Tracker};
+use super::{Invalidation, Tracker, Tracking};
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
 use crate::families::args::keyword;
 use crate::hash::Hasher;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::message::Action;
-use crate::server::{ConnectionId, Server};
-use crate::{Batch, Class, Error, parse_int};
+use crate::messages::ConnectionId;
+use crate::{Error, parse_int};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Options {
@@ -22,44 +22,77 @@ pub(super) struct Options {
     pub(super) prefixes: Vec<Bytes>,
 }
 
-impl Server {
-    pub(in crate::server) fn set_tracking(
-        &mut self,
-        conn: &mut Connection,
-        switch: &[u8],
-        options: &[&[u8]],
-    ) -> Result<(), Stop> {
-        if !conn.progress.withholds_output {
-            let options = self.parse_tracking_options(options)?;
-            match &*keyword(switch) {
-                b"on" => self.start_tracking(conn, options)?,
-                b"off" => self.stop_tracking(conn),
-                _ => return Err(Error::SYNTAX.into()),
+pub(crate) fn set_tracking(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    switch: &[u8],
+    options: &[&[u8]],
+) -> Result<(), Stop> {
+    if !conn.pending.withholds_output {
+        let options = parse_tracking_options(clients, options)?;
+        match &*keyword(switch) {
+            b"on" => start_tracking(clients, conn, options)?,
+            b"off" => clients.tracking.stop(conn),
+            _ => return Err(Error::SYNTAX.into()),
+        }
+        conn.reply().ok();
+    }
+    if conn.multi.is_some() || !clients.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
+        return Ok(());
+    }
+    // A client in broadcast mode may read through any member next, so the owners must report changes by then.
+    // Without an owner, the client drops its cache when the next one is known.
+    clients.await_owners(conn)
+}
+
+fn parse_tracking_options(clients: &Clients, mut args: &[&[u8]]) -> Result<Options, Stop> {
+    let mut options = Options::default();
+    while let Some(option) = args.split_off_first() {
+        let mut value = || args.split_off_first().ok_or(Error::SYNTAX);
+        match &*keyword(option) {
+            b"bcast" => options.broadcast = true,
+            b"optin" => options.opt_in = true,
+            b"optout" => options.opt_out = true,
+            b"noloop" => options.no_loop = true,
+            b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
+            b"redirect" => {
+                let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
+                if options.redirect.replace(id).is_some() {
+                    return Err("ERR A client can only redirect to a single other client".into());
+                }
+                clients.connections.get(&id).ok_or("ERR The client ID you want redirect to does not exist")?;
             }
-            conn.reply().ok();
-        }
-        if conn.multi.is_some() || !self.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
-            return Ok(());
-        }
-        // A client in broadcast mode may read through any member next, so the owners must report changes by then.
-        conn.progress.withholds_output = true;
-        let barrier =
-            |server: &mut Self, conn: &mut Connection| server.ask_owner(conn, Action::Barrier, Batch::default());
-        match self.ask_each(conn, Class::Memory, self.groups(), barrier) {
-            Err(Stop::Wait) => Err(Stop::Wait),
-            // Without an owner, the client drops its cache when the next one is known.
-            _ => Ok(()),
+            _ => return Err(Error::SYNTAX.into()),
         }
     }
+    Ok(options)
+}
 
-    pub(in crate::server) fn stop_tracking(&mut self, conn: &mut Connection) {
+fn start_tracking(clients: &mut Clients, conn: &mut Connection, mut options: Options) -> Result<(), Stop> {
+    let before = clients.tracking.tracker(conn).map(|tracker| &tracker.options);
+    options.check_mode(before.unwrap_or(&options))?;
+    options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
+    let number = clients.router.next_number();
+    let id = *conn.tracker.get_or_insert(Hasher(clients.router.settings.seed).long(&number.to_le_bytes()));
+    for prefix in &options.prefixes {
+        clients.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
+    }
+    let tracker = clients.tracking.trackers.entry(id).or_default();
+    (tracker.conn, tracker.options, tracker.is_redirect_broken) = (Some(conn.id), options, false);
+    clients.follow_changes();
+    clients.tracking.invalidate_multi(conn);
+    Ok(())
+}
+
+impl Tracking {
+    pub(crate) fn stop(&mut self, conn: &mut Connection) {
         if let Some(id) = conn.tracker.take() {
-            self.tracking.remove(id);
+            self.remove(id);
         }
     }
 
-    pub(in crate::server) fn set_caching(&mut self, conn: &mut Connection, answer: &[u8]) -> Result<(), Stop> {
-        let tracker = self.tracking.of(conn).ok_or(
+    pub(crate) fn set_caching(&mut self, conn: &mut Connection, answer: &[u8]) -> Result<(), Stop> {
+        let tracker = self.of(conn).ok_or(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
         )?;
         let (is_valid, answer, mode) = match &*keyword(answer) {
@@ -81,12 +114,12 @@ impl Server {
     }
 
     /// The id of the connection that gets the invalidations: 0 for this one, and -1 if tracking is off.
-    pub(in crate::server) fn redirection(&self, conn: &Connection) -> i64 {
+    pub(crate) fn redirection(&self, conn: &Connection) -> i64 {
         self.tracker(conn).map_or(-1, |tracker| tracker.options.redirect.map_or(0, |id| id.0.cast_signed()))
     }
 
     /// The letters for `CLIENT LIST`.
-    pub(in crate::server) fn tracking_flags(&self, conn: &Connection) -> &'static str {
+    pub(crate) fn flags(&self, conn: &Connection) -> &'static str {
         match self.tracker(conn).map(|tracker| (tracker.is_redirect_broken, tracker.options.broadcast)) {
             None => "",
             Some((false, false)) => "t",
@@ -96,7 +129,7 @@ impl Server {
         }
     }
 
-    pub(in crate::server) fn describe_tracking(&self, conn: &mut Connection) {
+    pub(crate) fn describe(&self, conn: &mut Connection) {
         let (off, redirection) = (Tracker::default(), self.redirection(conn));
         let Tracker { options, caching, is_redirect_broken, .. } = self.tracker(conn).unwrap_or(&off);
         let mut flags = vec![
@@ -123,50 +156,11 @@ impl Server {
 
     /// Inside `MULTI`, connection commands run after the reads, too late to track them.
     fn invalidate_multi(&mut self, conn: &Connection) {
-        self.tracking.outbox.extend(conn.tracker.filter(|_| conn.multi.is_some()).map(|id| (id, Invalidation::All)));
+        self.outbox.extend(conn.tracker.filter(|_| conn.multi.is_some()).map(|id| (id, Invalidation::All)));
     }
 
     fn tracker(&self, conn: &Connection) -> Option<&Tracker> {
-        self.tracking.trackers.get(&conn.tracker?)
-    }
-
-    fn parse_tracking_options(&self, mut args: &[&[u8]]) -> Result<Options, Stop> {
-        let mut options = Options::default();
-        while let Some(option) = args.split_off_first() {
-            let mut value = || args.split_off_first().ok_or(Error::SYNTAX);
-            match &*keyword(option) {
-                b"bcast" => options.broadcast = true,
-                b"optin" => options.opt_in = true,
-                b"optout" => options.opt_out = true,
-                b"noloop" => options.no_loop = true,
-                b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
-                b"redirect" => {
-                    let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
-                    if options.redirect.replace(id).is_some() {
-                        return Err("ERR A client can only redirect to a single other client".into());
-                    }
-                    self.connections.get(&id).ok_or("ERR The client ID you want redirect to does not exist")?;
-                }
-                _ => return Err(Error::SYNTAX.into()),
-            }
-        }
-        Ok(options)
-    }
-
-    fn start_tracking(&mut self, conn: &mut Connection, mut options: Options) -> Result<(), Stop> {
-        let before = self.tracker(conn).map(|tracker| &tracker.options);
-        options.check_mode(before.unwrap_or(&options))?;
-        options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
-        self.sequence += 1;
-        let id = *conn.tracker.get_or_insert(Hasher(self.settings.seed).long(&self.sequence.to_le_bytes()));
-        for prefix in &options.prefixes {
-            self.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
-        }
-        let tracker = self.tracking.trackers.entry(id).or_default();
-        (tracker.conn, tracker.options, tracker.is_redirect_broken) = (Some(conn.id), options, false);
-        self.follow_changes();
-        self.invalidate_multi(conn);
-        Ok(())
+        self.trackers.get(&conn.tracker?)
     }
 }
 

@@ -21,36 +21,20 @@ use std::mem;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use prost::Message;
 use triune_transport::{GroupId, Nanos};
 
 use self::commands::Options;
+pub(crate) use self::commands::set_tracking;
 use self::resume::History;
+pub(crate) use self::resume::resume_tracking;
 use self::table::Table;
+use super::Clients;
 use super::connection::Connection;
-use super::message::ToOwner;
-use super::owner::for_each_command;
-use super::{ConnectionId, Server};
+use crate::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
-/// Random, so that the trackers of all members differ.
-pub(super) type TrackerId = u64;
-
-/// Keys that have changed.
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Changes {
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    pub(super) keys: Vec<Bytes>,
-    /// Any key may have changed.
-    #[prost(bool, tag = "2")]
-    pub(super) all: bool,
-    /// The tracker of the client that wrote them.
-    #[prost(fixed64, optional, tag = "3")]
-    pub(super) by: Option<TrackerId>,
-}
-
 #[derive(Debug, Default)]
-pub(super) struct Tracking {
+pub(crate) struct Tracking {
     trackers: BTreeMap<TrackerId, Tracker>,
     table: Table,
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
@@ -95,16 +79,6 @@ enum Invalidation {
     All,
 }
 
-impl Changes {
-    /// Adds a key, or all keys. Consecutive changes by the same client share an element.
-    pub(super) fn append(list: &mut Vec<Self>, key: Option<Bytes>, by: Option<TrackerId>) {
-        let mut last = list.pop_if(|last| last.by == by).unwrap_or(Self { by, ..Self::default() });
-        last.all |= key.is_none();
-        last.keys.extend(key);
-        list.push(last);
-    }
-}
-
 impl Invalidation {
     fn bytes(&self) -> usize {
         let Self::Keys(keys) = self else { return size_of::<Self>() };
@@ -113,7 +87,7 @@ impl Invalidation {
 }
 
 impl Tracking {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.trackers.is_empty()
     }
 
@@ -151,7 +125,7 @@ impl Tracking {
         self.outbox.extend(deferred.into_iter().map(|invalidation| (id, invalidation)));
     }
 
-    pub(super) fn on_durable_changes(&mut self, keys: ChangedKeys) {
+    pub(crate) fn on_durable_changes(&mut self, keys: ChangedKeys) {
         let mut list = Vec::new();
         keys.into_changes().for_each(|(key, by)| Changes::append(&mut list, key, by));
         list.into_iter().for_each(|changes| self.on_changes(changes));
@@ -172,6 +146,17 @@ impl Tracking {
             broadcasts.extend(ids.map(|id| (*id, Invalidation::Keys(matches.clone()))));
         }
         broadcasts.into_iter().for_each(|(id, invalidation)| self.send(id, invalidation, by));
+    }
+
+    /// `tracker_of` returns the tracker that a connection names.
+    pub(crate) fn check_invariants(&self, tracker_of: impl Fn(ConnectionId) -> Option<TrackerId>) {
+        for (id, tracker) in &self.trackers {
+            match tracker.conn {
+                Some(conn) => assert_eq!(tracker_of(conn), Some(*id), "a tracker has outlived its connection"),
+                None => assert!(self.parked.iter().any(|(_, parked)| parked == id), "a tracker will never expire"),
+            }
+        }
+        assert!(self.prefixes.values().flatten().all(|id| self.trackers.contains_key(id)), "a prefix has no tracker");
     }
 
     fn of(&mut self, conn: &Connection) -> Option<&mut Tracker> {
@@ -234,26 +219,26 @@ impl Tracking {
     }
 }
 
-impl Server {
+impl Clients {
     /// Whether a client needs the changes of durable keys. It is true before that client's first read is requested.
-    pub(super) fn has_trackers(&self) -> bool {
+    pub(crate) fn has_trackers(&self) -> bool {
         !self.tracking.is_empty()
     }
 
     /// This member has a new link to the group's owner, or has become the owner. Changes may have been lost.
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
-            self.send_to_owner(group, ToOwner::Follow(true));
+            self.router.send_to_owner(group, ToOwner::Follow(true));
             self.tracking.invalidate_all(None, |tracker| tracker.has_read_memory_class || tracker.options.broadcast);
         }
     }
 
     pub(super) fn tick_trackers(&mut self) {
-        let now = self.time.now;
+        let now = self.router.time.now;
         self.tracking.expire_parked(now);
         self.tracking.send_overdue();
         self.follow_changes();
-        let has_contact = self.tracking.is_empty() || self.groups().all(|group| self.has_contact(group));
+        let has_contact = self.tracking.is_empty() || self.router.groups().all(|group| self.router.has_contact(group));
         let is_new_gap = if has_contact {
             // Meanwhile, clients may have read through other members.
             self.tracking.contact_at.replace(now).is_none()
@@ -265,12 +250,11 @@ impl Server {
         }
     }
 
-    pub(super) fn deliver_invalidations(&mut self) {
-        while let Some(key) = self
-            .tracking
-            .table
-            .victim(self.settings.tracking_table_max_keys as usize, self.settings.capacities.tracking_bytes)
-        {
+    pub(crate) fn deliver_invalidations(&mut self) {
+        while let Some(key) = self.tracking.table.victim(
+            self.router.settings.tracking_table_max_keys as usize,
+            self.router.settings.capacities.tracking_bytes,
+        ) {
             self.tracking.invalidate_key(&key, None);
         }
         for (id, invalidation) in mem::take(&mut self.tracking.outbox) {
@@ -282,8 +266,8 @@ impl Server {
     fn follow_changes(&mut self) {
         let is_needed = self.has_trackers();
         if mem::replace(&mut self.tracking.is_following, is_needed) != is_needed {
-            self.tracking.contact_at = Some(self.time.now);
-            self.groups().for_each(|group| self.send_to_owner(group, ToOwner::Follow(is_needed)));
+            self.tracking.contact_at = Some(self.router.time.now);
+            self.router.groups().for_each(|group| self.router.send_to_owner(group, ToOwner::Follow(is_needed)));
         }
     }
 

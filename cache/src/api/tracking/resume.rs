@@ -8,12 +8,13 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use triune_transport::Nanos;
 
-use super::{Invalidation, TrackerId, Tracking, may_see};
+use super::{Invalidation, Tracking, may_see};
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
 use crate::hash::Hasher;
+use crate::messages::{Flow, TrackerId};
 use crate::parse_int;
-use crate::server::calls::Stop;
-use crate::server::connection::Connection;
-use crate::server::{Flow, Server};
 
 /// The latest invalidations since a ticket was issued.
 #[derive(Debug, Default)]
@@ -50,7 +51,7 @@ impl History {
 
 impl Tracking {
     /// The tracker's connection has closed.
-    pub(in crate::server) fn park(&mut self, id: TrackerId, now: Nanos) {
+    pub(crate) fn park(&mut self, id: TrackerId, now: Nanos) {
         let Some(tracker) = self.trackers.get_mut(&id).filter(|tracker| tracker.history.is_some()) else {
             return self.remove(id);
         };
@@ -69,52 +70,50 @@ impl Tracking {
     }
 }
 
-impl Server {
-    /// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
-    pub(in crate::server) fn resume_tracking(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        conn.tracker.ok_or("ERR CLIENT RESUME can be called only when the client is in tracking mode")?;
-        let missed = match operands {
-            [] => None,
-            [ticket, received] => {
-                let received = parse_int(received).and_then(|count| usize::try_from(count).ok());
-                self.take_over(conn, ticket, received.ok_or(crate::Error::NOT_INTEGER)?)
-            }
-            _ => return Err(crate::Error::SYNTAX.into()),
-        };
-        self.sequence += 1;
-        let secret = Hasher(self.settings.seed).long(&self.sequence.to_le_bytes());
-        let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
-        let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
-        let mut out = conn.reply();
-        out.array(2);
-        out.bulk(ticket.as_bytes());
-        out.or_null(missed, |out, keys| out.bulks(keys));
-        if let Some(tracker) = self.tracking.of(conn) {
-            tracker.history = Some(History { ticket, user: conn.user().to_owned(), ..History::default() });
+/// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
+pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    conn.tracker.ok_or("ERR CLIENT RESUME can be called only when the client is in tracking mode")?;
+    let missed = match operands {
+        [] => None,
+        [ticket, received] => {
+            let received = parse_int(received).and_then(|count| usize::try_from(count).ok());
+            take_over(clients, conn, ticket, received.ok_or(crate::Error::NOT_INTEGER)?)
         }
-        Ok(())
+        _ => return Err(crate::Error::SYNTAX.into()),
+    };
+    let number = clients.router.next_number();
+    let secret = Hasher(clients.router.settings.seed).long(&number.to_le_bytes());
+    let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
+    let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
+    let mut out = conn.reply();
+    out.array(2);
+    out.bulk(ticket.as_bytes());
+    out.or_null(missed, |out, keys| out.bulks(keys));
+    if let Some(tracker) = clients.tracking.of(conn) {
+        tracker.history = Some(History { ticket, user: conn.user().to_owned(), ..History::default() });
     }
+    Ok(())
+}
 
-    /// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed.
-    fn take_over(&mut self, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
-        let ticket = str::from_utf8(ticket).ok()?;
-        let (old_id, new_id) = (TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?, conn.tracker?);
-        let (old, new) = (self.tracking.trackers.get(&old_id)?, self.tracking.trackers.get(&new_id)?);
-        let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
-        if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
-            return None;
-        }
-        let (missed, options) = (history.keys_after(received)?, new.options.clone());
-        // The client may have noticed the end of its old connection before the server has.
-        if let Some(old_conn) = old.conn {
-            self.with_connection(old_conn, |server, conn| server.close(conn, Flow::Abort));
-        }
-        let tracker = self.tracking.trackers.get_mut(&old_id)?;
-        (tracker.conn, tracker.options, conn.tracker) = (Some(conn.id), options, Some(old_id));
-        self.tracking.parked.retain(|(_, id)| *id != old_id);
-        self.tracking.remove(new_id);
-        Some(missed)
+/// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed.
+fn take_over(clients: &mut Clients, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
+    let ticket = str::from_utf8(ticket).ok()?;
+    let (old_id, new_id) = (TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?, conn.tracker?);
+    let (old, new) = (clients.tracking.trackers.get(&old_id)?, clients.tracking.trackers.get(&new_id)?);
+    let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
+    if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
+        return None;
     }
+    let (missed, options) = (history.keys_after(received)?, new.options.clone());
+    // The client may have noticed the end of its old connection before the server has.
+    if let Some(old_conn) = old.conn {
+        clients.with_connection(old_conn, |clients, conn| clients.close(conn, Flow::Abort));
+    }
+    let tracker = clients.tracking.trackers.get_mut(&old_id)?;
+    (tracker.conn, tracker.options, conn.tracker) = (Some(conn.id), options, Some(old_id));
+    clients.tracking.parked.retain(|(_, id)| *id != old_id);
+    clients.tracking.remove(new_id);
+    Some(missed)
 }
 
 const HISTORY_BYTES_MAX: usize = 256 << 10;

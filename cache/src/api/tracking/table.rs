@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::TrackerId;
+use crate::messages::TrackerId;
 
 #[derive(Debug, Default)]
 pub(super) struct Table {

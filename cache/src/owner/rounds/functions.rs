@@ -5,17 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::CATALOG_KEY;
-use super::round::{Engine, is_flush_mode};
 use super::session::{Session, Store};
 use super::workspace::{Failure, read_findings, request};
+use super::{CATALOG_KEY, Engine, is_flush_mode};
 use crate::error::Result;
 use crate::families::args::keyword;
 use crate::keyspace::CATALOG_DB;
+use crate::messages::{DurableRequest, FIRST};
 use crate::script::catalog::{Catalog, read_dump};
 use crate::script::{Running, header};
-use crate::server::DurableRequest;
-use crate::server::shard::FIRST;
 use crate::{Batch, Error, Speculation, Watch, Writer, encode_request};
 
 /// The catalog as it was last seen.
@@ -156,7 +154,7 @@ fn remove_libraries(catalog: &mut Catalog, subcommand: &str, operands: &[&[u8]])
 }
 
 /// `running` is the name of a function, its encoded command and its duration in ms.
-pub(in crate::server) fn write_stats(running: Option<(&str, &[u8], u64)>, size: (usize, usize), out: &mut Writer<'_>) {
+pub(crate) fn write_stats(running: Option<(&str, &[u8], u64)>, size: (usize, usize), out: &mut Writer<'_>) {
     out.map(2);
     out.bulk(b"running_script");
     out.or_null(running, |out, (name, command, duration_ms)| {

@@ -5,11 +5,11 @@
 
 use prost::Message as _;
 
+use super::ScriptHost;
 use super::workspace::Workspace;
-use super::{Context, ScriptHost};
 use crate::Speculation;
 use crate::keyspace::RECEIPTS_DB;
-use crate::server::message::{Reply, Status};
+use crate::messages::{Context, Reply, Status};
 
 impl Workspace {
     /// Replaces the connection's receipt. `bytes_max` is the group's limit, or 0.

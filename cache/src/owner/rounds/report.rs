@@ -1,52 +1,9 @@
 //! What the commands of a job's scripts contribute to `INFO`, `MONITOR` and `ACL LOG` at the client's member.
 
-use bytes::Bytes;
-use prost::Message;
 use triune_transport::Nanos;
 
-use crate::server::Server;
-use crate::server::connection::Connection;
-use crate::{Command, Parser, encode_request};
-
-#[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct Report {
-    #[prost(message, repeated, tag = "1")]
-    tallies: Vec<Tally>,
-    #[prost(message, repeated, tag = "2")]
-    denied: Vec<Denied>,
-    /// For each of the first commands, its database in one byte and its request.
-    #[prost(bytes = "vec", tag = "3")]
-    monitored: Vec<u8>,
-}
-
-/// The calls of one command that had the same outcome.
-#[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct Tally {
-    /// Empty for an unknown command.
-    #[prost(bytes = "bytes", tag = "1")]
-    name: Bytes,
-    /// The first word of the error, or empty.
-    #[prost(bytes = "vec", tag = "2")]
-    pub(in crate::server) code: Vec<u8>,
-    #[prost(bool, tag = "3")]
-    pub(in crate::server) has_run: bool,
-    #[prost(uint64, tag = "4")]
-    pub(in crate::server) calls: u64,
-    #[prost(uint64, tag = "5")]
-    pub(in crate::server) nanos: u64,
-    /// The errors that a script has returned. They are counted with its reply.
-    #[prost(uint64, tag = "6")]
-    pub(in crate::server) returned: u64,
-}
-
-/// A command that the user may not run.
-#[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct Denied {
-    #[prost(string, tag = "1")]
-    pub(in crate::server) reason: String,
-    #[prost(string, tag = "2")]
-    pub(in crate::server) object: String,
-}
+use crate::encode_request;
+use crate::messages::{Denied, Report, Tally};
 
 #[derive(Default)]
 pub(super) struct Reporter {
@@ -92,24 +49,6 @@ impl Reporter {
         if self.report.monitored.len() < MONITORED_BYTES_MAX {
             self.report.monitored.push(db);
             encode_request(args, &mut self.report.monitored);
-        }
-    }
-}
-
-impl Server {
-    /// Follows the record of the command that ran the scripts.
-    pub(in crate::server) fn record_scripts(&mut self, conn: &Connection, report: Report) {
-        for tally in &report.tallies {
-            self.activity.statistics.add_calls(Command::find_row(&tally.name), tally);
-        }
-        report.denied.into_iter().for_each(|denied| self.log_denied(conn, denied, "lua"));
-        let (mut parser, mut rest) = (Parser::default(), &*report.monitored);
-        while let Some(&db) = rest.split_off_first()
-            && let Ok(Some(args)) = parser.parse(rest)
-            && let Ok(command) = Command::lookup(&args)
-        {
-            self.show_to_monitors((db, "lua"), command, &args);
-            rest = rest.split_at(args.consumed).1;
         }
     }
 }

@@ -7,58 +7,45 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::functions::KnownCatalog;
 use super::session::{Session, Store};
 use super::workspace::{Failure, Workspace};
-use super::{Context, Notice, ScriptHost, named_scripts};
+use super::{Engine, ScriptHost, is_flush_mode};
 use crate::error::Result;
-use crate::families::args::keyword;
 use crate::hash::Rng;
 use crate::keyspace::RECEIPTS_DB;
+use crate::messages::{
+    Context, Job, Notice, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Status, for_each_command, named_scripts,
+};
 use crate::partition::SlotSet;
 use crate::script::header::{self, ScriptFlags};
-use crate::script::{Control, Invocation, NO_FUNCTION, Running, Runtime, Sources};
-use crate::server::message::{Job, Publication, Reply, Status};
-use crate::server::owner::for_each_command;
-use crate::server::{Input, OUTPUT_PAUSE_BYTES, Reading};
+use crate::script::{Control, Invocation, NO_FUNCTION, Running, Sources};
 use crate::{Batch, Classes, Command, Error, Flags, Protocol, Speculation, Writer, parse_int};
 
 /// Batches with scripts, together with the keys and the interpreter that they need.
 #[derive(Debug)]
 pub struct Round {
-    pub(in crate::server) group: GroupId,
-    pub(in crate::server) control: Arc<Control>,
-    pub(in crate::server) engine: Engine,
-    pub(in crate::server) store: Store,
-    pub(in crate::server) tasks: Vec<Task>,
-}
-
-/// What an owner keeps from one round to the next.
-#[derive(Debug)]
-pub(in crate::server) struct Engine {
-    pub(in crate::server) runtime: Runtime,
-    pub(super) catalog: KnownCatalog,
-    pub(super) rng: Rng,
-
-    pub(in crate::server) notice: Notice,
+    pub(crate) group: GroupId,
+    pub(crate) control: Arc<Control>,
+    pub(crate) engine: Engine,
+    pub(crate) store: Store,
+    pub(crate) tasks: Vec<Task>,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::server) struct Task {
-    pub(in crate::server) arrived: Nanos,
-    pub(in crate::server) node: NodeId,
-    pub(in crate::server) job: Job,
+pub(crate) struct Task {
+    pub(crate) arrived: Nanos,
+    pub(crate) node: NodeId,
+    pub(crate) job: Job,
     /// `None` if the round has ended before this task.
-    pub(in crate::server) reply: Option<Reply>,
-    pub(in crate::server) publications: Vec<Publication>,
+    pub(crate) reply: Option<Reply>,
+    pub(crate) publications: Vec<Publication>,
 }
 
 impl Round {
     /// The stack that [`Self::run`] may need.
     pub const STACK_BYTES: usize = 32 << 20;
 
-    /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
-    pub fn run(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
+    pub(crate) fn run_tasks(mut self: Box<Self>, host: &mut dyn ScriptHost) -> Box<Self> {
         let changes_before = self.store.keyspace().change_count();
         while !self.attempt(host)
             && let Store::Durable(failed) = &self.store
@@ -76,7 +63,7 @@ impl Round {
         if let Store::Memory(keyspace) = &mut self.store {
             keyspace.expire(host.read().unix_ms, (keyspace.change_count() - changes_before) as usize);
         }
-        Input::Scripts(self)
+        self
     }
 
     /// Returns false if a durable command must be undone, which means starting again without it.
@@ -111,18 +98,18 @@ impl Round {
 }
 
 impl Task {
-    pub(in crate::server) fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         (self.reply, self.publications) = (None, Vec::new());
     }
 }
 
 impl Engine {
-    pub(in crate::server) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let (runtime, catalog, notice) = Default::default();
         Self { runtime, catalog, rng: Rng(seed), notice }
     }
 
-    pub(in crate::server) fn workspace(
+    pub(crate) fn workspace(
         &mut self,
         group: GroupId,
         scope: (SlotSet, Classes),
@@ -288,10 +275,6 @@ impl Engine {
         }
         Ok(())
     }
-}
-
-pub(super) fn is_flush_mode(operands: &[&[u8]]) -> bool {
-    operands.len() <= 1 && operands.iter().all(|mode| matches!(&*keyword(mode), b"sync" | b"async"))
 }
 
 fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {

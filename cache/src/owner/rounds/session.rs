@@ -7,20 +7,18 @@ use triune_transport::{GroupId, Nanos};
 
 use super::report::Reporter;
 use super::workspace::{Failure, Workspace};
-use super::{Context, Denied, Question, ScriptHost};
+use super::{Question, ScriptHost};
 use crate::acl::{Denial, PackedRules, Rules};
 use crate::durable::{OVERSHOOT_BYTES_MAX, can_grow};
 use crate::error::Result;
+use crate::messages::{Context, Denied, Mode, Publication};
 use crate::script::header::ScriptFlags;
 use crate::script::{Control, Host, KILLED};
-use crate::server::Mode;
-use crate::server::commands::session::database;
-use crate::server::message::Publication;
 use crate::{Batch, Call, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
 
 /// The keys of a round.
 #[derive(Debug)]
-pub(in crate::server) enum Store {
+pub(crate) enum Store {
     Memory(Box<Keyspace>),
     Durable(Box<Workspace>),
 }
@@ -64,7 +62,7 @@ struct Script {
 }
 
 impl Store {
-    pub(in crate::server) fn failure(&self) -> Option<&Failure> {
+    pub(crate) fn failure(&self) -> Option<&Failure> {
         if let Self::Durable(workspace) = self { workspace.failure.as_ref() } else { None }
     }
 
@@ -197,7 +195,7 @@ impl<'a> Session<'a> {
 
     fn select(&mut self, index: &[u8], out: &mut Writer<'_>) {
         let classes = self.store.keyspace().classes;
-        match database(Mode::Standalone, index) {
+        match Mode::Standalone.database(index) {
             Ok(db) if classes.of(db) == classes.of(self.db) => {
                 self.db = db;
                 out.ok();

@@ -14,16 +14,16 @@ use super::ScriptHost;
 use crate::durable::{Findings, command_seeds, copy_cost};
 use crate::hash::Rng;
 use crate::keyspace::{CATALOG_DB, Entry, RECEIPTS_DB};
+use crate::messages::{DurableRequest, DurableResult, Reading};
 use crate::partition::SlotSet;
-use crate::server::waiters::Key;
-use crate::server::{DurableRequest, DurableResult, Reading};
+use crate::waiters::Key;
 use crate::{
     Batch, Call, Class, Classes, Command, DATABASES, End, Error, Keyspace, Protocol, SLOTS, Speculation, Watch, Writer,
     encode_request, parse_int,
 };
 
 #[derive(Debug)]
-pub(in crate::server) struct Workspace {
+pub(crate) struct Workspace {
     group: GroupId,
     pub(super) slots: SlotSet,
     pub(super) keyspace: Keyspace,
@@ -49,7 +49,7 @@ pub(in crate::server) struct Workspace {
     /// The part of it that receipts take.
     pub(super) receipt_bytes: u64,
     /// Once it is set, no command runs.
-    pub(in crate::server) failure: Option<Failure>,
+    pub(crate) failure: Option<Failure>,
 }
 
 /// Large values from earlier rounds, each with its version. They are fetched again only if others have changed them.
@@ -62,7 +62,7 @@ pub(super) struct Shelf {
 }
 
 #[derive(Debug)]
-pub(in crate::server) enum Failure {
+pub(crate) enum Failure {
     /// A key has changed since it was fetched.
     Conflict,
     /// Slots are moving, and the replica has others than the owner.
@@ -214,7 +214,7 @@ impl Workspace {
     }
 
     /// Returns the request that commits the round. After a conflict it has no commands, and only alerts the leader.
-    pub(in crate::server) fn commit(&mut self, template: Batch, hold_ms: u64) -> Batch {
+    pub(crate) fn commit(&mut self, template: Batch, hold_ms: u64) -> Batch {
         let is_large =
             |(db, key): &&Key| self.keyspace.stored(*db, key).is_some_and(|entry| entry.bytes() > SMALL_BYTES);
         self.basis.bytes_max = template.bytes_max;
@@ -227,7 +227,7 @@ impl Workspace {
     }
 
     /// Takes the reply to a commit that has succeeded.
-    pub(in crate::server) fn shelve(&mut self, reply: &[u8]) {
+    pub(crate) fn shelve(&mut self, reply: &[u8]) {
         if self.shelf.bytes > SHELF_BYTES_MAX {
             self.shelf = Shelf::default();
         }

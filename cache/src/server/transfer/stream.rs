@@ -2,41 +2,14 @@
 //!
 //! Chunks bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
 
-use prost::Message;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::STALL_TIMEOUT;
+use super::{STALL_TIMEOUT, Transfers};
 use crate::Keyspace;
-use crate::partition::{Chunk, StepResult};
-use crate::server::link::Frame;
-use crate::server::owner::Unanswered;
-use crate::server::{Effect, Reading, Server, TICK};
-
-#[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct ChunkMessage {
-    #[prost(message, required, tag = "1")]
-    pub(super) chunk: Chunk,
-    /// Set for moving slots. Otherwise these are all values of the owner with this number.
-    #[prost(uint64, optional, tag = "2")]
-    pub(super) move_number: Option<u64>,
-    #[prost(uint64, tag = "3")]
-    pub(super) owner_number: u64,
-    /// With the same hash function, `SCAN` cursors stay valid.
-    #[prost(fixed64, tag = "4")]
-    pub(super) seed: u64,
-    /// Comes with the last chunk.
-    #[prost(uint64, repeated, tag = "5")]
-    pub(super) unanswered: Vec<u64>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(in crate::server) struct Receipt {
-    #[prost(fixed64, tag = "1")]
-    stream: u64,
-    /// The number of the chunk to send now. `None` refuses the stream.
-    #[prost(uint64, optional, tag = "2")]
-    next: Option<u64>,
-}
+use crate::messages::{ChunkMessage, Reading, Receipt, TICK};
+use crate::owner::{Effect, Unanswered};
+use crate::partition::StepResult;
+use crate::router::{Frame, Router};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
@@ -130,33 +103,33 @@ impl Sender {
     }
 }
 
-impl Server {
+impl Transfers {
     /// Sends the chunk if it is new or seems lost.
-    pub(super) fn transmit(&mut self, sender: &mut Sender) {
-        if sender.state != State::InFlight || !sender.is_due(self.time.now) {
+    pub(super) fn transmit(&mut self, router: &mut Router, sender: &mut Sender) {
+        if sender.state != State::InFlight || !sender.is_due(router.time.now) {
             return;
         }
-        sender.sent_at = Some(self.time.now);
+        sender.sent_at = Some(router.time.now);
         let Address { node, group, epoch } = sender.to;
-        if node == self.settings.node {
-            return self.on_chunk(group, node, &sender.message);
+        if node == router.settings.node {
+            return self.on_chunk(router, group, node, &sender.message);
         }
-        self.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
+        router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
     }
 
     /// Without a receipt, the chunk comes again.
-    pub(in crate::server) fn on_chunk(&mut self, group: GroupId, from: NodeId, message: &ChunkMessage) {
+    pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
         let result = match message.move_number {
             Some(move_number) => {
-                self.transfers.postponed = None;
-                self.import_slots(group, move_number, message)
+                self.postponed = None;
+                self.import_slots(router, group, move_number, message)
             }
-            None => self.import_retained(group, from, message),
+            None => self.import_retained(router, group, from, message),
         };
         let next = match result {
             None if message.move_number.is_some() => {
-                self.transfers.postponed =
-                    Some((Address { node: from, group, epoch: self.shards[group].epoch }, message.clone()));
+                self.postponed =
+                    Some((Address { node: from, group, epoch: router.shards[group].epoch }, message.clone()));
                 return;
             }
             None => return,
@@ -164,21 +137,26 @@ impl Server {
             Some(StepResult::Again) => Some(message.chunk.number),
             Some(_) => None,
         };
-        self.send_receipt(from, message.chunk.stream, next);
+        self.send_receipt(router, from, message.chunk.stream, next);
     }
 
-    pub(super) fn send_receipt(&mut self, to: NodeId, stream: u64, next: Option<u64>) {
-        if to == self.settings.node {
-            (self.transfers.local_receipt, self.needs_flush) = (Some(Receipt { stream, next }), true);
+    pub(super) fn send_receipt(&mut self, router: &mut Router, to: NodeId, stream: u64, next: Option<u64>) {
+        if to == router.settings.node {
+            (self.local_receipt, router.needs_flush) = (Some(Receipt { stream, next }), true);
         } else {
-            self.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
+            router.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
         }
     }
+}
 
-    /// The group's leader in its current term.
-    pub(super) fn leader_address(&self, group: GroupId) -> Option<Address> {
-        Some(Address { node: self.shards[group].leader?, group, epoch: self.shards[group].epoch })
-    }
+/// The group's leader in its current term.
+pub(super) fn leader_address(router: &Router, group: GroupId) -> Option<Address> {
+    Some(Address { node: router.shards[group].leader?, group, epoch: router.shards[group].epoch })
+}
+
+/// A number that no other stream in the cluster has.
+pub(super) fn new_stream(router: &mut Router) -> u64 {
+    router.settings.seed.wrapping_add(router.next_number()) ^ router.settings.node.0.rotate_left(32)
 }
 
 const REST_PER_ROUND_TRIP: u64 = 4;

@@ -8,108 +8,84 @@ mod parameters;
 
 use std::collections::BTreeMap;
 
-use prost::Message;
-
-pub use self::parameters::Tuning;
 use self::parameters::{PARAMETERS, Parameter};
-use super::calls::Stop;
-use super::commands::{SYNTAX, keyword, printable, text_field};
-use super::connection::Connection;
-use super::message::{Action, ToClients, ToOwner};
-use super::{Server, Settings};
-use crate::{Batch, Class, glob_match};
+use super::info::reset_statistics;
+use super::{SYNTAX, keyword, text_field};
+use crate::api::Clients;
+use crate::api::connection::Connection;
+use crate::api::progress::Stop;
+use crate::error::printable;
+use crate::glob_match;
+use crate::messages::{Assignment, Settings, ToClients, ToOwner};
+use crate::router::Router;
 
-/// By the parameter's first name.
-pub(super) type Assignments = BTreeMap<&'static str, Assignment>;
+/// The values that `CONFIG SET` has given, by the parameter's first name.
+#[derive(Debug, Default)]
+pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
 
-#[derive(Clone, PartialEq, PartialOrd, Message)]
-pub(super) struct Assignment {
-    /// Milliseconds since 1970, or more if the previous version was not lower.
-    #[prost(uint64, tag = "1")]
-    version: u64,
-    #[prost(string, tag = "2")]
-    name: String,
-    #[prost(string, tag = "3")]
-    value: String,
+impl Assignments {
+    pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
+        let Some(parameter) = Parameter::find(&assignment.name) else { return };
+        let is_new = self.0.get(parameter.name()) < Some(&assignment);
+        if is_new && parameter.set(&mut router.settings, &assignment.value).is_ok() {
+            router.configure_owners();
+            spread(router, &assignment);
+            self.0.insert(parameter.name(), assignment);
+        }
+    }
+
+    pub(crate) fn spread_all(&self, router: &mut Router) {
+        self.0.values().for_each(|assignment| spread(router, assignment));
+    }
 }
 
-impl Server {
-    pub(super) fn config(&mut self, conn: &mut Connection, subcommand: &str, operands: &[&[u8]]) -> Result<(), Stop> {
-        match subcommand {
-            "get" => self.config_get(conn, operands),
-            "set" => self.config_set(conn, operands)?,
-            "resetstat" => self.reset_statistics(conn)?,
-            _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
-        }
-        Ok(())
+pub(super) fn run(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<(), Stop> {
+    match subcommand {
+        "get" => config_get(clients, conn, operands),
+        "set" => config_set(clients, conn, operands)?,
+        "resetstat" => reset_statistics(clients, conn)?,
+        _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
     }
+    Ok(())
+}
 
-    pub(super) fn on_assignment(&mut self, assignment: Assignment) {
-        let Some(parameter) = Parameter::find(&assignment.name) else { return };
-        let is_new = self.assignments.get(parameter.name()) < Some(&assignment);
-        if is_new && parameter.set(&mut self.settings, &assignment.value).is_ok() {
-            self.assignments.insert(parameter.name(), assignment.clone());
-            self.configure_owners();
-            self.spread(&assignment);
-        }
+fn config_get(clients: &Clients, conn: &mut Connection, patterns: &[&[u8]]) {
+    let patterns: Vec<_> = patterns.iter().map(|pattern| keyword(pattern)).collect();
+    let is_wanted = |name: &&str| patterns.iter().any(|glob| glob_match(glob.as_bytes(), name.as_bytes()));
+    let mut found = Vec::new();
+    for parameter in PARAMETERS {
+        found.extend(
+            parameter.names().filter(is_wanted).map(|name| (name, parameter.get(&clients.router.settings, conn))),
+        );
     }
+    let out = &mut conn.reply();
+    out.map(found.len());
+    found.iter().for_each(|(name, value)| text_field(out, name, value));
+}
 
-    /// Follows the opening of a link.
-    pub(super) fn spread_assignments(&mut self) {
-        self.assignments.clone().values().for_each(|assignment| self.spread(assignment));
-    }
-
-    fn spread(&mut self, assignment: &Assignment) {
-        for group in self.groups() {
-            if self.shards[group].uplink.is_some() {
-                self.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
-            }
-            for node in self.shards[group].downlinks.keys().copied().collect::<Vec<_>>() {
-                self.send_to_clients(group, node, ToClients::Assignment(assignment.clone()));
-            }
+/// Like a subscription, it is confirmed once the owners that can be reached know of it.
+fn config_set(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    if conn.multi.is_some() || !conn.pending.withholds_output {
+        for (name, value) in validate(clients.router.settings.clone(), conn, operands)? {
+            let next = clients.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
+            clients.on_assignment(Assignment {
+                version: next.max(clients.router.time.unix_ms),
+                name: name.into(),
+                value,
+            });
         }
     }
-
-    pub(super) fn configure_owners(&mut self) {
-        for group in self.groups() {
-            let bytes_max = self.memory_share(group, |shard| shard.owner.is_some());
-            if let Some(owner) = &mut self.shards[group].owner {
-                owner.configure(&self.settings, bytes_max);
-            }
-        }
+    if conn.multi.is_none() {
+        conn.pending.optional = true;
+        clients.await_owners(conn)?;
     }
-
-    fn config_get(&self, conn: &mut Connection, patterns: &[&[u8]]) {
-        let patterns: Vec<_> = patterns.iter().map(|pattern| keyword(pattern)).collect();
-        let is_wanted = |name: &&str| patterns.iter().any(|glob| glob_match(glob.as_bytes(), name.as_bytes()));
-        let mut found = Vec::new();
-        for parameter in PARAMETERS {
-            found.extend(parameter.names().filter(is_wanted).map(|name| (name, parameter.get(&self.settings, conn))));
-        }
-        let out = &mut conn.reply();
-        out.map(found.len());
-        found.iter().for_each(|(name, value)| text_field(out, name, value));
-    }
-
-    /// Like a subscription, it is confirmed once the owners that can be reached know of it.
-    fn config_set(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        if conn.multi.is_some() || !conn.progress.withholds_output {
-            for (name, value) in validate(self.settings.clone(), conn, operands)? {
-                let next = self.assignments.get(name).map_or(0, |last| last.version.saturating_add(1));
-                self.on_assignment(Assignment { version: next.max(self.time.unix_ms), name: name.into(), value });
-            }
-        }
-        if conn.multi.is_none() {
-            (conn.progress.withholds_output, conn.progress.optional) = (true, true);
-            let barrier =
-                |server: &mut Self, conn: &mut Connection| server.ask_owner(conn, Action::Barrier, Batch::default());
-            if let Err(Stop::Wait) = self.ask_each(conn, Class::Memory, self.groups(), barrier) {
-                return Err(Stop::Wait);
-            }
-        }
-        conn.reply().ok();
-        Ok(())
-    }
+    conn.reply().ok();
+    Ok(())
 }
 
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.
@@ -133,4 +109,15 @@ fn validate(
         }
     }
     Ok(valid)
+}
+
+fn spread(router: &mut Router, assignment: &Assignment) {
+    for group in router.groups() {
+        if router.shards[group].uplink.is_some() {
+            router.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
+        }
+        for node in router.shards[group].downlinks.keys().copied().collect::<Vec<_>>() {
+            router.send_to_member(group, node, ToClients::Assignment(assignment.clone()));
+        }
+    }
 }

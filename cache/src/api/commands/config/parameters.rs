@@ -1,26 +1,12 @@
 //! The parameters of `CONFIG`, one row each.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::keyspace::STREAM_NODE_ENTRIES;
+use crate::api::INPUT_BYTES_MAX;
+use crate::api::connection::Connection;
+use crate::messages::{Mode, Settings};
 use crate::resp::BULK_BYTES_MAX;
-use crate::server::connection::Connection;
-use crate::server::{INPUT_BYTES_MAX, Mode, Settings};
 use crate::{DATABASES, EventClasses, parse_int};
-
-/// The settings that only `CONFIG SET` changes. The defaults are Redis'.
-#[derive(Clone, Debug)]
-pub struct Tuning {
-    /// Negative: no command is logged.
-    pub(in crate::server) slowlog_threshold_us: i64,
-    pub(in crate::server) slowlog_entries_max: usize,
-    pub(in crate::server) acl_log_entries_max: usize,
-    /// 0: nothing is sampled.
-    pub(in crate::server) latency_threshold_ms: u64,
-    pub(in crate::server) stream_node_entries: u32,
-    encodings: BTreeMap<&'static str, i64>,
-}
 
 /// Its names, separated by spaces, and its value.
 pub(super) struct Parameter(&'static str, Access);
@@ -62,19 +48,6 @@ impl Parameter {
                 settings.tuning.encodings.insert(self.0, value);
                 Ok(())
             }
-        }
-    }
-}
-
-impl Default for Tuning {
-    fn default() -> Self {
-        Self {
-            slowlog_threshold_us: 10_000,
-            slowlog_entries_max: 128,
-            acl_log_entries_max: 128,
-            latency_threshold_ms: 0,
-            stream_node_entries: STREAM_NODE_ENTRIES,
-            encodings: BTreeMap::new(),
         }
     }
 }

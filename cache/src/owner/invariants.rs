@@ -1,0 +1,33 @@
+//! What must be true of an owner between two steps.
+
+use std::collections::BTreeSet;
+
+use triune_transport::GroupId;
+
+use super::transfer::Stage;
+use super::{Owner, Task};
+
+impl Owner {
+    pub(crate) fn check_invariants(&self, group: GroupId, epoch: u64) {
+        assert_eq!((self.group, self.epoch), (group, epoch), "an owner has outlived its term");
+        self.keyspace.check_invariants();
+        self.fences.check_invariants();
+        self.waiters.check_invariants();
+        self.scripts.check_invariants();
+        self.coherence.directory.check_invariants();
+
+        assert!(self.blocked.keys().copied().eq(self.waiters.all()), "the blocked jobs differ from the lines");
+        let mut callers: BTreeSet<_> = self.blocked.keys().copied().collect();
+        for (_, task) in self.queue.iter().chain(&self.held) {
+            if let Task::Job(node, job) = task {
+                assert!(callers.insert((*node, job.call)), "a job waits twice, and could run twice");
+            }
+        }
+        // A script can touch any key.
+        assert!(self.scripts.lent.is_none() || self.fences.is_empty(), "a round has fenced keys");
+        if !self.begun || self.transfer.stage == Stage::Starting {
+            let is_unused = self.fences.is_empty() && self.blocked.is_empty() && self.scripts.lent.is_none();
+            assert!(is_unused, "an owner has served before its start");
+        }
+    }
+}

@@ -6,6 +6,7 @@
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
 mod changes;
+#[path = "../classes.rs"]
 mod classes;
 mod copies;
 mod defragmentation;

@@ -24,6 +24,8 @@ impl Error {
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
+    pub(crate) const BOUND_KEY: Self =
+        Self::new("ERR this key is bound to the key-value store by cache.bind; write it there");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
 
     pub(crate) const fn new(text: &'static str) -> Self {

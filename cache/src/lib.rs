@@ -43,7 +43,11 @@
 //! | `txn.rs` | the cache's part of a transaction over several stores |
 //! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
 //! | `acl/` | [`acl::Rules`]: what a user may do |
-//! | `server/` | [`server::Server`]: connections, the owner and its lease, forwarding, publish and subscribe |
+//! | `messages/` | the types that the next four share |
+//! | `owner/` | one group's memory class under a lease, with its fences and its rounds of scripts |
+//! | `router/` | the way to each group's owner: a call or a link |
+//! | `api/` | connections, the server's commands, publish and subscribe |
+//! | `server/` | [`server::Server`]: passes events to those three, and moves values between owners |
 //!
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
 //! and persistence follow from the keyspace's methods.
@@ -76,6 +80,7 @@
 pub mod acl;
 mod api;
 mod bindings;
+mod classes;
 mod command;
 mod deadlines;
 mod durable;
@@ -104,16 +109,15 @@ mod value;
 mod waiters;
 
 pub use bindings::Bindings;
-pub use command::{Call, Command, Flags, Outcome};
-pub use durable::{
-    Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, Replies, Run, Scan, Speculation, Stamp, Watch,
-};
+pub use classes::{Class, Classes, DATABASES};
+pub use command::{Call, Command, Flags};
+pub use durable::{Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, Replies, Run, Scan, Speculation, Stamp};
 pub use error::{Error, FormatError};
+pub use families::Outcome;
 pub use fill::{Claim, FillToken, Fills};
 pub use glob::glob_match;
 pub use keyspace::{
-    ChangedKeys, Class, Classes, DATABASES, DatabaseStats, DeadRows, EventClasses, Garbage, Keyspace, Policy, Stats,
-    UnknownPolicy,
+    ChangedKeys, DatabaseStats, DeadRows, EventClasses, Garbage, Keyspace, Policy, Stats, UnknownPolicy, Watch,
 };
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};

@@ -13,9 +13,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::acl::Rules;
-use crate::durable::{Durable, Stamp};
+use crate::classes::{Class, Classes, DATABASES};
+use crate::durable::{Durable, KEY, Stamp, removal_cost};
 use crate::error::Error;
-use crate::keyspace::{Access, Class, Classes, DATABASES, Entry, Keyspace};
+use crate::keyspace::{Access, Entry, Keyspace};
 
 /// Compares, and the steps to take if they hold or fail. Compares of other stores also decide the branch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -303,6 +304,12 @@ impl Durable {
         self.choose_classes(txn.memory_databases);
         Part { txn, class: Class::Durable, now_ms: stamp.now_ms }.write(self.advance(stamp), held);
         Ok(results)
+    }
+
+    /// Estimates [`Self::commit`], which may replace large collections.
+    pub fn commit_cost(&self, txn: &Txn) -> u64 {
+        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
+        stored.map(|entry| entry.map_or(KEY, |entry| removal_cost(self.keyspace(), entry))).sum()
     }
 }
 

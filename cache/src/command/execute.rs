@@ -2,9 +2,11 @@
 
 use super::{Command, Flags};
 use crate::error::Error;
-use crate::families::Context;
-use crate::keyspace::{Access, Keyspace};
+use crate::families::{Context, Outcome};
+use crate::keyspace::{Access, Event, Keyspace};
+use crate::number::parse_int;
 use crate::resp::Writer;
+use crate::slot::{SLOTS, slot};
 
 /// A command with everything that its result depends on.
 #[derive(Clone, Copy, Debug)]
@@ -19,19 +21,6 @@ pub struct Call<'a> {
     pub now_ms: u64,
     /// Inside a transaction a command never blocks, and the caller has called [`Keyspace::make_room`] beforehand.
     pub in_multi: bool,
-}
-
-/// Whether a command has finished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Exactly one reply was written. It may be an error.
-    Done,
-    /// Nothing has changed. Run the command again when [`Keyspace::take_ready`] names one of its keys, or
-    /// reply with a null array at the timeout. If anything was written, it is the request to use from now on.
-    Blocked {
-        /// How long the client wants to wait. 0 means no limit.
-        timeout_ms: u64,
-    },
 }
 
 impl Keyspace {
@@ -57,13 +46,15 @@ impl Keyspace {
             out.error(Error::OOM);
             return Outcome::Done;
         }
-        self.begin_notices(call.command);
+        if self.wants_notices() && call.command.is_write() {
+            self.begin_notices(event_of(call.command));
+        }
         let (start, protocol) = (out.buffer.len(), out.protocol());
         let mut cx = Context {
             rng: self.rng,
             db: self.view(call.db, call.now_ms, if call.command.is_write() { Access::Write } else { Access::Read }),
             out: Writer::new(out.buffer, protocol),
-            command: call.command,
+            command: call.command.kind(),
             may_block: !call.in_multi,
             outcome: Outcome::Done,
         };
@@ -75,4 +66,96 @@ impl Keyspace {
         self.rng = rng;
         outcome
     }
+
+    /// Whether the command has come to the right group. `digest` describes the slots that its sender expects here.
+    #[inline]
+    pub(crate) fn holds_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
+        match (&self.share.slots, args) {
+            (None, _) => digest == 0,
+            (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
+            (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
+                parse_slot(slot).is_none_or(|slot| slots.contains(slot))
+            }
+            (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
+        }
+    }
+
+    /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
+    pub(crate) fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
+        let Some(numbers) = call.args.iter().skip(2).map(|arg| parse_int(arg)).collect::<Option<Vec<_>>>() else {
+            return out.error("ERR value is not an integer or out of range");
+        };
+        let wanted = call.args.get(2).and_then(|slot| parse_slot(slot));
+        let keys = self.keys(call.db, call.now_ms).filter(|key| Some(slot(key)) == wanted);
+        match *numbers {
+            [_] if wanted.is_some() => out.count(keys.count()),
+            [_] => out.error("ERR Invalid slot"),
+            [_, count] if wanted.is_some() && count >= 0 => out.bulks(keys.take(count as usize).collect::<Vec<_>>()),
+            _ => out.error("ERR Invalid slot or number of keys"),
+        }
+    }
+
+    /// Finds what routing cannot see: the undeclared keys and the `SWAPDB` of a script, and the patterns of `SORT`.
+    fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
+        command.keys(args).any(|key| self.is_foreign(db, key))
+            || command.option_with_key_pattern(args).is_some()
+            || self.in_script && command.name == "swapdb"
+    }
+
+    /// Refuses a command that would write a bound key, or read one that is not loaded.
+    #[inline]
+    fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
+        if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
+    }
+
+    #[cold]
+    fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
+        let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
+        match command.name {
+            "del" | "unlink" => Ok(()),
+            _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(Error::BOUND_KEY)),
+            _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
+            _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
+        }
+    }
 }
+
+fn parse_slot(text: &[u8]) -> Option<u16> {
+    u16::try_from(parse_int(text)?).ok().filter(|slot| *slot < SLOTS)
+}
+
+/// The keyspace notification of a command that has changed a value.
+fn event_of(command: &Command) -> Option<Event> {
+    let class = match command.group() {
+        "string" | "bitmap" | "hyperloglog" => '$',
+        "list" => 'l',
+        "set" => 's',
+        "hash" => 'h',
+        "sorted-set" | "geo" => 'z',
+        "stream" => 't',
+        _ => 'g',
+    };
+    let name = match command.name {
+        "sort" => return Some(('l', "sortstore")),
+        "fill.set" => return Some(('$', "set")),
+        "xack" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => return None,
+        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "bitop" => "set",
+        "incr" | "decr" | "decrby" => "incrby",
+        "bitfield" => "setbit",
+        "pfmerge" => "pfadd",
+        "lpushx" => "lpush",
+        "rpushx" => "rpush",
+        "hmset" | "hsetnx" => "hset",
+        "georadius" | "georadiusbymember" => "georadiusstore",
+        "xgroup|create" => "xgroup-create",
+        "xgroup|setid" => "xgroup-setid",
+        "xgroup|destroy" => "xgroup-destroy",
+        "xgroup|delconsumer" => "xgroup-delconsumer",
+        name => name,
+    };
+    Some((class, name))
+}
+
+const NOT_LOADED: Error = Error::new(
+    "ERR this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
+);

@@ -11,14 +11,14 @@ mod server;
 use std::sync::LazyLock;
 
 pub(crate) use category::Category;
-pub use execute::{Call, Outcome};
+pub use execute::Call;
 pub use flags::Flags;
 use keys::Keys;
 pub(crate) use rights::Rights;
 
 use crate::error::Error;
-use crate::families::Handler;
 use crate::families::streams::read::Read;
+use crate::families::{CommandKind, Handler};
 
 /// A row of the command table.
 #[derive(Debug)]
@@ -194,6 +194,11 @@ impl Command {
     #[inline]
     pub(crate) fn is_quick(&self) -> bool {
         self.group == Group::String && self.name != "lcs"
+    }
+
+    #[inline]
+    pub(crate) fn kind(&self) -> CommandKind {
+        CommandKind { name: self.name, is_write: self.is_write(), is_blocking: self.flags.contains(Flags::BLOCKING) }
     }
 
     pub(crate) fn has_keys(&self) -> bool {

@@ -2,8 +2,11 @@
 
 use bytes::Bytes;
 
-use super::Speculation;
-use crate::keyspace::{Classes, DATABASES, TABLES, stored_number};
+use crate::classes::{Classes, DATABASES, TABLES, stored_number};
+use crate::command::Command;
+use crate::keyspace::{Keyspace, Watch};
+use crate::number::parse_int;
+use crate::resp::Parser;
 
 /// Commands of one connection that run without anything in between: a pipeline or a transaction.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -64,6 +67,39 @@ impl Batch {
         }
     }
 
+    /// Whether the batch has come to the right class and group.
+    pub(crate) fn belongs_to(&self, keyspace: &Keyspace) -> bool {
+        if self.memory_databases.is_some_and(|_| self.classes() != keyspace.classes) {
+            return false;
+        }
+        if self
+            .speculation
+            .as_ref()
+            .and_then(|basis| basis.slots_digest)
+            .is_some_and(|digest| digest != keyspace.slots().digest())
+        {
+            return false;
+        }
+        if keyspace.has_all_slots() {
+            return self.slots_digest == 0;
+        }
+        let (mut parser, mut rest, mut db) = (Parser::default(), &*self.commands, self.db as u8);
+        while let Ok(Some(args)) = parser.parse(rest) {
+            match Command::resolve(&args) {
+                Ok(command) if command.name == "select" => {
+                    db = args.last().and_then(|db| self.database(parse_int(db)?)).unwrap_or(0)
+                }
+                // Scripts see one group, and keep their own records outside the slots.
+                Ok(command) if self.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
+                Ok(command) if !keyspace.holds_command(command, &args, self.slots_digest) => return false,
+                _ => {}
+            }
+            rest = rest.split_at(args.consumed).1;
+        }
+        let read = self.speculation.iter().flat_map(|speculation| speculation.reads.iter().chain(&speculation.wanted));
+        read.chain(&self.watches).all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
+    }
+
     /// Applies [`Self::database`] to the keys that scripts have used.
     pub(super) fn with_current_numbers(mut self) -> Self {
         if let Some(Speculation { reads, wanted, .. }) = self.speculation.as_deref_mut().filter(|_| self.revision < 4) {
@@ -73,18 +109,42 @@ impl Batch {
     }
 }
 
-/// A key as `WATCH` saw it.
+/// Makes a [`Batch`] a request of the member that runs scripts.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Watch {
-    /// It may differ from the batch's database.
-    #[prost(uint32, tag = "1")]
-    pub db: u32,
-    /// It need not exist.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub key: Bytes,
-    /// See [`Keyspace::version`](crate::Keyspace::version).
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
+pub struct Speculation {
+    /// The time at which the scripts see the keys.
+    #[prost(uint64, tag = "1")]
+    pub now_ms: u64,
+    /// Takes the place of the entry's seed.
+    #[prost(fixed64, tag = "2")]
+    pub seed: u64,
+    /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
+    #[prost(message, repeated, tag = "3")]
+    pub reads: Vec<Watch>,
+    /// If set, no key at all may have changed since the replica's digest had this value.
+    #[prost(fixed64, optional, tag = "4")]
+    pub digest: Option<u64>,
+    /// If set, the replica's hash seed must still have this value. It changes with the first entry.
+    #[prost(fixed64, optional, tag = "5")]
+    pub hash_seed: Option<u64>,
+    /// Set in the request that commits. If that fails, the leader should hold other writes back for this long.
+    #[prost(uint64, optional, tag = "6")]
+    pub hold_ms: Option<u64>,
+    /// The keys to report on. Unless the request commits, those with another version are also copied.
+    #[prost(message, repeated, tag = "7")]
+    pub wanted: Vec<Watch>,
+    /// The database whose keys are to be listed.
+    #[prost(uint32, optional, tag = "8")]
+    pub list: Option<u32>,
+    /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
+    #[prost(fixed64, optional, tag = "9")]
+    pub slots_digest: Option<u64>,
+    /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
+    #[prost(uint64, tag = "20")]
+    pub bytes_max: u64,
+    /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
+    #[prost(sint64, tag = "15")]
+    pub day_offset_ms: i64,
 }
 
 /// The leader's decision on eviction.

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::ops::Add;
 
+use crate::classes::DATABASES;
 use crate::command::{Call, Command, Flags};
 use crate::families::args::index_range;
 use crate::families::strings::DURABLE_BYTES_MAX;
 use crate::families::{Args, geo, streams, zset_ranges};
-use crate::keyspace::{DATABASES, Entry, Keyspace};
+use crate::keyspace::{Entry, Keyspace};
 use crate::number::parse_int;
 use crate::value::{Side, Value};
 
@@ -83,18 +84,6 @@ impl Budget {
 impl Cost {
     pub(crate) fn total(self) -> u64 {
         self.work.saturating_add(self.removal)
-    }
-}
-
-impl Keyspace {
-    /// Estimates a command that runs next.
-    pub(crate) fn cost_of(&self, call: Call<'_>) -> Cost {
-        Estimate { keyspace: self, forecast: &Forecast::default(), call }.cost()
-    }
-
-    /// Estimates the removal of a key.
-    pub(super) fn removal_cost(&self, entry: &Entry) -> u64 {
-        KEY + if self.frees_lazily() { copy_cost(entry.bytes().min(1 << 20)) } else { Size::of(entry).cost(ROW) }
     }
 }
 
@@ -238,7 +227,7 @@ impl<'a> Estimate<'a> {
             // Old entries remove the value of any key that has expired or is replaced.
             _ if !is_lazy => {
                 let entries = command.keys(args).filter_map(|key| self.keyspace.stored(db, key));
-                entries.map(|entry| self.keyspace.removal_cost(entry)).sum()
+                entries.map(|entry| removal_cost(self.keyspace, entry)).sum()
             }
             // The command limits itself while it decodes. This only keeps it out of the member's turn.
             "restore" => self.expanded_payload().bytes,
@@ -349,12 +338,14 @@ impl<'a> Estimate<'a> {
             ("xread" | "xreadgroup", value) if args.len() > 64 || added > 0 || value.is_none() => {
                 Some(page(args.get(..10).unwrap_or(args), 0)).filter(|count| *count > 0).unwrap_or(len)
             }
-            (_, Some(Value::SortedSet(set))) if command.group() == "geo" => found(geo::candidates(command, args, set)),
+            (_, Some(Value::SortedSet(set))) if command.group() == "geo" => {
+                found(geo::candidates(command.kind(), args, set))
+            }
             (_, Some(Value::Stream(stream))) if command.group() == "stream" => {
-                found(streams::touched(command, args, stream))
+                found(streams::touched(command.kind(), args, stream))
             }
             _ if command.flags.contains(Flags::FAST) => args.len() as u64,
-            (_, Some(Value::SortedSet(set))) => found(zset_ranges::selected(command, args, set)),
+            (_, Some(Value::SortedSet(set))) => found(zset_ranges::selected(command.kind(), args, set)),
             _ => len,
         })
     }
@@ -480,6 +471,16 @@ impl<'a> std::iter::Sum<Operand<'a>> for Size {
     }
 }
 
+/// Estimates a command that runs next.
+pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>) -> Cost {
+    Estimate { keyspace, forecast: &Forecast::default(), call }.cost()
+}
+
+/// Estimates the removal of a key.
+pub(crate) fn removal_cost(keyspace: &Keyspace, entry: &Entry) -> u64 {
+    KEY + if keyspace.frees_lazily() { copy_cost(entry.bytes().min(1 << 20)) } else { Size::of(entry).cost(ROW) }
+}
+
 /// Whether the command deletes keys or elements, and adds nothing.
 pub(super) fn only_removes(command: &Command) -> bool {
     match command.name {
@@ -524,7 +525,7 @@ const ROW: u64 = 600;
 /// The same in a sorted set.
 const RANKED_ROW: u64 = 1_500;
 /// Changing a key, together with its row and its notifications.
-pub(super) const KEY: u64 = 2_000;
+pub(crate) const KEY: u64 = 2_000;
 const HYPERLOGLOG: u64 = 4_000;
 /// Keeps the arithmetic from overflowing.
 const SIZE_MAX: u64 = 1 << 38;

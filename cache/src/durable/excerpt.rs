@@ -9,8 +9,9 @@
 use std::collections::BTreeSet;
 
 use super::{Batch, Budget, Durable, Loader, Replies, Run, Stamp};
+use crate::classes::{TABLES, stored_number};
 use crate::error::FormatError;
-use crate::keyspace::{Figures, TABLES, element_row, key_row, stored_number};
+use crate::keyspace::{Figures, Watch, element_row, key_row};
 
 /// What a read must know about a replica besides its rows. It is valid for the rows taken at the same time.
 #[derive(Clone, Debug)]
@@ -72,7 +73,7 @@ impl Needs {
             }
             true
         });
-        let row = |watch: &super::Watch| key_row(database(watch.db), &watch.key);
+        let row = |watch: &Watch| key_row(database(watch.db), &watch.key);
         needs.outlines.extend(batch.watches.iter().map(row));
         if let Some(speculation) = &batch.speculation {
             needs.outlines.extend(speculation.reads.iter().map(row));

@@ -21,25 +21,24 @@ mod run;
 mod speculation;
 mod steps;
 
-pub use batch::{Batch, End, Eviction, Replies, Watch};
+pub use batch::{Batch, End, Eviction, Replies, Speculation};
 use bytes::Bytes;
 pub use cost::Budget;
-pub(crate) use cost::copy_cost;
-use cost::{Forecast, KEY, LOOKUP};
+use cost::{Forecast, LOOKUP};
+pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
 pub(crate) use speculation::Findings;
-pub use speculation::Speculation;
 use steps::SlotRows;
 
+use crate::classes::RECEIPTS_DB;
 use crate::command::{Call, Command, Flags};
 use crate::error::FormatError;
-use crate::keyspace::{ChangedKeys, Class, DeadRows, Garbage, Keyspace, Policy, RECEIPTS_DB, RowLoader};
+use crate::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, Policy, RowLoader};
 use crate::number::parse_int;
 use crate::partition::Ownership;
 use crate::resp::Parser;
-use crate::txn::Txn;
 
 /// One replica of the durable databases.
 #[derive(Debug)]
@@ -101,7 +100,7 @@ impl Durable {
         if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
         }
-        if !self.keyspace.holds_batch(batch) {
+        if !batch.belongs_to(&self.keyspace) {
             return Some(Replies { end: End::Moved, ..Replies::default() });
         }
         if let Some(speculation) = &batch.speculation {
@@ -138,7 +137,7 @@ impl Durable {
 
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
     pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
-        self.keyspace.expired(now_ms).take(keys_max).map(|entry| self.keyspace.removal_cost(entry)).sum()
+        self.keyspace.expired(now_ms).take(keys_max).map(|entry| removal_cost(&self.keyspace, entry)).sum()
     }
 
     /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
@@ -187,12 +186,6 @@ impl Durable {
     /// Returns the keys of some rows to delete. They must follow the rows of a [`Self::take_rows`] at the same entry.
     pub fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
         self.keyspace.take_dead_rows(rows)
-    }
-
-    /// Estimates [`Self::commit`], which may replace large collections.
-    pub fn commit_cost(&self, txn: &Txn) -> u64 {
-        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace.stored(db, key));
-        stored.map(|entry| entry.map_or(KEY, |entry| self.keyspace.removal_cost(entry))).sum()
     }
 
     /// Gives access to versions and figures.

@@ -11,12 +11,14 @@
 
 use bytes::Buf as _;
 
-use super::cost::{Cost, copy_cost, only_removes};
+use super::cost::{Cost, copy_cost, cost_of, only_removes};
 use super::{Batch, Budget, End, Replies, Stamp};
-use crate::command::{Call, Command, Flags, Outcome};
+use crate::classes::Class;
+use crate::command::{Call, Command, Flags};
 use crate::error::Error;
+use crate::families::Outcome;
 use crate::hash::{Hasher, Rng};
-use crate::keyspace::{Class, Keyspace, Policy};
+use crate::keyspace::{Keyspace, Policy};
 use crate::number::parse_int;
 use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
@@ -120,7 +122,7 @@ impl Run {
         let bytes_max = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(keyspace.headroom()) };
         keyspace.set_limit(bytes_max, Policy::default());
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
-        if !keyspace.holds_batch(batch) {
+        if !batch.belongs_to(keyspace) {
             self.replies.end = End::Moved;
         } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             self.replies.end = End::OutOfMemory;
@@ -169,7 +171,7 @@ impl Run {
             let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));
             let limit = if let (Kind::Limited(max), false) = (self.kind, self.batch.multi) { Some(max) } else { None };
             let needs_cost = limit.is_some() || !is_skipped && *budget != Budget::UNLIMITED;
-            let cost = call.filter(|_| needs_cost).map(|call| keyspace.cost_of(call)).unwrap_or_default();
+            let cost = call.filter(|_| needs_cost).map(|call| cost_of(keyspace, call)).unwrap_or_default();
             let mut is_refused = false;
             if let (Some(work_max), Some(Call { command, .. })) = (limit, call) {
                 let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;

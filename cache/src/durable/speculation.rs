@@ -10,46 +10,9 @@
 use prost::Message;
 
 use super::cost::{ELEMENT, LOOKUP, reading_cost};
-use super::{End, Replies, Watch};
-use crate::keyspace::{Entry, KeyCopy, Keyspace, RECEIPTS_DB, TABLES};
-
-/// Makes a [`Batch`](super::Batch) a request of the member that runs scripts.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct Speculation {
-    /// The time at which the scripts see the keys.
-    #[prost(uint64, tag = "1")]
-    pub now_ms: u64,
-    /// Takes the place of the entry's seed.
-    #[prost(fixed64, tag = "2")]
-    pub seed: u64,
-    /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
-    #[prost(message, repeated, tag = "3")]
-    pub reads: Vec<Watch>,
-    /// If set, no key at all may have changed since the replica's digest had this value.
-    #[prost(fixed64, optional, tag = "4")]
-    pub digest: Option<u64>,
-    /// If set, the replica's hash seed must still have this value. It changes with the first entry.
-    #[prost(fixed64, optional, tag = "5")]
-    pub hash_seed: Option<u64>,
-    /// Set in the request that commits. If that fails, the leader should hold other writes back for this long.
-    #[prost(uint64, optional, tag = "6")]
-    pub hold_ms: Option<u64>,
-    /// The keys to report on. Unless the request commits, those with another version are also copied.
-    #[prost(message, repeated, tag = "7")]
-    pub wanted: Vec<Watch>,
-    /// The database whose keys are to be listed.
-    #[prost(uint32, optional, tag = "8")]
-    pub list: Option<u32>,
-    /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
-    #[prost(fixed64, optional, tag = "9")]
-    pub slots_digest: Option<u64>,
-    /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
-    #[prost(uint64, tag = "20")]
-    pub bytes_max: u64,
-    /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
-    #[prost(sint64, tag = "15")]
-    pub day_offset_ms: i64,
-}
+use super::{End, Replies, Speculation};
+use crate::classes::{RECEIPTS_DB, TABLES};
+use crate::keyspace::{Entry, KeyCopy, Keyspace, Watch};
 
 /// The reply to a [`Speculation`]: the state of the replica afterwards.
 #[derive(Clone, PartialEq, Message)]

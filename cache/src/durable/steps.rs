@@ -3,9 +3,11 @@
 use bytes::Bytes;
 use prost::Message;
 
+use super::cost::removal_cost;
 use super::{Durable, Stamp};
+use crate::classes::Classes;
 use crate::error::FormatError;
-use crate::keyspace::{Classes, Intake};
+use crate::keyspace::Intake;
 use crate::partition::{Claim, Export, Import, Layout, Ownership, Phase, Reclassify, Step, StepResult};
 
 /// The contents of the rows, as they were last taken or loaded.
@@ -88,7 +90,7 @@ impl Durable {
                 .next_strays()
                 .into_iter()
                 .flat_map(|(_, strays, _)| strays)
-                .map(|entry| self.keyspace.removal_cost(entry))
+                .map(|entry| removal_cost(&self.keyspace, entry))
                 .sum(),
             _ => 0,
         }

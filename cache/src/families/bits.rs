@@ -110,7 +110,7 @@ pub(crate) fn bitfield(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let steps = parse_steps(options)?;
     let end = steps.iter().filter(|(_, action, _)| *action != Action::Get).map(|(field, ..)| field.bytes().end).max();
-    if end.is_some() && !cx.command.is_write() {
+    if end.is_some() && !cx.command.is_write {
         return Err(Error::new("ERR BITFIELD_RO only supports the GET subcommand"));
     }
     // The string grows first, so that no step fails after another has written.

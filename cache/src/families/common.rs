@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::args::{Options, at_least, exactly, int, int_within, keyword, leading, timeout_ms};
 use super::{Args, Context};
-use crate::command::Flags;
 use crate::error::{Error, Result};
 use crate::glob::glob_match;
 use crate::hash::Rng;
@@ -171,7 +170,7 @@ impl<'a> MultiPop<'a> {
     /// Parses `[timeout] numkeys key [key ...] side [COUNT count]`.
     pub(super) fn counted(cx: &Context, args: Args<'a>, parse_side: fn(&[u8]) -> Result<Side>) -> Result<Self> {
         let mut options = Options(args);
-        let timeout = cx.command.flags.contains(Flags::BLOCKING).then(|| options.value()).transpose()?;
+        let timeout = cx.command.is_blocking.then(|| options.value()).transpose()?;
         let key_count = at_least(1, options.value()?, "ERR numkeys should be greater than 0")?;
         let (keys, side, mut count) = (options.values(key_count)?, parse_side(options.value()?)?, None);
         while let Some(option) = options.keyword() {

@@ -3,8 +3,8 @@
 use super::args::{exactly, int, leading};
 use super::strings::DURABLE_BYTES_MAX;
 use super::{Args, Context};
+use crate::classes::Class;
 use crate::error::{Error, Result};
-use crate::keyspace::Class;
 use crate::rdb::{Decoder, Encoder, Limits};
 use crate::resp::{BULK_BYTES_MAX, Writer};
 

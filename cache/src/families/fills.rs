@@ -3,9 +3,9 @@
 use super::args::{exactly, int_within, leading};
 use super::expiry::TimeUnit;
 use super::{Args, Context};
+use crate::classes::Class;
 use crate::error::{Error, Result};
 use crate::fill::{Claim, FillToken};
-use crate::keyspace::Class;
 use crate::resp::Writer;
 
 /// `FILL.GET key lease-ms wait-ms` replies with a value and a token. At most one of them is not null.

@@ -3,9 +3,10 @@
 use super::args::{exactly, int_within, keyword, leading};
 use super::common::Scan;
 use super::{Args, Context};
+use crate::classes::DATABASES;
 use crate::error::{Error, Result};
 use crate::glob::glob_match;
-use crate::keyspace::{DATABASES, Entry};
+use crate::keyspace::Entry;
 use crate::resp::Writer;
 use crate::table::Item;
 

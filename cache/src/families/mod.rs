@@ -26,7 +26,6 @@ pub(crate) mod zset_algebra;
 pub(crate) mod zset_ranges;
 pub(crate) mod zsets;
 
-use crate::command::{Command, Outcome};
 use crate::error::Result;
 use crate::hash::Rng;
 use crate::keyspace::View;
@@ -39,9 +38,31 @@ pub(crate) struct Context<'a> {
     pub(crate) db: View<'a>,
     pub(crate) out: Writer<'a>,
     pub(crate) rng: Rng,
-    pub(crate) command: &'static Command,
+    pub(crate) command: CommandKind,
     pub(crate) may_block: bool,
     pub(crate) outcome: Outcome,
+}
+
+/// The command that has called a function. Several can share one, such as `ZRANGE` and `ZRANGESTORE`.
+#[derive(Clone, Copy)]
+pub(crate) struct CommandKind {
+    pub(crate) name: &'static str,
+    pub(crate) is_write: bool,
+    pub(crate) is_blocking: bool,
+}
+
+/// Whether a command has finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// Exactly one reply was written. It may be an error.
+    Done,
+    /// Nothing has changed. Run the command again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one
+    /// of its keys, or reply with a null array at the timeout. If anything was written, it is the request to use from
+    /// now on.
+    Blocked {
+        /// How long the client wants to wait. 0 means no limit.
+        timeout_ms: u64,
+    },
 }
 
 impl<'a> Context<'a> {

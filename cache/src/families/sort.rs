@@ -33,7 +33,7 @@ enum Weight<'a> {
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC | DESC] [ALPHA] [STORE destination]`
 pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
-    let mut sort = Sort::parse(options, cx.command.is_write())?;
+    let mut sort = Sort::parse(options, cx.command.is_write)?;
     if cx.db.get::<Set>(key).is_ok() && sort.unsorted && (sort.store.is_some() || cx.db.in_script()) {
         // Redis does not let the order of a set leak into stored data or into a script.
         sort = Sort { by: None, unsorted: false, alpha: true, ..sort };

@@ -4,8 +4,9 @@ use super::args::{Options, absolute, exactly, index_range, int, leading, pairs};
 use super::common::write_bounded;
 use super::expiry::TimeUnit;
 use super::{Args, Context};
+use crate::classes::Class;
 use crate::error::{Error, Result};
-use crate::keyspace::{Class, Entry};
+use crate::keyspace::Entry;
 use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn get(cx: &mut Context, args: Args) -> Result {

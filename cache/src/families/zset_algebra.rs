@@ -7,8 +7,7 @@ use super::args::{Options, int, keyword, leading, upper_bound};
 use super::common::limit_repeats;
 use super::sets::Operator;
 use super::zsets::{store_members, write_member};
-use super::{Args, Context};
-use crate::command::Command;
+use super::{Args, CommandKind, Context};
 use crate::error::{Error, Result};
 use crate::keyspace::{Entry, View};
 use crate::number::parse_float;
@@ -59,7 +58,7 @@ pub(crate) fn zintercard(cx: &mut Context, args: Args) -> Result {
 }
 
 impl<'a> Query<'a> {
-    fn open(db: &'a mut View, command: &Command, args: Args<'a>) -> Result<(Self, Options<'a>)> {
+    fn open(db: &'a mut View, command: CommandKind, args: Args<'a>) -> Result<(Self, Options<'a>)> {
         let ([key_count], mut options) = leading(args)?;
         let key_count @ 1.. = int(key_count)? else {
             return Err(format!("ERR at least 1 input key is needed for '{}' command", command.name).into());
@@ -68,10 +67,10 @@ impl<'a> Query<'a> {
         Ok((Self { inputs: inputs.collect::<Result<_>>()?, aggregate: sum, with_scores: false }, options))
     }
 
-    fn configure(&mut self, mut options: Options, command: &Command, operator: Operator) -> Result {
+    fn configure(&mut self, mut options: Options, command: CommandKind, operator: Operator) -> Result {
         while let Some(option) = options.keyword() {
             match &*option {
-                b"withscores" if !command.is_write() => self.with_scores = true,
+                b"withscores" if !command.is_write => self.with_scores = true,
                 b"weights" if operator != Operator::Difference => {
                     for (weight, input) in options.values(self.inputs.len())?.iter().zip(&mut self.inputs) {
                         input.weight = parse_float(weight).ok_or(Error::new("ERR weight value is not a float"))?;

@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use super::args::{exactly, index_range, int, leading};
 use super::zsets::{store_members, write_member};
-use super::{Args, Context};
-use crate::command::Command;
+use super::{Args, CommandKind, Context};
 use crate::error::{Error, Result};
 use crate::number::parse_lenient_float;
 use crate::table::Item;
@@ -82,7 +81,7 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
 }
 
 /// Counts the members that a request selects, if it is a valid range command with one key.
-pub(crate) fn selected(command: &Command, request: Args, set: &SortedSet) -> Option<usize> {
+pub(crate) fn selected(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let side = if command.name.starts_with("zrev") { Side::Right } else { Side::Left };
     let by = match command.name {
         "zrange" | "zrangestore" => None,
@@ -96,12 +95,12 @@ pub(crate) fn selected(command: &Command, request: Args, set: &SortedSet) -> Opt
 }
 
 impl<'a> Query<'a> {
-    fn parse(command: &Command, args: Args<'a>, fixed: Option<(By, Side)>) -> Result<Self> {
+    fn parse(command: CommandKind, args: Args<'a>, fixed: Option<(By, Side)>) -> Result<Self> {
         let ([key, start, stop], mut options) = leading(args)?;
         let ((mut by, mut side), (mut offset, mut count), mut with_scores) = (fixed.unzip(), (0, -1), false);
         while let Some(option) = options.keyword() {
             match &*option {
-                b"withscores" if !command.is_write() => with_scores = true,
+                b"withscores" if !command.is_write => with_scores = true,
                 b"limit" => (offset, count) = options.limit()?,
                 b"rev" if side.is_none() => side = Some(Side::Right),
                 b"byscore" if by.is_none() => by = Some(By::Score),

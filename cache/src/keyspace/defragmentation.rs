@@ -12,7 +12,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{DATABASES, Keyspace};
+use super::Keyspace;
+use crate::classes::DATABASES;
 use crate::table::Item;
 
 /// Estimates the memory that strings have left and no string of a similar size has taken.

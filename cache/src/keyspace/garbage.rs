@@ -7,12 +7,8 @@
 //!
 //! Loading skips dead rows and lists them for deletion. Replicas may therefore delete them at different times.
 
-use std::mem;
-
 use super::entry::Entry;
-use super::ledger::{BUCKETS, Ledger};
-use super::saved::{element_row, key_row};
-use super::{Keyspace, View};
+use super::journal::{element_row, key_row};
 use crate::deadlines::Index;
 use crate::table::{Item, Table};
 use crate::value::Value;
@@ -21,10 +17,10 @@ use crate::value::Value;
 #[derive(Debug, Default)]
 pub struct Garbage {
     /// Each with its id.
-    collections: Vec<(u64, Value)>,
-    databases: Vec<(u8, Table<Entry>, Index)>,
+    pub(super) collections: Vec<(u64, Value)>,
+    pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
     rows: Vec<Vec<u8>>,
-    bytes: u64,
+    pub(super) bytes: u64,
 }
 
 /// The keys of rows that wait for their deletion.
@@ -87,61 +83,6 @@ impl DeadRows {
         }
         slice.extend(self.0.last_mut().map(|last| last.split_off(last.len() - left)));
         Self(slice)
-    }
-}
-
-impl Ledger {
-    /// The entry's value is gone. Deletes the rows of its elements, or moves it to the garbage.
-    pub(super) fn discarded(&mut self, entry: &mut Entry) {
-        let (id, bytes) = (entry.id(), entry.bytes());
-        match &mut self.journal {
-            Some(journal) if !self.frees_lazily => journal.all_elements_changed(entry, false),
-            Some(_) if entry.collection().is_some_and(|collection| collection.len() > 0) => {
-                let value = entry.value_mut().map(|value| mem::replace(value, Value::String(Vec::new())));
-                self.garbage.collections.extend(value.map(|value| (id, value)));
-                self.garbage.bytes += bytes;
-            }
-            _ => {}
-        }
-    }
-}
-
-impl Keyspace {
-    /// Entries from before this existed put every deleted element into the digest, and must still do so.
-    pub(crate) fn frees_lazily(&self) -> bool {
-        self.ledger.frees_lazily
-    }
-
-    pub(crate) fn begin_freeing_lazily(&mut self) {
-        self.ledger.frees_lazily = true;
-    }
-
-    /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.
-    pub(crate) fn clears_lazily(&self, db: u8) -> bool {
-        self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
-    }
-
-    /// Returns the garbage if it is too large to be freed when the rows are taken.
-    pub(crate) fn take_garbage(&mut self) -> Option<Garbage> {
-        (!self.ledger.garbage.is_small()).then(|| mem::take(&mut self.ledger.garbage))
-    }
-}
-
-impl View<'_> {
-    pub(super) fn clear_lazily(&mut self) {
-        let (db, keyspace) = (self.number, &mut *self.keyspace);
-        keyspace.invalidate_all();
-        // The mover starts again.
-        keyspace.end_export();
-        let ledger = &mut keyspace.ledger;
-        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), ledger.database_bytes[db]);
-        ledger.garbage.databases.push((db, table, ledger.deadlines.take_table(db)));
-        ledger.garbage.bytes += bytes;
-        ledger.bytes -= bytes;
-        (ledger.database_bytes[db], ledger.volatile[db]) = (0, 0);
-        ledger.cleared_at[db] = ledger.change_all_versions();
-        ledger.ready.iter_mut().for_each(|ready| ready.add_all());
-        ledger.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::Entry;
-use super::stored_number;
+use crate::classes::stored_number;
 use crate::hash::Hasher;
 use crate::table::Item;
 use crate::value::Row;
@@ -62,3 +62,21 @@ impl Journal {
         self.digest = Hasher(self.digest).long(bytes.split_at(bytes.len().saturating_sub(256)).1);
     }
 }
+
+pub(crate) fn key_row(db: u8, key: &[u8]) -> Vec<u8> {
+    [&[KEY, stored_number(db)], key].concat()
+}
+
+pub(crate) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {
+    [[ELEMENT].as_slice(), &id.to_be_bytes(), name].concat()
+}
+
+pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
+    row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
+}
+
+// The first byte of a row's key.
+pub(super) const HEADER: u8 = 0;
+pub(super) const TOMBSTONE: u8 = 1;
+pub(super) const KEY: u8 = 2;
+pub(super) const ELEMENT: u8 = 3;

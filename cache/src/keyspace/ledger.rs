@@ -1,15 +1,18 @@
 //! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
 
+use std::mem;
+
+use super::PerDatabase;
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
 use super::garbage::Garbage;
 use super::journal::Journal;
-use super::loading::Loading;
+use super::loading::{Loading, fill_key};
+use super::outflow::Outflow;
 use super::ready::ReadyKeys;
-use super::transfer::Outflow;
-use super::{PerDatabase, stored_number};
+use crate::classes::{DATABASES, stored_number};
 use crate::deadlines::Deadlines;
 use crate::table::Item;
 use crate::value::Value;
@@ -147,6 +150,54 @@ impl Ledger {
             self.volatile[db] += u64::from(after.deadline.is_some());
             self.volatile[db] -= u64::from(before.deadline.is_some());
             self.deadlines.update(db, hash, before.deadline, after.deadline);
+        }
+    }
+
+    #[inline]
+    pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
+        self.written(db, key);
+        if let Some(changes @ ChangedKeys { all: false, .. }) = &mut self.changes
+            && db < DATABASES
+        {
+            changes.add(key);
+        }
+    }
+
+    /// The last change was an expiry or an eviction, so even a client with `NOLOOP` must hear of it.
+    pub(super) fn note_no_writer(&mut self) {
+        if let Some((_, is_written)) = self.changes.as_mut().and_then(|changes| changes.keys.last_mut()) {
+            *is_written = false;
+        }
+    }
+
+    #[inline]
+    pub(super) fn written(&mut self, db: u8, key: &[u8]) {
+        if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
+            self.end_loading(db, key);
+        }
+    }
+
+    #[cold]
+    fn end_loading(&mut self, db: u8, key: &[u8]) {
+        if self.loading.bindings.binds(db, key) {
+            self.loading.unload(key);
+        }
+        if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
+            self.mark_key_ready(db, key);
+        }
+    }
+
+    /// The entry's value is gone. Deletes the rows of its elements, or moves it to the garbage.
+    pub(super) fn discarded(&mut self, entry: &mut Entry) {
+        let (id, bytes) = (entry.id(), entry.bytes());
+        match &mut self.journal {
+            Some(journal) if !self.frees_lazily => journal.all_elements_changed(entry, false),
+            Some(_) if entry.collection().is_some_and(|collection| collection.len() > 0) => {
+                let value = entry.value_mut().map(|value| mem::replace(value, Value::String(Vec::new())));
+                self.garbage.collections.extend(value.map(|value| (id, value)));
+                self.garbage.bytes += bytes;
+            }
+            _ => {}
         }
     }
 }

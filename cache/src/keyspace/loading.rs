@@ -1,6 +1,6 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
-//! 1. Every write to a key passes [`Ledger::written`], even one that finds the key missing and changes nothing.
+//! 1. Every write to a key passes `Ledger::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it changes
 //!    here or there. Commands read only loaded keys, so a value that came by `SWAPDB` or with a slot is never shown.
 
@@ -8,69 +8,24 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::ledger::Ledger;
-use super::{Access, Entry, Keyspace, View};
-use crate::fill::{Claim, FillToken, Fills};
-use crate::{Bindings, Call, Command, Error};
+use super::{Access, Keyspace};
+use crate::Bindings;
+use crate::fill::Fills;
 
 #[derive(Debug, Default)]
 pub(super) struct Loading {
     /// Each key starts with its database number.
-    fills: Fills,
-    bindings: Bindings,
-    loaded: BTreeSet<Bytes>,
+    pub(super) fills: Fills,
+    pub(super) bindings: Bindings,
+    pub(super) loaded: BTreeSet<Bytes>,
     loaded_bytes: usize,
 }
 
 impl Loading {
-    fn unload(&mut self, key: &[u8]) {
+    pub(super) fn unload(&mut self, key: &[u8]) {
         if self.loaded.remove(key) {
             self.loaded_bytes -= key.len() + ENTRY_BYTES;
         }
-    }
-}
-
-impl Ledger {
-    #[inline]
-    pub(super) fn written(&mut self, db: u8, key: &[u8]) {
-        if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
-            self.end_loading(db, key);
-        }
-    }
-
-    #[cold]
-    fn end_loading(&mut self, db: u8, key: &[u8]) {
-        if self.loading.bindings.binds(db, key) {
-            self.loading.unload(key);
-        }
-        if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
-            self.mark_key_ready(db, key);
-        }
-    }
-}
-
-impl View<'_> {
-    /// Like [`Self::peek`], for a key that the command has not declared. A bound key is missing unless it is loaded.
-    pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
-        self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
-    }
-
-    /// For a command that writes to another database than its own.
-    pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result<(), Error> {
-        if self.keyspace.bindings().binds(db, key) { Err(READ_ONLY) } else { Ok(()) }
-    }
-
-    pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
-        self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
-    }
-
-    pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
-        let ledger = &mut self.keyspace.ledger;
-        let was_live = ledger.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
-        if was_live {
-            ledger.mark_key_ready(self.number, key);
-        }
-        was_live
     }
 }
 
@@ -127,33 +82,12 @@ impl Keyspace {
             self.unload(&key, now_ms);
         }
     }
-
-    /// Refuses a command that would write a bound key, or read one that is not loaded.
-    #[inline]
-    pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
-        if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
-    }
-
-    #[cold]
-    fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
-        let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
-        match command.name {
-            "del" | "unlink" => Ok(()),
-            _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(READ_ONLY)),
-            _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
-            _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
-        }
-    }
 }
 
-fn fill_key(db: u8, key: &[u8]) -> Vec<u8> {
+pub(super) fn fill_key(db: u8, key: &[u8]) -> Vec<u8> {
     [&[db], key].concat()
 }
 
-const READ_ONLY: Error = Error::new("ERR this key is bound to the key-value store by cache.bind; write it there");
-const NOT_LOADED: Error = Error::new(
-    "ERR this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
-);
 /// Bounds the names of loaded keys. Keys that the source does not have take no other memory.
 const LOADED_BYTES_MAX: usize = 64 << 20;
 const ENTRY_BYTES: usize = 64;

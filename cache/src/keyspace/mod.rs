@@ -6,8 +6,6 @@
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
 mod changes;
-#[path = "../classes.rs"]
-mod classes;
 mod copies;
 mod defragmentation;
 mod entry;
@@ -17,6 +15,7 @@ mod journal;
 mod ledger;
 mod loading;
 mod notices;
+mod outflow;
 mod ready;
 mod saved;
 mod share;
@@ -27,11 +26,12 @@ mod view;
 
 use std::cell::Cell;
 use std::hint::black_box;
+use std::mem;
 use std::ops::{Index, IndexMut};
 
+use bytes::Bytes;
+
 pub use changes::ChangedKeys;
-pub(crate) use classes::{CATALOG_DB, RECEIPTS_DB, TABLES, stored_number};
-pub use classes::{Class, Classes, DATABASES};
 pub(crate) use copies::KeyCopy;
 use defragmentation::Pass;
 pub(crate) use entry::Entry;
@@ -39,15 +39,17 @@ use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
 pub use garbage::{DeadRows, Garbage};
-use ledger::Ledger;
+pub(crate) use journal::{element_row, key_row};
+use ledger::{BUCKETS, Ledger};
 pub use notices::EventClasses;
 use notices::Notices;
 pub(crate) use notices::{Event, Notice};
-pub(crate) use saved::{Figures, RowLoader, element_row, key_row};
+pub(crate) use saved::{Figures, RowLoader};
+pub(crate) use share::Intake;
 use share::Share;
-pub(crate) use transfer::Intake;
-pub(crate) use view::{Access, View};
+pub(crate) use view::View;
 
+use crate::classes::{Classes, DATABASES, TABLES};
 use crate::hash::{Hasher, Rng};
 use crate::table::{Item, Place, Table};
 
@@ -110,6 +112,26 @@ pub struct DatabaseStats {
     pub keys: u64,
     /// Keys that have a deadline.
     pub expires: u64,
+}
+
+/// A key as `WATCH` saw it.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Watch {
+    /// It may differ from the batch's database.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// It need not exist.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// See [`Keyspace::version`].
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -324,6 +346,57 @@ impl Keyspace {
             let table = &self.databases[db];
             Some(&table[table.find(hash, |entry| entry.deadline() == Some(deadline))?])
         })
+    }
+
+    pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
+        View { keyspace: self, number: db, now_ms, access }
+    }
+
+    /// Starts or stops collecting keys for [`Self::take_changes`].
+    pub(crate) fn report_changes(&mut self, on: bool) {
+        self.ledger.changes = on.then(|| self.ledger.changes.take().unwrap_or_default());
+    }
+
+    #[inline]
+    pub(crate) fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
+        let changes = self.ledger.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
+        Some(ChangedKeys { by, ..mem::take(changes) })
+    }
+
+    /// Reports that any key may have changed, and ends all fill tokens.
+    pub(crate) fn invalidate_all(&mut self) {
+        self.ledger.changes.iter_mut().for_each(|changes| *changes = ChangedKeys::everything());
+        self.expire_fills(u64::MAX);
+    }
+
+    /// Starts or stops collecting keys for [`Self::take_ready`].
+    pub fn track_ready(&mut self, on: bool) {
+        self.ledger.ready = on.then(|| self.ledger.ready.take().unwrap_or_default());
+    }
+
+    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
+    /// `None` means that there are too many to list, so any key may be ready.
+    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
+        self.ledger.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
+    }
+
+    /// Entries from before this existed put every deleted element into the digest, and must still do so.
+    pub(crate) fn frees_lazily(&self) -> bool {
+        self.ledger.frees_lazily
+    }
+
+    pub(crate) fn begin_freeing_lazily(&mut self) {
+        self.ledger.frees_lazily = true;
+    }
+
+    /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.
+    pub(crate) fn clears_lazily(&self, db: u8) -> bool {
+        self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
+    }
+
+    /// Returns the garbage if it is too large to be freed when the rows are taken.
+    pub(crate) fn take_garbage(&mut self) -> Option<Garbage> {
+        (!self.ledger.garbage.is_small()).then(|| mem::take(&mut self.ledger.garbage))
     }
 
     fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {

@@ -8,8 +8,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use super::{DATABASES, Keyspace};
-use crate::command::Command;
+use super::Keyspace;
+use crate::classes::DATABASES;
 
 /// The value of `notify-keyspace-events`. It parses from and prints as Redis' letters. The default is none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,15 +63,13 @@ impl Keyspace {
         std::mem::take(&mut self.notices.list)
     }
 
-    #[inline]
-    pub(crate) fn begin_notices(&mut self, command: &Command) {
-        if self.wants_notices() && command.is_write() {
-            self.notices.current = event_of(command);
-        }
+    /// Names the event that the following changes of values are reported as.
+    pub(crate) fn begin_notices(&mut self, event: Option<Event>) {
+        self.notices.current = event;
     }
 
     #[inline]
-    pub(super) fn wants_notices(&self) -> bool {
+    pub(crate) fn wants_notices(&self) -> bool {
         self.notices.wanted.0 != 0
     }
 
@@ -107,37 +105,6 @@ impl fmt::Display for EventClasses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&LETTERS.chars().filter(|letter| self.has(*letter)).collect::<String>().replace(ALL, "A"))
     }
-}
-
-fn event_of(command: &Command) -> Option<Event> {
-    let class = match command.group() {
-        "string" | "bitmap" | "hyperloglog" => '$',
-        "list" => 'l',
-        "set" => 's',
-        "hash" => 'h',
-        "sorted-set" | "geo" => 'z',
-        "stream" => 't',
-        _ => 'g',
-    };
-    let name = match command.name {
-        "sort" => return Some(('l', "sortstore")),
-        "fill.set" => return Some(('$', "set")),
-        "xack" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => return None,
-        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "bitop" => "set",
-        "incr" | "decr" | "decrby" => "incrby",
-        "bitfield" => "setbit",
-        "pfmerge" => "pfadd",
-        "lpushx" => "lpush",
-        "rpushx" => "rpush",
-        "hmset" | "hsetnx" => "hset",
-        "georadius" | "georadiusbymember" => "georadiusstore",
-        "xgroup|create" => "xgroup-create",
-        "xgroup|setid" => "xgroup-setid",
-        "xgroup|destroy" => "xgroup-destroy",
-        "xgroup|delconsumer" => "xgroup-delconsumer",
-        name => name,
-    };
-    Some((class, name))
 }
 
 /// By bit number.

@@ -1,11 +1,8 @@
 //! The keys at which a blocked command may continue.
 
 use std::collections::BTreeSet;
-use std::mem;
 
 use bytes::Bytes;
-
-use super::Keyspace;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadyKeys {
@@ -30,19 +27,10 @@ impl ReadyKeys {
             }
         }
     }
-}
 
-impl Keyspace {
-    /// Starts or stops collecting keys for [`Self::take_ready`].
-    pub fn track_ready(&mut self, on: bool) {
-        self.ledger.ready = on.then(|| self.ledger.ready.take().unwrap_or_default());
-    }
-
-    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
-    /// `None` means that there are too many to list, so any key may be ready.
-    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
-        let ReadyKeys { keys, bytes, .. } = self.ledger.ready.as_mut().map(mem::take).unwrap_or_default();
-        (bytes <= BYTES_MAX).then_some(keys)
+    /// `None` if the list is incomplete.
+    pub(super) fn into_keys(self) -> Option<Vec<(u8, Bytes)>> {
+        (self.bytes <= BYTES_MAX).then_some(self.keys)
     }
 }
 

@@ -7,9 +7,10 @@ use prost::Message;
 
 use super::entry::Entry;
 use super::garbage::DeadRows;
-use super::journal::Journal;
+use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
 use super::ledger::Footprint;
-use super::{Keyspace, PerDatabase, TABLES, stored_number};
+use super::{Keyspace, PerDatabase};
+use crate::classes::{TABLES, stored_number};
 use crate::error::FormatError;
 use crate::table::Item;
 use crate::value::{Row, Value};
@@ -246,18 +247,6 @@ impl Record {
     }
 }
 
-pub(crate) fn key_row(db: u8, key: &[u8]) -> Vec<u8> {
-    [&[KEY, stored_number(db)], key].concat()
-}
-
-pub(crate) fn element_row(id: u64, name: &[u8]) -> Vec<u8> {
-    [[ELEMENT].as_slice(), &id.to_be_bytes(), name].concat()
-}
-
-fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
-    row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
-}
-
 pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
     entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
 }
@@ -268,9 +257,3 @@ pub(super) fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
     }
     Some(db).filter(|&db| db < TABLES).ok_or(FormatError("database number"))
 }
-
-// The first byte of a row's key.
-const HEADER: u8 = 0;
-const TOMBSTONE: u8 = 1;
-const KEY: u8 = 2;
-const ELEMENT: u8 = 3;

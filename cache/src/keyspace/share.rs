@@ -3,19 +3,31 @@
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
 
-use super::transfer::Intake;
-use super::{DATABASES, Entry, Keyspace};
+use bytes::Bytes;
+
+use super::{Entry, Keyspace};
+use crate::SLOTS;
+use crate::classes::DATABASES;
 use crate::partition::SlotSet;
 use crate::table::Item;
-use crate::{Batch, Call, Command, Parser, SLOTS, Writer, parse_int, slot};
 
 #[derive(Debug, Default)]
 pub(crate) struct Share {
     /// `None` stands for all slots.
-    slots: Option<SlotSet>,
+    pub(crate) slots: Option<SlotSet>,
     /// Strays may exist from this position on.
     pub(crate) strays_from: Option<Position>,
     pub(crate) intake: Option<Intake>,
+}
+
+/// The receiving end of a stream.
+#[derive(Debug)]
+pub(crate) struct Intake {
+    pub(crate) stream: u64,
+    /// The number of the last chunk.
+    pub(crate) number: u64,
+    /// The partial chunks since the last complete one.
+    pub(crate) parts: Vec<Bytes>,
 }
 
 /// A database number above 32 bits of a hash. Tables are sorted by hash, so it stays valid when they change.
@@ -51,59 +63,6 @@ impl Keyspace {
         self.share.slots.as_ref().is_none_or(|slots| slots.contains_key(key))
     }
 
-    /// Whether the command has come to the right group. `digest` describes the slots that its sender expects here.
-    #[inline]
-    pub(crate) fn holds_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
-        match (&self.share.slots, args) {
-            (None, _) => digest == 0,
-            (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
-            (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
-                parse_slot(slot).is_none_or(|slot| slots.contains(slot))
-            }
-            (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
-        }
-    }
-
-    /// Whether the batch has come to the right class and group.
-    pub(crate) fn holds_batch(&self, batch: &Batch) -> bool {
-        if batch.memory_databases.is_some_and(|_| batch.classes() != self.classes) {
-            return false;
-        }
-        if batch
-            .speculation
-            .as_ref()
-            .and_then(|basis| basis.slots_digest)
-            .is_some_and(|digest| digest != self.slots().digest())
-        {
-            return false;
-        }
-        if self.has_all_slots() {
-            return batch.slots_digest == 0;
-        }
-        let (mut parser, mut rest, mut db) = (Parser::default(), &*batch.commands, batch.db as u8);
-        while let Ok(Some(args)) = parser.parse(rest) {
-            match Command::resolve(&args) {
-                Ok(command) if command.name == "select" => {
-                    db = args.last().and_then(|db| batch.database(parse_int(db)?)).unwrap_or(0)
-                }
-                // Scripts see one group, and keep their own records outside the slots.
-                Ok(command) if batch.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
-                Ok(command) if !self.holds_command(command, &args, batch.slots_digest) => return false,
-                _ => {}
-            }
-            rest = rest.split_at(args.consumed).1;
-        }
-        let read = batch.speculation.iter().flat_map(|speculation| speculation.reads.iter().chain(&speculation.wanted));
-        read.chain(&batch.watches).all(|watch| !self.is_foreign(watch.db as u8, &watch.key))
-    }
-
-    /// Finds what routing cannot see: the undeclared keys and the `SWAPDB` of a script, and the patterns of `SORT`.
-    pub(crate) fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
-        command.keys(args).any(|key| self.is_foreign(db, key))
-            || command.option_with_key_pattern(args).is_some()
-            || self.in_script && command.name == "swapdb"
-    }
-
     pub(crate) fn is_stray(&self, db: u8, entry: &Entry) -> bool {
         self.share.strays_from.is_some() && self.is_foreign(db, entry.name())
     }
@@ -128,21 +87,6 @@ impl Keyspace {
         Some((db, entries, next))
     }
 
-    /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
-    pub(crate) fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
-        let Some(numbers) = call.args.iter().skip(2).map(|arg| parse_int(arg)).collect::<Option<Vec<_>>>() else {
-            return out.error("ERR value is not an integer or out of range");
-        };
-        let wanted = call.args.get(2).and_then(|slot| parse_slot(slot));
-        let keys = self.keys(call.db, call.now_ms).filter(|key| Some(slot(key)) == wanted);
-        match *numbers {
-            [_] if wanted.is_some() => out.count(keys.count()),
-            [_] => out.error("ERR Invalid slot"),
-            [_, count] if wanted.is_some() && count >= 0 => out.bulks(keys.take(count as usize).collect::<Vec<_>>()),
-            _ => out.error("ERR Invalid slot or number of keys"),
-        }
-    }
-
     /// Returns some entries of one database, and the position after them unless they are the last.
     pub(super) fn page_at(&self, position: Position) -> (u8, Vec<&Entry>, Option<Position>) {
         let mut databases =
@@ -161,13 +105,9 @@ impl Keyspace {
         }
     }
 
-    fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
+    pub(crate) fn is_foreign(&self, db: u8, key: &[u8]) -> bool {
         db < DATABASES && !self.holds_key(key)
     }
-}
-
-fn parse_slot(text: &[u8]) -> Option<u16> {
-    u16::try_from(parse_int(text)?).ok().filter(|slot| *slot < SLOTS)
 }
 
 /// Less than a millisecond of work.

@@ -4,46 +4,17 @@
 //! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
 //! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
 
-use std::collections::BTreeSet;
 use std::mem;
 
-use bytes::Bytes;
 use prost::Message;
 
+use super::outflow::Outflow;
 use super::saved::{Record, load_element, validate};
-use super::share::Position;
-use super::{DATABASES, Entry, Keyspace};
+use super::share::Intake;
+use super::{Entry, Keyspace};
+use crate::classes::DATABASES;
 use crate::partition::{Chunk, SlotSet, StepResult};
 use crate::table::Item;
-
-/// The sending end of a stream. It is not replicated.
-#[derive(Debug, Default)]
-pub(super) struct Outflow {
-    stream: u64,
-    chunks: u64,
-    slots: SlotSet,
-    /// `None` after the first pass.
-    scan_from: Option<Position>,
-    passes: u32,
-    /// The keys to send in this pass, and those for the next.
-    queue: BTreeSet<(u8, Vec<u8>)>,
-    changed: BTreeSet<(u8, Vec<u8>)>,
-    /// A stream that falls this far behind fails.
-    changed_max: usize,
-    /// Encoded keys that did not fit into the last chunk.
-    unsent: Bytes,
-    is_ending: bool,
-}
-
-/// The receiving end of a stream.
-#[derive(Debug)]
-pub(crate) struct Intake {
-    pub(crate) stream: u64,
-    /// The number of the last chunk.
-    pub(crate) number: u64,
-    /// The partial chunks since the last complete one.
-    pub(crate) parts: Vec<Bytes>,
-}
 
 /// A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
@@ -58,24 +29,6 @@ struct Transferred {
     /// The name and the value of each row, in the order of the names.
     #[prost(bytes = "vec", repeated, tag = "4")]
     elements: Vec<Vec<u8>>,
-}
-
-impl Outflow {
-    #[cold]
-    pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
-        let is_scanned = self.scan_from.is_none_or(|from| (u64::from(db) << 32 | u64::from(entry.hash())) < from);
-        if is_scanned && !self.has_failed() && db < DATABASES && self.slots.contains_key(entry.name()) {
-            self.changed.insert((db, entry.name().to_vec()));
-        }
-    }
-
-    fn has_failed(&self) -> bool {
-        self.changed.len() > self.changed_max
-    }
-
-    fn is_drained(&self) -> bool {
-        self.scan_from.is_none() && self.queue.is_empty() && self.changed.is_empty() && self.unsent.is_empty()
-    }
 }
 
 impl Keyspace {

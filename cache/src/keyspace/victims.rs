@@ -4,8 +4,8 @@
 //! Redis does, and picks the keys that it has used least since their last turn, and among those the oldest.
 
 use super::eviction::Victims;
-use super::{DATABASES, Entry, Keyspace};
-use crate::Watch;
+use super::{Entry, Keyspace, Watch};
+use crate::classes::DATABASES;
 use crate::table::Item;
 
 impl Keyspace {

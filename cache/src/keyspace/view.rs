@@ -4,8 +4,11 @@ use std::mem;
 
 use super::entry::{Entry, Key};
 use super::ledger::{Footprint, Ledger};
-use super::{Class, Event, Keyspace};
+use super::loading::fill_key;
+use super::{Access, Event, Keyspace};
+use crate::classes::Class;
 use crate::error::{Error, Result};
+use crate::fill::{Claim, FillToken};
 use crate::hash::Hasher;
 use crate::table::{Item, Place, Table};
 use crate::value::{Edit, Value, Variant};
@@ -14,19 +17,7 @@ pub(crate) struct View<'a> {
     pub(super) keyspace: &'a mut Keyspace,
     pub(crate) number: u8,
     pub(crate) now_ms: u64,
-    access: Access,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    Read,
-    Write,
-}
-
-impl Keyspace {
-    pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
-        View { keyspace: self, number: db, now_ms, access }
-    }
+    pub(super) access: Access,
 }
 
 impl View<'_> {
@@ -380,6 +371,45 @@ impl View<'_> {
         self.keyspace.counters.expired += 1;
         self.keyspace.ledger.note_no_writer();
         self.table().search(key.hash, key.name)
+    }
+
+    /// Like [`Self::peek`], for a key that the command has not declared. A bound key is missing unless it is loaded.
+    pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
+        self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
+    }
+
+    /// For a command that writes to another database than its own.
+    pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
+        if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
+    }
+
+    pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
+        self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
+    }
+
+    pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
+        let ledger = &mut self.keyspace.ledger;
+        let was_live = ledger.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
+        if was_live {
+            ledger.mark_key_ready(self.number, key);
+        }
+        was_live
+    }
+
+    fn clear_lazily(&mut self) {
+        let (db, keyspace) = (self.number, &mut *self.keyspace);
+        keyspace.invalidate_all();
+        // The mover starts again.
+        keyspace.end_export();
+        let ledger = &mut keyspace.ledger;
+        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), ledger.database_bytes[db]);
+        ledger.garbage.databases.push((db, table, ledger.deadlines.take_table(db)));
+        ledger.garbage.bytes += bytes;
+        ledger.bytes -= bytes;
+        (ledger.database_bytes[db], ledger.volatile[db]) = (0, 0);
+        ledger.cleared_at[db] = ledger.change_all_versions();
+        ledger.ready.iter_mut().for_each(|ready| ready.add_all());
+        ledger.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
     }
 }
 

@@ -205,7 +205,7 @@ impl Owner {
         let TransferState { layout, has_received, unanswered, .. } = &self.transfer;
         let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
             Status::ReplyLost
-        } else if self.keyspace.holds_batch(&job.batch) {
+        } else if job.batch.belongs_to(&self.keyspace) {
             return None;
         } else if layout.phase() == Phase::Importing && !has_received && job.layout_version > layout.version {
             return Some(Attempt::Held);
@@ -235,7 +235,7 @@ impl Owner {
 
     /// Sends blocked commands after their slots.
     fn release_waiters(&mut self) {
-        let moved = self.blocked.iter().filter(|(_, (_, job))| !self.keyspace.holds_batch(&job.batch));
+        let moved = self.blocked.iter().filter(|(_, (_, job))| !job.batch.belongs_to(&self.keyspace));
         for caller in moved.map(|(caller, _)| *caller).collect::<Vec<_>>() {
             if let Some((arrived, job)) = self.unblock(caller) {
                 self.queue.push_back((arrived, Task::Job(caller.0, job)));

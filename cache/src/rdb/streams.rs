@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 use super::packed::{ListpackWriter, Packed, Packing};
 use super::{Decoder, Encoder, Limits};
-use crate::families::streams::short_name;
 use crate::resp::{Parser, Protocol, Writer};
-use crate::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream};
+use crate::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};
 
 impl Encoder {
     pub(super) fn stream(&mut self, stream: &Stream) {

@@ -17,7 +17,7 @@ pub(crate) use hash::{Field, Hash};
 pub(crate) use list::{List, Side};
 pub(crate) use set::{Member, Set, sort_small_integers};
 pub(crate) use sorted_set::SortedSet;
-pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream};
+pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name};
 
 use crate::hash::Hasher;
 

@@ -4,11 +4,10 @@ use std::ops::Range;
 
 use super::sphere::Point;
 use super::{locate, point, unit_m, write_distance, write_point};
-use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int};
 use crate::families::zsets::store_members;
-use crate::families::{Args, Context};
+use crate::families::{Args, CommandKind, Context};
 use crate::number::parse_float;
 use crate::resp::Writer;
 use crate::table::Item;
@@ -60,7 +59,7 @@ struct Match<'a> {
 
 pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
     let mut options = Options(args);
-    let destination = (form == Form::Options && cx.command.is_write()).then(|| options.value()).transpose()?;
+    let destination = (form == Form::Options && cx.command.is_write).then(|| options.value()).transpose()?;
     let set = cx.db.get::<SortedSet>(options.value()?)?;
     let query = Query { destination, ..Query::default() }.parse(cx.command, form, options, set)?;
     let matches = set.map(|set| query.run(set)).unwrap_or_default();
@@ -75,7 +74,7 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
 }
 
 /// Counts the members that a request has to measure, if it is a valid search that stores nothing.
-pub(crate) fn candidates(command: &Command, request: Args, set: &SortedSet) -> Option<usize> {
+pub(crate) fn candidates(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let form = match command.name.trim_end_matches("_ro") {
         "georadius" => Form::AroundPoint,
         "georadiusbymember" => Form::AroundMember,
@@ -91,7 +90,7 @@ pub(crate) fn candidates(command: &Command, request: Args, set: &SortedSet) -> O
 impl<'a> Query<'a> {
     fn parse(
         mut self,
-        command: &Command,
+        command: CommandKind,
         form: Form,
         mut options: Options<'a>,
         set: Option<&SortedSet>,
@@ -115,10 +114,10 @@ impl<'a> Query<'a> {
                     count @ 1.. => self.count = Some(count as usize),
                     _ => return Err(Error::new("ERR COUNT must be > 0")),
                 },
-                name @ (b"store" | b"storedist") if command.is_write() && !is_new => {
+                name @ (b"store" | b"storedist") if command.is_write && !is_new => {
                     (self.destination, self.stores_distance) = (Some(options.value()?), name == b"storedist");
                 }
-                b"storedist" if command.is_write() => self.stores_distance = true,
+                b"storedist" if command.is_write => self.stores_distance = true,
                 name @ (b"frommember" | b"fromlonlat") if is_new => {
                     self.parse_centre(name == b"frommember", &mut options, set)?;
                 }
@@ -159,7 +158,7 @@ impl<'a> Query<'a> {
         Ok(())
     }
 
-    fn validate(&self, command: &Command, is_new: bool) -> Result {
+    fn validate(&self, command: CommandKind, is_new: bool) -> Result {
         let missing = |what| format!("ERR exactly one of {what} can be specified for {}", command.name.to_uppercase());
         let error = if self.destination.is_some() && self.extras() > 0 {
             let what = if is_new { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };

@@ -1,10 +1,9 @@
 //! Adds, lists and removes the entries of a stream.
 
 use super::{COUNTED_MAX, id, ids, range_end, range_start, write_entries, write_id};
-use crate::command::Command;
 use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int, keyword, leading};
-use crate::families::{Args, Context};
+use crate::families::{Args, CommandKind, Context};
 use crate::resp::{Writer, encode_request};
 use crate::value::{Collection, Edit, Header, Id, Side, Stream};
 
@@ -143,16 +142,16 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
     cx.reply(Writer::ok)
 }
 
-pub(super) fn trimmed(command: &Command, args: Args, stream: &Stream) -> Option<usize> {
+pub(super) fn trimmed(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     Some(Change::parse(command, args).ok()?.excess(stream, COUNTED_MAX))
 }
 
-pub(super) fn selected(command: &Command, args: Args, stream: &Stream) -> Option<usize> {
+pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     Some(Range::parse(command, args).ok()?.ids(stream).take(COUNTED_MAX).count())
 }
 
 impl<'a> Change<'a> {
-    fn parse(command: &Command, args: Args<'a>) -> Result<Self> {
+    fn parse(command: CommandKind, args: Args<'a>) -> Result<Self> {
         let (([key], mut options), adds) = (leading(args)?, command.name == "xadd");
         let mut change = Self { key, ..Self::default() };
         while let Ok(arg) = options.value() {
@@ -237,7 +236,7 @@ impl NewId {
 }
 
 impl<'a> Range<'a> {
-    fn parse(command: &Command, args: Args<'a>) -> Result<Self> {
+    fn parse(command: CommandKind, args: Args<'a>) -> Result<Self> {
         let ([key, from, to], mut options) = leading(args)?;
         let (side, first, last) =
             if command.name == "xrange" { (Side::Left, from, to) } else { (Side::Right, to, from) };

@@ -1,12 +1,12 @@
 //! `XGROUP`. The first argument is the subcommand.
 
-use super::{bound, edit_group, group_of, id, short_name, subcommand_syntax};
+use super::{bound, edit_group, group_of, id, subcommand_syntax};
 use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int, leading};
 use crate::families::object::lines;
 use crate::families::{Args, Context};
 use crate::resp::Writer;
-use crate::value::{Cursor, Stream};
+use crate::value::{Cursor, Stream, short_name};
 
 /// `CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
 pub(crate) fn create(cx: &mut Context, args: Args) -> Result {

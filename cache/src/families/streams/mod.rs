@@ -6,15 +6,14 @@ pub(crate) mod pending;
 pub(crate) mod read;
 pub(crate) mod xinfo;
 
-use super::Args;
-use crate::command::Command;
+use super::{Args, CommandKind};
 use crate::error::{Error, Result};
 use crate::keyspace::View;
 use crate::resp::Writer;
 use crate::value::{Edit, Group, Id, Stream};
 
 /// An upper bound for the rows that a request reads or changes, if one is cheap to find.
-pub(crate) fn touched(command: &Command, request: Args, stream: &Stream) -> Option<usize> {
+pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream) -> Option<usize> {
     let args = request.get(1..)?;
     let count = match command.name {
         "xadd" | "xtrim" => entries::trimmed(command, args, stream)?,
@@ -68,15 +67,6 @@ fn range_start(arg: &[u8]) -> Result<Id> {
 fn range_end(arg: &[u8]) -> Result<Id> {
     let Some(excluded) = arg.strip_prefix(b"(") else { return bound(arg, u64::MAX) };
     id_or(excluded, u64::MAX)?.0.checked_sub(1).map(Id).ok_or(Error::new("ERR invalid end ID for the interval"))
-}
-
-/// The names of a group and a consumer are repeated in the row of every pending entry.
-pub(crate) fn short_name(name: &[u8]) -> Result<&[u8]> {
-    if name.len() <= 1024 {
-        Ok(name)
-    } else {
-        Err(Error::new("ERR the name of a group or consumer exceeds 1024 bytes"))
-    }
 }
 
 /// Changes a stream, and reports it if that adds a consumer to the group.

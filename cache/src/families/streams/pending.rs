@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::{edit_group, find_group, id, ids, range_end, range_start, short_name, write_entries, write_id};
+use super::{edit_group, find_group, id, ids, range_end, range_start, write_entries, write_id};
 use crate::error::{Error, Result};
 use crate::families::args::{Options, int, keyword, leading};
 use crate::families::common::limit_repeats;
 use crate::families::{Args, Context};
 use crate::number::parse_int;
 use crate::resp::Writer;
-use crate::value::{Cursor, Delivery, Edit, Group, Id, Stream};
+use crate::value::{Cursor, Delivery, Edit, Group, Id, Stream, short_name};
 
 /// Moves pending entries to another consumer.
 #[derive(Default)]

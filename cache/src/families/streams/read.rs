@@ -6,15 +6,14 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, edit_group, find_group, id, short_name, write_entries, write_id};
-use crate::command::Command;
+use super::{COUNTED_MAX, edit_group, find_group, id, write_entries, write_id};
 use crate::error::{Error, Result};
 use crate::families::args::{int, keyword};
 use crate::families::common::limit_repeats;
-use crate::families::{Args, Context};
+use crate::families::{Args, CommandKind, Context};
 use crate::number::parse_int;
 use crate::resp::{BULK_BYTES_MAX, Protocol, Writer};
-use crate::value::{Delivery, Edit, Id, Stream};
+use crate::value::{Delivery, Edit, Id, Stream, short_name};
 
 /// `[GROUP group consumer] [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
 #[derive(Default)]
@@ -38,7 +37,7 @@ enum Start {
 }
 
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
-    let read = Read::parse(args, cx.command.is_write())?;
+    let read = Read::parse(args, cx.command.is_write)?;
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
         for key in read.keys {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
@@ -78,15 +77,15 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
 }
 
 /// It does not know which of the keys holds `stream`, so it tries each ID.
-pub(super) fn selected(command: &Command, args: Args, stream: &Stream) -> Option<usize> {
+pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
     // A request that fails reads nothing, and its client must see the reason, such as `NOGROUP`.
-    let Ok(read) = Read::parse(args, command.is_write()) else { return Some(0) };
+    let Ok(read) = Read::parse(args, command.is_write) else { return Some(0) };
     let mut ids = read.ids.to_vec();
     ids.dedup();
     if ids.len() > 8 {
         return read.count;
     }
-    let max = if command.is_write() { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
+    let max = if command.is_write { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
     let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, max)?.len());
     Some(ids.iter().filter_map(count).max().unwrap_or(0)).filter(|most| *most < max).or(read.count)
 }

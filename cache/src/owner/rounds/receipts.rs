@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::ScriptHost;
 use super::workspace::Workspace;
 use crate::Speculation;
-use crate::keyspace::RECEIPTS_DB;
+use crate::classes::RECEIPTS_DB;
 use crate::messages::{Context, Reply, Status};
 
 impl Workspace {

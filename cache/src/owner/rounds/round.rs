@@ -10,9 +10,9 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::session::{Session, Store};
 use super::workspace::{Failure, Workspace};
 use super::{Engine, ScriptHost, is_flush_mode};
+use crate::classes::RECEIPTS_DB;
 use crate::error::Result;
 use crate::hash::Rng;
-use crate::keyspace::RECEIPTS_DB;
 use crate::messages::{
     Context, Job, Notice, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Status, for_each_command, named_scripts,
 };

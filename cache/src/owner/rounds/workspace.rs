@@ -11,9 +11,10 @@ use prost::Message as _;
 use triune_transport::GroupId;
 
 use super::ScriptHost;
-use crate::durable::{Findings, command_seeds, copy_cost};
+use crate::classes::{CATALOG_DB, RECEIPTS_DB};
+use crate::durable::{Findings, command_seeds, copy_cost, cost_of};
 use crate::hash::Rng;
-use crate::keyspace::{CATALOG_DB, Entry, RECEIPTS_DB};
+use crate::keyspace::Entry;
 use crate::messages::{DurableRequest, DurableResult, Reading};
 use crate::partition::SlotSet;
 use crate::waiters::Key;
@@ -155,7 +156,7 @@ impl Workspace {
             self.keyspace.rng = Rng(seeds.next());
         }
         let (work, start) =
-            (if call.command.is_write() { self.keyspace.cost_of(call).work } else { 0 }, out.buffer.len());
+            (if call.command.is_write() { cost_of(&self.keyspace, call).work } else { 0 }, out.buffer.len());
         self.keyspace.spare_work.set(u64::MAX);
         self.keyspace.execute(call, out);
         // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.

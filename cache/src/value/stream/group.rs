@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::{Id, Stream, rows};
+use super::{Cursor, Delivery, Id, Stream, rows};
 use crate::value::Edit;
 
 #[derive(Clone, Debug, Default)]
@@ -14,20 +14,6 @@ pub(crate) struct Group {
     /// Redis' pending entries list. The entries themselves may have been deleted.
     pub(crate) pending: BTreeMap<Id, Delivery>,
     pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Cursor {
-    pub(crate) last_id: Id,
-    /// The number of entries ever added up to `last_id`, if it is known.
-    pub(crate) read: Option<i64>,
-}
-
-#[derive(Clone, Debug)]
-pub(crate) struct Delivery {
-    pub(crate) consumer: Arc<[u8]>,
-    pub(crate) at_ms: u64,
-    pub(crate) count: i64,
 }
 
 #[derive(Clone, Debug, Default)]

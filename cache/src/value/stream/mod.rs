@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-pub(crate) use group::{Cursor, Delivery, Group};
+pub(crate) use group::Group;
 
 use super::Edit;
+use crate::error::{Error, Result};
 use crate::hash::Hasher;
 
 #[derive(Clone, Debug, Default)]
@@ -31,6 +32,20 @@ pub(crate) struct Header {
     /// The highest ID that `XDEL` has removed.
     pub(crate) deleted_id: Id,
     pub(crate) added: i64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    pub(crate) last_id: Id,
+    /// The number of entries ever added up to `last_id`, if it is known.
+    pub(crate) read: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Delivery {
+    pub(crate) consumer: Arc<[u8]>,
+    pub(crate) at_ms: u64,
+    pub(crate) count: i64,
 }
 
 /// Milliseconds in the upper half and a sequence number in the lower.
@@ -156,5 +171,14 @@ impl Size {
 
     fn subtract(&mut self, payload: usize) {
         *self = Self { rows: self.rows - 1, payload: self.payload - payload };
+    }
+}
+
+/// Checks the name of a group or a consumer.
+pub(crate) fn short_name(name: &[u8]) -> Result<&[u8]> {
+    if name.len() <= 1024 {
+        Ok(name)
+    } else {
+        Err(Error::new("ERR the name of a group or consumer exceeds 1024 bytes"))
     }
 }

@@ -73,6 +73,9 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
             }
             let summary = |state: &Durable| (state.digest(), state.keyspace().stats().used_bytes);
             assert_eq!(summary(&busy.state), summary(&steady.state), "seed {seed}, step {step}");
+            if step % 16 == 0 {
+                busy.state.keyspace().check_invariants();
+            }
         }
         steady.flush();
         busy.flush();

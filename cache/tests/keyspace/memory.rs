@@ -50,6 +50,7 @@ fn after_any_commands_eviction_restores_the_limit_and_frees_every_byte() {
                 let no_victim = policy.starts_with("volatile") && stats.databases.iter().all(|db| db.expires == 0);
                 assert!(has_room || no_victim || policy == "noeviction", "seed {seed}, {policy}");
             }
+            client.keyspace.check_invariants();
         }
         client.keyspace.set_limit(1, "allkeys-lru".parse().unwrap());
         assert!(client.keyspace.make_room());

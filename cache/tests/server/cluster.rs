@@ -11,6 +11,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 pub(crate) const FIRST: GroupId = GroupId(0);
 
+/// Calls [`Server::check_invariants`] after some of the steps, because it visits every key.
+#[derive(Default)]
+pub(crate) struct Auditor(u64);
+
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     pub(crate) now: Nanos,
@@ -25,6 +29,7 @@ pub(crate) struct Node {
     pub(crate) server: Server,
     pub(crate) clock: TestClock,
     pub(crate) isolated: bool,
+    auditor: Auditor,
 }
 
 #[derive(Default)]
@@ -49,6 +54,15 @@ impl Clock for TestClock {
     }
 }
 
+impl Auditor {
+    pub(crate) fn after_step(&mut self, server: &Server) {
+        self.0 += 1;
+        if self.0.is_multiple_of(16) {
+            server.check_invariants();
+        }
+    }
+}
+
 impl Node {
     pub(crate) fn start(index: usize, now: Nanos) -> Self {
         Self::start_with(index, now, Settings::default())
@@ -63,7 +77,7 @@ impl Node {
             standalone_addr: Some(("host".into(), 6379 + index as u16)),
         };
         server.step(&clock, Input::Members((0..3).map(member).collect()));
-        Self { server, clock, isolated: false }
+        Self { server, clock, isolated: false, auditor: Auditor::default() }
     }
 }
 
@@ -168,9 +182,10 @@ impl Cluster {
     }
 
     fn drive(&mut self, index: usize, work: impl FnOnce(&mut Server, &TestClock)) {
-        let Node { server, clock, .. } = &mut self.nodes[index];
+        let Node { server, clock, auditor, .. } = &mut self.nodes[index];
         clock.now = self.now;
         work(server, clock);
+        auditor.after_step(server);
         let mut effects = Vec::new();
         if server.has_effects() {
             server.take_effects(&mut effects);

@@ -14,7 +14,7 @@ use triune_cache::{Budget, Classes, Durable, End, Loader, Replies, Stamp};
 use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
-use crate::cluster::{Conn, id};
+use crate::cluster::{Auditor, Conn, id};
 
 pub(super) struct World {
     pub(super) rng: Rng,
@@ -31,6 +31,7 @@ pub(super) struct World {
     /// For members that start from now on.
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
+    auditor: Auditor,
 }
 
 pub(super) struct Member {
@@ -120,6 +121,7 @@ impl World {
             txns: BTreeMap::new(),
             frames: Vec::new(),
             warnings: Vec::new(),
+            auditor: Auditor::default(),
             settings: Settings { groups: 3, keeps_values: true, ..settings },
         };
         for index in 0..3 {
@@ -408,6 +410,7 @@ impl World {
         let Member { server, clock, .. } = &mut self.members[index];
         (clock.0.now, clock.0.unix_ms) = (self.now, unix_ms);
         work(server, clock);
+        self.auditor.after_step(server);
         if server.has_effects() {
             server.take_effects(&mut effects);
         }

@@ -122,3 +122,7 @@ pub use keyspace::{
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
 pub use slot::{SLOTS, slot};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -8,15 +8,17 @@
 //! }
 //! ```
 //! One call takes the place of one TCP connection. Its messages, joined together, are the same hello and frames; the
-//! boundaries between messages have no meaning. The guarantees, limits and counters are therefore those of `tcp`.
+//! boundaries between messages have no meaning. The guarantees and counters are therefore those of `tcp`.
 //!
 //! 1. A member dials a new connection for each call, so a snapshot never shares one with heartbeats.
 //! 2. A member accepts many calls on one connection, because a proxy may merge them. Each has its own flow control.
+//!    So `inbound_max` bounds memory up to 128 times less tightly than with TCP. Use TLS unless you trust the network.
 //! 3. All members of a cluster must use the same kind of network.
 //!
 //! **Proxies.** A member advertises an address that the proxy routes to that member alone. Calls last as long as their
-//! link and may be silent in either direction, so switch off the proxy's timeouts for requests and idle streams. A
-//! proxy that terminates TLS needs a member's certificate.
+//! link and may be silent in either direction, so switch off the proxy's timeouts for requests and idle streams. Switch
+//! on its HTTP/2 keepalive in both directions, because a member only notices the death of the proxy. A proxy that
+//! terminates TLS needs a member's certificate.
 
 use std::error::Error;
 use std::net::SocketAddr;

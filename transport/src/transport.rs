@@ -56,9 +56,9 @@ pub enum Event {
 /// `deliver` is called from wherever events arise, one batch of one connection at a time, several connections at once.
 /// It must not wait.
 pub trait EventSink: Send + Sync + 'static {
-    /// Takes all of `events` and returns true, leaving it empty; or takes none and returns false.
+    /// Takes all of `events` and returns true, leaving it empty; or returns false and leaves those that it has not taken.
     ///
-    /// After false the transport waits for [`Transport::resume`], then offers the batch again. Other connections
+    /// After false the transport waits for [`Transport::resume`], then offers only these again. Other connections
     /// go on. Refuse by what is already held, never by the size of the batch.
     fn deliver(&self, events: &mut Vec<Event>) -> bool;
 }

@@ -32,6 +32,8 @@ use crate::{Event, Exchange, Lane, LinkSession, NodeId};
 
 /// One accepted connection. It carries one pipe, or several if a proxy merges them.
 struct Connection {
+    /// How many of its pipes have been admitted and still run.
+    admitted: watch::Sender<usize>,
     shared: Arc<Shared>,
     from: SocketAddr,
     /// Its key in [`Silent`].
@@ -97,7 +99,7 @@ pub(super) async fn accept_all(
                     number += 1;
                     let evicted = shared.silent.enter(number, place);
                     let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
-                    let connection = Connection { shared, from, number, place: OnceLock::new(), exchanges };
+                    let connection = Connection { shared, from, number, place: OnceLock::new(), exchanges, admitted: watch::Sender::new(0) };
                     let span = tracing::debug_span!("peer_connection", %from);
                     connections.spawn(connection.serve(socket, evicted).instrument(span));
                 }
@@ -137,14 +139,27 @@ impl Connection {
         silent.leave(self.number);
     }
 
-    /// Returns if the connection is evicted or times out before its first hello, and otherwise never.
+    /// Returns if the connection is evicted or times out before its first hello, or stays without an admitted pipe.
     async fn stays_silent(&self, evicted: oneshot::Receiver<()>) {
         // Taking the place also ends this wait.
         let waited = timeout(self.within(), evicted).await;
         match waited {
-            _ if self.place.get().is_some() => std::future::pending().await,
+            _ if self.place.get().is_some() => self.stays_unused().await,
             Ok(_) => self.evicted(),
             Err(_) => self.timed_out(),
+        }
+    }
+
+    /// With gRPC a refusal ends only its call, so further calls that are refused or silent could keep the place.
+    async fn stays_unused(&self) {
+        let mut admitted = self.admitted.subscribe();
+        loop {
+            let is_unused = *admitted.borrow_and_update() == 0;
+            tokio::select! {
+                biased;
+                _ = admitted.changed() => {}
+                () = sleep(self.within()), if is_unused => return,
+            }
         }
     }
 
@@ -219,10 +234,12 @@ async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, h
         shared.stats.inbound_faults.add(refusal.label());
         return send_hello(shared, &mut stream, HelloKind::Refused(refusal), Bytes::new(), within).await;
     }
+    connection.admitted.send_modify(|count| *count += 1);
     match open {
         Open::Exchange => serve_exchange(shared, stream, from, hello, &connection.exchanges, within).await,
         Open::Link(lane) => serve_link(shared, stream, from, hello, lane, within).await,
     }
+    connection.admitted.send_modify(|count| *count -= 1);
 }
 
 async fn serve_exchange(
@@ -327,7 +344,7 @@ async fn read_until_end(
     }
 }
 
-/// Hands `events` over, waiting for room. Cancel safe: all were taken or none.
+/// Hands `events` over, waiting for room. Cancel safe: `events` keeps those that were not taken.
 async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
     loop {
         // Made before the offer, so that a wake-up between refusal and await is not lost.

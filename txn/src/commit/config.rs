@@ -15,7 +15,8 @@ pub struct Config {
     pub resend: Nanos,
     /// How often a vote is asked for before its absence counts as a no. Default 10, so 2 s with `resend`.
     pub vote_attempts: u32,
-    /// How long a participant waits for a decision before it asks about it, and then between questions. Default 500 ms.
+    /// How long a participant waits for a decision before it asks about it, and then between questions. Also the
+    /// pause before a coordinator repeats the decisions that are not acknowledged. Default 500 ms.
     pub inquire: Nanos,
     /// The timeout for resource calls. A late prepare counts as a no vote; a late commit or abort is retried. Default 5
     /// s.

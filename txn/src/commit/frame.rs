@@ -12,7 +12,7 @@ use triune_transport::NodeId;
 use super::{Address, Protocol, Role, Wire, WireError};
 
 /// The version of frames and messages written here.
-pub const FRAME_VERSION: u8 = 1;
+pub const FRAME_VERSION: u8 = 2;
 /// Bytes before the message.
 pub const FRAME_HEADER_BYTES: usize = 4;
 

@@ -29,7 +29,7 @@ pub struct WalLog {
     is_in_doubt: bool,
 }
 
-const CHECKPOINT_VERSION: u8 = 1;
+const CHECKPOINT_VERSION: u8 = 2;
 /// Bytes of records read from the log at once.
 const READ_BYTES: usize = 1 << 20;
 

@@ -40,6 +40,12 @@ impl<C: CoordinatorState> Ledger<C> {
         };
         for (index, record) in from.records.iter().enumerate() {
             let record = Record::decode(record.clone()).map_err(|source| RecoverError::Record { index, source })?;
+            if let Record::Entry { txn, stage, .. } = &record
+                && let Some(Stage::Decided { outcome: before, .. }) = ledger.entries.get(txn).map(|entry| &entry.stage)
+                && !matches!(stage, Stage::Decided { outcome, .. } if outcome == before)
+            {
+                return Err(RecoverError::Contradiction { index });
+            }
             ledger.replay(now, record);
         }
         ledger.live = ledger.unfinished();

@@ -18,6 +18,11 @@ impl Bindings {
         self.0.is_empty()
     }
 
+    /// Lists the prefixes of the source's keys that the cache shows.
+    pub fn source_prefixes(&self) -> Vec<Bytes> {
+        self.0.iter().map(|(.., prefix)| prefix.clone()).collect()
+    }
+
     /// Whether the source supplies the value of this cache key.
     pub fn binds(&self, db: u8, key: &[u8]) -> bool {
         self.0.iter().any(|(bound, prefix, _)| *bound == db && key.starts_with(prefix))

@@ -1,4 +1,6 @@
-//! A cache in two forms: typed and inside your process, or as the core of a Redis server.
+//! A cache in two forms: typed and inside your process, or as a replicated Redis server.
+//!
+//! **For a server, start at `service`** (feature `server`). The README starts a cluster.
 //!
 //! **For a cache in your own program, start at [`local`].** With `default-features = false` the crate builds no Lua.
 //!
@@ -8,7 +10,7 @@
 //! assert_eq!(squares.get(&3), Some(9));
 //! ```
 //!
-//! The rest runs Redis commands on an in-memory keyspace, alone or as a replicated state machine. It opens no socket and
+//! The model below the server runs Redis commands on an in-memory keyspace, alone or as a replicated state machine. It opens no socket and
 //! reads no clock. The caller passes in bytes and the time, and gets bytes back.
 //!
 //! ```
@@ -48,6 +50,8 @@
 //! | `router/` | the way to each group's owner: a call or a link |
 //! | `api/` | connections, the server's commands, publish and subscribe |
 //! | `server/` | [`server::Server`]: passes events to those three, and moves values between owners |
+//! | `store/` | the durable class as a store of `triune-member` (feature `replicated`) |
+//! | `service/` | the thread and the sockets that run the server on a member (feature `server`) |
 //!
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
 //! and persistence follow from the keyspace's methods.
@@ -102,7 +106,11 @@ mod s3fifo;
 #[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
 mod script;
 pub mod server;
+#[cfg(feature = "server")]
+pub mod service;
 mod slot;
+#[cfg(feature = "replicated")]
+pub mod store;
 mod table;
 pub mod txn;
 mod value;
@@ -122,7 +130,11 @@ pub use keyspace::{
 pub use number::parse_int;
 pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
 pub use slot::{SLOTS, slot};
+#[cfg(feature = "server")]
+pub use triune_listener as listener;
+#[cfg(feature = "replicated")]
+pub use triune_member as member;
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]
 struct Readme;

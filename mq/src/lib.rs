@@ -5,9 +5,10 @@
 //! store and moves the records into append-only files. [`group`] coordinates consumer groups, [`share`] share groups
 //! and [`transaction`] Kafka transactions. [`wire`] is the codec of the Kafka protocol.
 //!
-//! **What it is not.** The crate has no sockets, background threads, clock or replication.
+//! **For a replicated server, start at `api`** (feature `server`). The README starts a cluster. `store` and `tasks`
+//! (feature `replicated`) run the queue on `triune-member`.
 //!
-//! **Duties of the embedder.**
+//! **Duties of any other embedder.** The model has no sockets, background threads, clock or replication.
 //! 1. Write each change to a log before applying it, or acknowledge it only after step 2.
 //! 2. Make checkpoints: call [`Queue::take_rows`] and [`Queue::sweep`], commit the rows, call [`Queue::rows_done`].
 //!    After a crash, load the last checkpoint and apply the log from there.
@@ -47,6 +48,8 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "server")]
+pub mod api;
 mod batch;
 mod error;
 #[cfg(feature = "folder")]
@@ -59,7 +62,11 @@ mod queue;
 mod segments;
 mod settings;
 pub mod share;
+#[cfg(feature = "replicated")]
+pub mod store;
 pub mod tables;
+#[cfg(feature = "replicated")]
+pub mod tasks;
 pub mod transaction;
 pub mod wire;
 
@@ -91,7 +98,14 @@ pub use queue::topics::{NewTopic, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescri
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
-pub use segments::kept::{ChunkSummary, KeptChunks};
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Setting, SettingEdit, Settings};
+#[cfg(feature = "server")]
+pub use triune_listener as listener;
+#[cfg(feature = "replicated")]
+pub use triune_member as member;
+
+#[cfg(all(doctest, feature = "server"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

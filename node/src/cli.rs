@@ -13,14 +13,14 @@ mod sim;
 mod slots;
 mod start_command;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
+use triune_member::host::recover::{Recover, recover};
 
 use crate::config::{ConfigError, Resolved};
-use crate::shell::recover::Recover;
-use crate::{bench, shell};
-
+use crate::{bench, run, stores};
 use settings::StartSettings;
 pub(crate) use start_command::shell_quote;
 
@@ -31,8 +31,14 @@ pub fn run() -> ExitCode {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
         Action::Backup(options) => client::run(backup::save::run(options)),
-        Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| shell::start::fail(&error)),
-        Action::Recover(options) => shell::recover::run(&options.resolve()),
+        Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
+        Action::Recover(options) => match recover(&options.resolve(), &stores::list()) {
+            Ok(report) => {
+                client::print_line(&report.to_string());
+                ExitCode::SUCCESS
+            }
+            Err(error) => run::start::fail(&error),
+        },
         Action::Status(options) => client::run(client::status(options)),
         Action::Member(action) => client::run(member::run(action)),
         Action::Slots(action) => client::run(slots::run(action)),
@@ -50,7 +56,7 @@ fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
     let config = Resolved::start(&settings.layers()?)?;
     print_settings(&config);
     print_group_limit(&config);
-    Ok(shell::start::run(config))
+    Ok(run::start::run(config))
 }
 
 fn usage_error(error: ConfigError) -> ExitCode {
@@ -171,7 +177,7 @@ mod tests {
 
     #[test]
     fn start_turns_flags_into_settings() {
-        let line = "triune start --name m0 --data-dir D --peer-addr 127.0.0.1:7001 --doors etcd --etcd-addr \
+        let line = "triune start --name m0 --data-dir D --peer-addr 127.0.0.1:7001 --listeners etcd --etcd-addr \
                     127.0.0.1:7002 --initial-cluster m0=127.0.0.1:7001,m1=127.0.0.1:7101,m2=127.0.0.1:7201";
         let Ok(Action::Start(settings)) = parse(line) else { panic!("start parses") };
         assert_eq!(settings.flags.len(), 6);

@@ -8,9 +8,8 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
+use triune_listener::tls::{Files, client_config};
 use triune_transport::tcp::Stream;
-
-use crate::tls::{Files, client_config};
 
 // A doc comment here would become the description of the commands.
 #[derive(Clone, Args)]

@@ -1,16 +1,23 @@
 //! The parts of the `triune` binary, as a library so that tests can use them.
 //!
+//! | module | responsibility |
+//! |---|---|
+//! | [`cli`], [`config`] | the command line and the settings |
+//! | [`stores`], [`run`] | which stores a member has; assembling and running it |
+//! | `across` | the requests that concern several stores: one commit, read-through, backups |
+//! | `admin` | the admin port and the metrics |
+//! | [`backup`], [`bench`](mod@bench) | the formats of backups; the load generator |
+//!
 //! This is not a stable API. To embed a store or a protocol, use its own crate.
 
 #![forbid(unsafe_code)]
 
+mod across;
+mod admin;
 pub mod backup;
 pub mod bench;
 pub mod cli;
 pub mod config;
 mod credentials;
-pub mod doors;
-pub mod member;
-pub mod pb;
-pub mod shell;
-pub mod tls;
+pub mod run;
+pub mod stores;

@@ -1,7 +1,7 @@
 //! The house rules a compiler does not check: which crate may use which, and what a pure core must not name.
 //!
 //! The arrows are read from the manifests, dev-dependencies included. The purity test reads every source file that is
-//! core: all of a crate but the paths in its `[package.metadata.triune] shell`, and of `node` the paths in `core`.
+//! core: all of a crate but the paths in its `[package.metadata.triune] shell`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 8] = ["transport", "storage", "sim", "consensus", "txn", "cache", "mq", "node"];
+const CRATES: [&str; 11] =
+    ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "node"];
 
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its seeded world, which is an
 /// option of its own: see [`the_seeded_world_is_an_option_of_consensus`].
@@ -21,9 +22,13 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
         "transport" | "storage" => (&[], &["sim"]),
         "sim" => (&["transport", "storage"], &["transport", "storage"]),
         "consensus" => (&["transport", "storage", "sim"], &["transport", "storage", "sim"]),
-        "txn" | "cache" | "mq" => (&["transport", "storage"], &["transport", "storage", "sim"]),
-        "node" => (&["transport", "storage", "sim", "consensus", "txn", "cache", "mq"], &CRATES),
-        other => panic!("{other} is not one of the eight crates"),
+        "txn" => (&["transport", "storage"], &["transport", "storage", "sim"]),
+        // The tests of snapshots need a state file with chunks, and the queue has the only one.
+        "member" => (&["transport", "storage", "consensus"], &["sim", "mq"]),
+        "listener" => (&["transport", "member"], &[]),
+        "kv" | "cache" | "mq" => (&["transport", "storage", "consensus", "member", "listener"], &["storage", "sim"]),
+        "node" => (&CRATES, &CRATES),
+        other => panic!("{other} is not one of the crates"),
     }
 }
 
@@ -150,7 +155,6 @@ fn cores_name_no_runtime_socket_file_thread_clock_or_randomness() {
     for name in CRATES {
         let meta = manifest(name);
         let shell = paths(&meta, "shell");
-        let core = paths(&meta, "core");
         for path in &shell {
             assert!(root().join(name).join(path).exists(), "{name}: the shell path {path} does not exist");
         }
@@ -158,12 +162,7 @@ fn cores_name_no_runtime_socket_file_thread_clock_or_randomness() {
         sources(&root().join(name).join("src"), &mut found);
         for path in found {
             let inside = path.strip_prefix(root().join(name)).unwrap().to_str().unwrap().to_owned();
-            let is_core = if name == "node" {
-                core.iter().any(|c| inside.starts_with(c))
-            } else {
-                !shell.iter().any(|s| inside.starts_with(s))
-            };
-            if !is_core {
+            if shell.iter().any(|s| inside.starts_with(s)) {
                 continue;
             }
             files += 1;
@@ -195,18 +194,21 @@ fn every_source_file_opens_by_saying_what_it_is() {
     }
 }
 
-/// Every file of the member, by its module path below `member`.
+/// Every file of the member, by its module path.
 fn member_modules() -> BTreeMap<Vec<String>, String> {
-    let (dir, mut files) = (root().join("node/src/member"), Vec::new());
+    let (dir, mut files) = (root().join("member/src"), Vec::new());
     sources(&dir, &mut files);
     let module = |file: &Path| {
         let path = file.strip_prefix(&dir).unwrap().with_extension("");
-        path.iter().map(|part| part.to_str().unwrap().to_owned()).filter(|part| part != "mod").collect()
+        path.iter()
+            .map(|part| part.to_str().unwrap().to_owned())
+            .filter(|part| !["mod", "lib"].contains(&part.as_str()))
+            .collect()
     };
     files.iter().map(|file| (module(file), fs::read_to_string(file).unwrap())).collect()
 }
 
-/// The paths below `member` that a module names through `super` or `crate`, outside its tests and comments.
+/// The paths that a module names through `super` or `crate`, outside its tests and comments.
 fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
     let text = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = text.lines().flat_map(|line| [line.split("//").next().unwrap(), " "]).collect();
@@ -222,7 +224,7 @@ fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
     }
     let resolve = |path: &String| {
         let up = path.matches("super::").count();
-        let (base, rest) = match path.strip_prefix("crate::member::") {
+        let (base, rest) = match path.strip_prefix("crate::") {
             Some(rest) => (&[][..], rest),
             None => {
                 (&module[..module.len().checked_sub(up)?], path.strip_prefix("super::")?.trim_start_matches("super::"))
@@ -244,13 +246,13 @@ fn the_member_has_no_import_cycle_and_its_machines_meet_only_in_their_queues() {
             if modules.contains_key(&to[..=depth]) {
                 edges.push((from[..=depth].join("/"), to[..=depth].join("/")));
             } else {
-                assert!(depth > 0 || to[0].is_empty(), "{from:?} imports {to:?} through member/mod.rs");
+                assert!(depth > 0 || to[0].is_empty(), "{from:?} imports {to:?} through lib.rs");
             }
         }
     }
     assert!(edges.len() > 100, "only {} imports found", edges.len());
-    let is_machine = |module: &str| ["order", "state", "edge"].contains(&module);
-    assert_eq!(edges.iter().find(|(_, to)| is_machine(to)), None, "only member/mod.rs may import a machine");
+    let is_machine = |module: &str| ["machine/order", "machine/state", "machine/edge"].contains(&module);
+    assert_eq!(edges.iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
     edges.sort();
     edges.dedup();
     while let Some(at) = edges.iter().position(|(_, to)| edges.iter().all(|(from, _)| from != to)) {

@@ -1,5 +1,5 @@
 //! Whole members in the seeded world: their machines interleaved at random, over a network, disks, clocks and
-//! processes with faults; operators who add, promote, remove, move and restart members meanwhile; clients at the doors
+//! processes with faults; operators who add, promote, remove, move and restart members meanwhile; clients at the APIs
 //! of random members, judged by WGL per key and by the order that the watches gave. `TRIUNE_SIM_SEED` names the first
 //! seed, `TRIUNE_SIM_SEEDS` how many, `TRIUNE_SIM_PROTOCOL` what replicates the logs, `TRIUNE_SIM_STEPS` the steps of each; a
 //! failure prints the one command that replays it.
@@ -46,10 +46,12 @@ mod queue;
 mod shares;
 #[path = "sim_member/transactions.rs"]
 mod transactions;
+#[path = "sim_member/typed.rs"]
+mod typed;
 #[path = "sim_member/world/mod.rs"]
 mod world;
 
-use triune_node::member::{self, ProtocolKind};
+use triune_member::ProtocolKind;
 use triune_sim::Plan;
 
 use crate::world::Workload;

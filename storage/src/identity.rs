@@ -63,6 +63,9 @@ pub struct Identity {
     /// The number of groups at the first start. 0 in older directories that did not record it.
     #[prost(uint32, tag = "14")]
     pub groups: u32,
+    /// The ids of the member's stores, sorted. Empty in older directories that did not record them.
+    #[prost(uint32, repeated, tag = "15")]
+    pub stores: Vec<u32>,
 }
 
 /// The ids that a directory gets when it is forced into a new single-member cluster.
@@ -131,6 +134,7 @@ impl Identity {
             log_salt: self.log_salt(),
             protocols: self.protocols.clone(),
             groups: self.groups,
+            stores: self.stores.clone(),
             ..Self::blank(&self.name, disk)
         }
     }

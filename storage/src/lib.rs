@@ -59,6 +59,7 @@ mod lossy;
 mod mem;
 #[cfg(feature = "redb")]
 mod redb_store;
+mod state_file;
 mod store;
 mod store_mem;
 #[cfg(all(test, feature = "file"))]
@@ -76,6 +77,7 @@ pub use lossy::{DiskMode, DiskModeError, LossyDisk};
 pub use mem::{Fate, MemDisk, SECTOR};
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
+pub use state_file::{ChunkSummary, KeptChunks, PlainFile, StateFile, StateView};
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{

@@ -2,8 +2,7 @@
 //!
 //! A program that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its own
 //! cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
-//! driver, a durable log and two ready-made resources. It also provides [`mvcc`], the state machine of a replicated
-//! key-value store.
+//! driver, a durable log and two ready-made resources.
 //!
 //! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
 //! isolation: resources hold their own locks from prepare to outcome.
@@ -75,55 +74,9 @@
 //! resolved. Each id is executed once and always returns the same outcome, or "no longer known" below the low-water
 //! mark. **Limits.** A transaction can block while a required site is down; see the table.
 //!
-//! # Store
-//! A replicated store must compute the same state on every member, serve historical reads, and deliver each change to
-//! watchers once and in order, even with slow disks and clients. [`mvcc`] does this as one pure state machine. The
-//! embedder supplies the log, the clock and the disk.
-//!
-//! **Duties of its embedder.**
-//! 1. Validate each request before proposing it ([`mvcc::check_put`] and similar). Raise lease TTLs to the minimum.
-//! 2. Apply the same entries in index order on every member. Continue after a rejected request; stop after a storage
-//!    error.
-//! 3. Hand the events of each apply to the hub at once, [`mvcc::WatcherHub::notify`].
-//! 4. Between entries, take a batch ([`mvcc::Store::take_flush`]), commit it in the background, and report it
-//!    ([`mvcc::Store::flushed`]). Keep the log after [`mvcc::Store::durable`].
-//! 5. Drive [`mvcc::LeaseClock`] at the leader alone, and propose the revokes it asks for.
-//! 6. Poll a stream when its client has room. Stop reading requests from a client that does not read its responses.
-//!
-//! **Its guarantees.** Responses, errors, digest, quota bytes and hash depend only on the log, not on flushes, sweeps
-//! or crashes (`tests/mvcc/mvcc_model.rs`). The disk holds the state after exactly one index. A watch receives every event
-//! in its range once and in order, or learns the oldest available revision; a revision is split only on request
-//! (`tests/mvcc/mvcc_watch.rs`). [`mvcc::Store::hash_kv`] matches etcd for the same history (`tests/mvcc/mvcc_fine_points.rs`).
-//! **Limits.** Members flush and sweep at different times. The watches of a stream are not ordered relative to each
-//! other.
-//!
-//! ```
-//! use std::sync::Arc;
-//! use triune_storage::{Index, MemStore, OrderedStore, Table};
-//! use triune_txn::mvcc::{PutOp, RangeOp, Store, StoreLimits, Tables};
-//!
-//! let disk = Arc::new(MemStore::default());
-//! let tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
-//! let mut store = Store::open(disk.clone(), tables, StoreLimits::default())?;
-//! for (index, value) in [(1, "red"), (2, "blue")] {
-//!     let put = PutOp { key: "colour".into(), value: value.into(), ..PutOp::default() };
-//!     store.apply_put(Index(index), &put)?;
-//! }
-//! let then = RangeOp { key: "colour".into(), revision: 2, ..RangeOp::default() };
-//! assert_eq!(store.range(&then)?.kvs[0].value, "red");
-//! if let Some(flush) = store.take_flush() {
-//!     disk.commit(flush.batch)?;
-//!     store.flushed(flush.mark);
-//! }
-//! assert_eq!(Store::open(disk, tables, StoreLimits::default())?.revision(), 3);
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
-//!
 //! # Features
 //! | feature | adds |
 //! |---|---|
-//! | `mvcc` (default) | [`mvcc`]: revisions, ranges, transactions, leases, watches, compaction |
-//! | `check` | `mvcc::check`: the watch guarantees as checks over recorded histories |
 //! | `two-phase` (default) | [`two_phase`], and with it [`commit`], which the protocols share |
 //! | `three-phase` | `three_phase`: with its termination protocol; where sites fail by stopping |
 //! | `e3pc` | `e3pc`: by quorums of coordinator and participants |
@@ -139,8 +92,6 @@ pub mod commit;
 pub mod driver;
 #[cfg(feature = "e3pc")]
 pub mod e3pc;
-#[cfg(feature = "mvcc")]
-pub mod mvcc;
 #[cfg(feature = "paxos-commit")]
 pub mod paxos_commit;
 #[cfg(feature = "three-phase")]

@@ -416,7 +416,7 @@ impl Inflated<'_> {
     /// Returns the highest timestamp, and whether every record has a key.
     fn check_records(&self) -> Result<(i64, bool), BatchError> {
         let (base_offset, mut count, mut max_timestamp_ms, mut has_keys) =
-            (self.batch.base_offset(), 0, i64::MIN, true);
+            (self.batch.base_offset(), 0_i64, i64::MIN, true);
         for record in self.records() {
             let record = record?;
             require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
@@ -425,7 +425,7 @@ impl Inflated<'_> {
             has_keys &= record.key.is_some();
             count += 1;
         }
-        require(count == self.batch.count().into(), "the record count does not match the records")?;
+        require(count == i64::from(self.batch.count()), "the record count does not match the records")?;
         Ok((max_timestamp_ms, has_keys))
     }
 }

@@ -13,11 +13,12 @@
 //! 4. No segment file is read. Damage stays where it is, for `repair`.
 
 use std::collections::BTreeMap;
-use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::ops::Bound;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::{StoreBatch, StoreError, StoreView};
+use triune_storage::{ChunkSummary, StoreBatch, StoreError, StoreView};
 
 use super::files::{Location, SegmentId, is_compacted};
 use super::repair::AnySegmentStore;
@@ -27,20 +28,11 @@ use crate::batch::BatchView;
 use crate::queue::cleanup::needed_offsets;
 use crate::tables::{RECORDS, SEGMENTS};
 
-/// Describes a chunk without its bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ChunkSummary {
-    /// In bytes.
-    pub len: u64,
-    /// The CRC32C of all its bytes.
-    pub crc: u32,
-}
-
-/// The chunks of a store that its [successor](crate::SegmentStore::successor) takes over.
+/// The chunks of a store that its successor takes over.
 ///
 /// Its size grows with the partitions and the compacted chunks, not with the other chunks.
 #[derive(Debug, Default)]
-pub struct KeptChunks {
+pub(super) struct KeptChunks {
     /// For each partition of the snapshot, where the store's original chunks ended when it was first compared.
     ends: BTreeMap<Partition, i64>,
     compacted: BTreeMap<Vec<u8>, ChunkSummary>,
@@ -54,7 +46,7 @@ impl KeptChunks {
     ///
     /// # Errors
     /// If the inner store fails.
-    pub fn keep(&mut self, own: &PinnedView, key: &[u8], chunk: ChunkSummary) -> Result<bool, StoreError> {
+    pub(super) fn keep(&mut self, own: &PinnedView, key: &[u8], chunk: ChunkSummary) -> Result<bool, StoreError> {
         let Some((partition, end)) = original(key) else {
             let is_equal = own.locate(key)?.is_some_and(|(_, location)| summary(location) == chunk);
             self.compacted.extend(is_equal.then(|| (key.to_vec(), chunk)));
@@ -68,7 +60,7 @@ impl KeptChunks {
     }
 
     /// Returns a received chunk without the batches that are kept.
-    pub fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes {
+    pub(super) fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes {
         let own_end = original(key).and_then(|(partition, _)| self.ends.get(&partition));
         let kept = BatchView::all(chunk).take_while(|batch| own_end.is_some_and(|end| batch.end_offset() <= *end));
         chunk.slice(kept.map(BatchView::len).sum::<usize>()..)
@@ -80,7 +72,7 @@ impl KeptChunks {
     /// # Errors
     /// If an inner store fails, or `old` has lost a compacted chunk that it had. [`StoreError::Corrupt`] if one of the
     /// files is missing or too short.
-    pub fn hand_over(mut self, old: &AnySegmentStore, successor: &AnySegmentStore) -> Result<u64, StoreError> {
+    pub(super) fn hand_over(mut self, old: &AnySegmentStore, successor: &AnySegmentStore) -> Result<u64, StoreError> {
         let (mut used, mut after) = (BTreeMap::new(), Some(Vec::new()));
         let mut rows = StoreBatch::default();
         while let Some(key) = after {
@@ -145,7 +137,7 @@ impl PinnedView {
     ///
     /// # Errors
     /// If the inner store fails.
-    pub fn scan_summaries(
+    pub(super) fn scan_summaries(
         &self,
         from: Bound<&[u8]>,
         mut visit: impl FnMut(&[u8], ChunkSummary) -> bool,

@@ -23,11 +23,12 @@
 //! Source: Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (FAST 2016).
 
 mod files;
-pub(crate) mod kept;
+mod kept;
 mod pins;
 mod read_ahead;
 mod reclaim;
 pub(crate) mod repair;
+mod state_file;
 pub(crate) mod view;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map};

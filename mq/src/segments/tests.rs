@@ -213,7 +213,7 @@ fn a_full_disk_is_left_by_a_topics_tombstone_even_if_it_is_pinned() {
     assert_eq!((disk.used(), contents(&store).unwrap().len()), (2000, 1));
     assert!(pinned.get(RECORDS, &[0; 16]).is_err());
     let mut lengths = Vec::new();
-    let visit = |_: &[u8], chunk: kept::ChunkSummary| {
+    let visit = |_: &[u8], chunk: triune_storage::ChunkSummary| {
         lengths.push(chunk.len);
         true
     };

@@ -1,6 +1,6 @@
 //! The two kinds of backup file: Triune's own, which holds every store, and etcd's snapshot.
 //!
-//! This module converts between files and rows. The etcd door serves the files, and `shell::restore` makes a data
+//! This module converts between files and rows. The etcd port serves the files, and [`restore`] makes a data
 //! directory from one. `docs/formats-backup.md` describes the bytes.
 //!
 //! 1. Both kinds end with the SHA-256 of all earlier bytes. No row is imported before that has been checked.
@@ -10,16 +10,19 @@ pub mod bbolt;
 mod checksum;
 pub mod etcd;
 pub mod native;
+pub mod restore;
 #[cfg(test)]
 mod tests;
 
 use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
-use triune_storage::{OrderedStore, StoreBatch, StoreError, Table};
+use triune_kv::mvcc::MarkRow;
+use triune_member::format::snapshot;
+use triune_member::store::StateError;
+use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::GroupId;
 
-use crate::member::{StateError, snapshot};
 pub use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
 
 /// Why a backup cannot be written or read.
@@ -90,7 +93,7 @@ impl Verified {
         self.header.map_or(1, |header| header.groups)
     }
 
-    /// Writes the rows of one of these groups to an empty store. [`crate::member::restore`] has the next steps.
+    /// Writes the rows of one of these groups to an empty store. [`restore::detach`] is the next step.
     ///
     /// # Errors
     /// If the contents are malformed or the store fails. Discard the store then.
@@ -100,6 +103,11 @@ impl Verified {
             None => etcd::import(file, store),
         }
     }
+}
+
+/// Returns the log index, the revision and the compaction of group 0's rows.
+fn kv_mark(view: &dyn StoreView) -> Result<MarkRow, StateError> {
+    MarkRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
 }
 
 /// Commits rows in batches of a bounded size.

@@ -7,13 +7,14 @@ use std::io::{BufRead as _, BufReader, Read as _, SeekFrom, Write};
 use std::ops::Range;
 
 use bytes::Buf as _;
-use triune_mq::{PinnedView, SHARDS_MAX};
-use triune_storage::{OrderedStore, StoreBatch, StoreView};
+use triune_member::format::snapshot::{self, WriteError};
+use triune_mq::SHARDS_MAX;
+use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
 use super::{Error, Importer, READ_BYTES, Source, TRAILER_BYTES};
-use crate::member::restore::kv_mark;
-use crate::member::snapshot::{self, WriteError};
+use crate::backup::kv_mark;
+use crate::stores;
 
 /// Enough for [`Header::decode`]. In version 1, the last eight belong to the snapshot.
 pub const HEADER_BYTES: usize = 48;
@@ -41,10 +42,11 @@ impl Header {
     ///
     /// # Panics
     /// If there is no group.
-    pub fn of(views: &[&PinnedView], cluster: ClusterId) -> Result<Self, Error> {
+    pub fn of(views: &[&dyn StateView], cluster: ClusterId) -> Result<Self, Error> {
         let (mark, groups) = (kv_mark(*views.first().expect("a backup has group 0"))?, views.len() as u32);
         let framing_bytes = if groups == 1 { SINGLE_HEADER_BYTES } else { HEADER_BYTES + views.len() * LENGTH_BYTES };
-        let snapshot_bytes: u64 = views.iter().map(|view| snapshot::length(view)).sum::<Result<_, _>>()?;
+        let tables = stores::list().state_tables();
+        let snapshot_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
         let file_bytes = snapshot_bytes + (framing_bytes + TRAILER_BYTES) as u64;
         Ok(Self { file_bytes, cluster, index: mark.applied, revision: mark.revision, groups })
     }
@@ -97,11 +99,14 @@ pub fn write<'a>(
     start.truncate(if is_single { SINGLE_HEADER_BYTES } else { HEADER_BYTES });
     out.write_all(&start)?;
     for view in views {
-        let written = snapshot::write(view, |piece| out.write_all(&piece)).map_err(|error| match error {
-            WriteError::State(error) => error.into(),
-            WriteError::Sink(error) => error.into(),
-            WriteError::Blank => Error::Unsupported(error.to_string()),
-        })?;
+        let written =
+            snapshot::write(view, &stores::list().state_tables(), |piece| out.write_all(&piece)).map_err(|error| {
+                match error {
+                    WriteError::State(error) => error.into(),
+                    WriteError::Sink(error) => error.into(),
+                    WriteError::Blank => Error::Unsupported(error.to_string()),
+                }
+            })?;
         if !is_single {
             out.write_all(&written.bytes.to_le_bytes())?;
         }
@@ -118,7 +123,8 @@ pub(super) fn import(
     let bytes = locate(header, file, group)?;
     file.seek(SeekFrom::Start(bytes.start))?;
     let mut pieces = BufReader::with_capacity(READ_BYTES, file.take(bytes.end.saturating_sub(bytes.start)));
-    let (mut reader, mut rows, mut importer) = (snapshot::Reader::new(), StoreBatch::default(), Importer::new(store));
+    let (mut reader, mut rows, mut importer) =
+        (snapshot::Reader::new(stores::list().state_tables()), StoreBatch::default(), Importer::new(store));
     while let len @ 1.. = pieces.fill_buf()?.len() {
         reader.push(pieces.buffer(), &mut rows)?;
         pieces.consume(len);

@@ -3,15 +3,14 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
+use triune_kv::mvcc::{CompactOp, PutOp, Store, StoreLimits};
+use triune_kv::store::TABLES;
+use triune_member::users::{Accounts, User};
 use triune_mq::SegmentStore;
 use triune_storage::{Index, MemDisk, MemStore};
 use triune_transport::ClusterId;
-use triune_txn::mvcc::{CompactOp, PutOp, Store, StoreLimits};
 
 use super::*;
-use crate::member::restore::{detach, kv_mark};
-use crate::member::stores::auth::{Accounts, User};
-use crate::member::stores::kv::TABLES;
 
 /// Both kinds of file, of a store at revision 7 whose compaction at 4 is not finished.
 fn files() -> [Vec<u8>; 2] {
@@ -25,7 +24,7 @@ fn files() -> [Vec<u8>; 2] {
     let user = |name: &str, disabled| User { name: name.into(), disabled, ..User::default() };
     Accounts::new(true, 3, vec![user("root", false), user("former", true)], Vec::new()).write(&mut rows);
     store.commit(rows).unwrap();
-    detach(&*store, 0).unwrap();
+    restore::detach(GroupId(0), &*store, 0).unwrap();
 
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];

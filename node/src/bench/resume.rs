@@ -4,11 +4,11 @@
 //! caught up when they have seen as many old events as they went back in revisions.
 
 use prost::Message as _;
+use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
+use triune_kv::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 
 use super::wire::{CallError, Connection, frame};
 use super::workload::{RANGE, WATCH, key};
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, WatchResponse};
 
 /// Opens `watchers` watches on one stream, `keys` revisions back, and returns when all have caught up.
 pub(super) async fn resume(connection: &Connection, watchers: u32, keys: u32) -> Result<(), CallError> {

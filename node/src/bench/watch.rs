@@ -2,25 +2,22 @@
 //!
 //! Each value starts with the time of its put, in microseconds since the start of the run, to measure the delay.
 
-use std::{
-    cell::RefCell,
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::SendStream;
 use hdrhistogram::Histogram;
 use prost::Message as _;
 use tokio::task::JoinSet;
+use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
+use triune_kv::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::{
-    Options,
-    drive::{histogram, micros},
-    wire::{CallError, Connection, Frames, frame},
-    workload::{PREFIX, PREFIX_END, WATCH},
-};
-use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse, watch_request::RequestUnion};
+use super::Options;
+use super::drive::{histogram, micros};
+use super::wire::{CallError, Connection, Frames, frame};
+use super::workload::{PREFIX, PREFIX_END, WATCH};
 
 /// What the watchers saw.
 #[derive(Debug)]

@@ -3,15 +3,17 @@
 //! A general gRPC client needs two to three times the CPU per call, and the benchmark shares its cores with the
 //! servers. This one does not support compression.
 
-use std::{cell::RefCell, time::Duration};
+use std::cell::RefCell;
+use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use h2::{RecvStream, SendStream, client::SendRequest};
+use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
 use prost::Message;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri, header};
+use triune_kv::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::credentials::Dialer;
-use crate::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -214,8 +216,9 @@ const MESSAGE_BYTES_MAX: usize = 2 << 30;
 
 #[cfg(test)]
 mod tests {
+    use triune_kv::pb::etcdserverpb::LeaseGrantRequest;
+
     use super::*;
-    use crate::pb::etcdserverpb::LeaseGrantRequest;
 
     #[test]
     fn a_frame_is_flag_length_and_message() {

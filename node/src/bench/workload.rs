@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use clap::ValueEnum;
+use triune_kv::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use triune_kv::pb::etcdserverpb::request_op::Request;
+use triune_kv::pb::etcdserverpb::{
+    Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+};
 
 use super::Options;
 use super::wire::{CallError, Connection, frame};
-use crate::pb::etcdserverpb::{
-    Compare, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    request_op::Request,
-};
 
 /// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -14,12 +14,12 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Request, Status};
+use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{AuthenticateRequest, StatusRequest, StatusResponse};
 use triune_transport::tcp::Stream;
 
 use crate::credentials::{Credentials, Dialer, handshake_failed};
-use crate::pb::etcdserverpb::{
-    AuthenticateRequest, StatusRequest, StatusResponse, auth_client::AuthClient, maintenance_client::MaintenanceClient,
-};
 
 pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;
 

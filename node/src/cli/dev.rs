@@ -8,12 +8,11 @@ use std::process::ExitCode;
 use clap::Args;
 use triune_cache::Class;
 
-use crate::config::{ConfigError, Dev, Layers, Resolved};
-use crate::shell::{self, dev_dirs};
-
 use super::settings::DevSettings;
 use super::start_command::shell_quote;
 use super::{print_group_limit, print_settings};
+use crate::config::{ConfigError, Dev, Layers, Resolved};
+use crate::run::{self, dev_dirs};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -53,7 +52,7 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
             );
         }
     }
-    Ok(shell::dev::run(dev))
+    Ok(run::dev::run(dev))
 }
 
 /// Describes the first port of `dev` that another process holds.

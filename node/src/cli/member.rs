@@ -8,18 +8,17 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-
-use crate::config::HostPort;
-use crate::doors::etcd::SETTING_HEADER;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use crate::pb::etcdserverpb::{
+use triune_kv::api::SETTING_HEADER;
+use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     ResponseHeader, StatusRequest,
 };
 
 use super::client::{Channel, Table, Target, print_line, refused};
 use super::start_command::{NewMember, StartCommand};
+use crate::config::HostPort;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberAction {

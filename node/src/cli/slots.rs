@@ -14,7 +14,7 @@ use triune_cache::{SLOTS, slot};
 use triune_transport::GroupId;
 
 use super::client::{Channel, Table, Target, print_line, refused};
-use crate::doors::etcd::slots::{PATH, SlotsRequest, SlotsResponse};
+use crate::across::slots::{PATH, SlotsRequest, SlotsResponse};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {

@@ -4,11 +4,10 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use clap::Args;
-
-use crate::config::{Door, HostPort, Listener, keys, parse_bind, parse_name};
-use crate::pb::etcdserverpb::Member;
+use triune_kv::pb::etcdserverpb::Member;
 
 use super::member::{connectable, host_port};
+use crate::config::{Api, HostPort, Listener, keys, parse_bind, parse_name};
 
 /// What the operator specifies about the member to add.
 #[derive(Debug, Args)]
@@ -96,8 +95,9 @@ impl NewMember {
             taken.push(port);
             host.with_port(port)
         };
-        let doors = settings.iter().find_map(|setting| Door::parse_list(setting.strip_prefix("node.doors=")?).ok());
-        let is_open = |listener: Listener| doors.as_ref().is_none_or(|doors| listener.is_open(doors));
+        let listeners =
+            settings.iter().find_map(|setting| Api::parse_list(setting.strip_prefix("node.listeners=")?).ok());
+        let is_open = |listener: Listener| listeners.as_ref().is_none_or(|open| listener.is_open(open));
         let addr = |listener| {
             let addr = self.given(listener).cloned().or_else(|| is_open(listener).then(|| choose(listener)))?;
             Some((listener, addr))

@@ -47,7 +47,7 @@ pub enum ConfigError {
         listener.addr_key(), listener.name()
     )]
     AdvertiseNeeded { listener: Listener, addr: SocketAddr },
-    /// Move one of the two ports, or disable its door.
+    /// Move one of the two ports, or disable its port.
     #[error("--{}-addr and --{}-addr are both {addr}; change one of them", first.name(), second.name())]
     SameAddress { first: Listener, second: Listener, addr: SocketAddr },
     /// The list of members and this member disagree.

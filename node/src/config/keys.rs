@@ -5,7 +5,9 @@
 //! 1. A flag is unique, and so is a key; a test checks both.
 //! 2. The environment variable of a flag is `TRIUNE_` + the flag in capitals.
 
-use crate::member::limits::Limit;
+use triune_member::limits::Limit;
+
+use crate::stores::LIMITS;
 
 /// One row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,8 +48,9 @@ impl Key {
             "name" | "peer_name" => "NAME",
             "ca" | "cert" | "key" | "peer_ca" | "peer_cert" | "peer_key" | "root_password_file" | "jwt_key" => "FILE",
             "jwt_method" => "METHOD",
+            "transport" => "PROTOCOL",
             "data_dir" => "DIR",
-            "doors" => "DOORS",
+            "listeners" => "LISTENERS",
             "insecure" | "auto_create_topics" | "direct_io" => "BOOL",
             "rack" => "NAME",
             "cluster_database" => "DATABASE",
@@ -137,13 +140,14 @@ pub const PEER_NAME: &str = "triune-member";
 /// Whether a new member copies this setting from its cluster. The groups and the protocol must be equal on all members.
 /// The others should be, so that clients see the same behaviour everywhere.
 pub fn is_shared(path: &str) -> bool {
-    SHARED.contains(&path) || Limit::ALL.iter().any(|limit| limit.setting() == path)
+    SHARED.contains(&path) || LIMITS.iter().any(|limit| limit.setting == path)
 }
 
 const SHARED: &[&str] = &[
     "node.groups",
     "consensus.protocol",
-    "node.doors",
+    "node.listeners",
+    "peer.transport",
     "consensus.heartbeat_ms",
     "consensus.election_ms_min",
     "consensus.election_ms_max",
@@ -191,13 +195,13 @@ const fn start(path: &'static str, flag: &'static str, default: Option<&'static 
 /// All settings, in the order of `--help`.
 #[expect(clippy::indexing_slicing, reason = "evaluated by the compiler")]
 pub const KEYS: &[Key] = &{
-    let mut keys = [OTHERS[0]; OTHERS.len() + Limit::ALL.len()];
+    let mut keys = [OTHERS[0]; OTHERS.len() + LIMITS.len()];
     let (others, limits) = keys.split_at_mut(OTHERS.len());
     others.copy_from_slice(OTHERS);
     let mut i = 0;
     while i < limits.len() {
-        let (limit, row) = (Limit::ALL[i], Limit::ALL[i].row());
-        limits[i] = both(limit.setting(), row.flag, row.default_text, row.help);
+        let Limit { setting, flag, default_text, help, .. } = LIMITS[i];
+        limits[i] = both(setting, flag, default_text, help);
         i += 1;
     }
     keys
@@ -213,7 +217,7 @@ const OTHERS: &[Key] = &[
         help: "Directory for persistent data [default: ./triune-data/<name>; dev: ./triune-dev]",
         scope: Scope::Both,
     },
-    both("node.doors", "doors", "etcd,redis,kafka,admin", "Comma-separated client interfaces to enable"),
+    both("node.listeners", "listeners", "etcd,redis,kafka,admin", "Comma-separated client interfaces to enable"),
     both("node.port_offset", "port-offset", "0", "Add K to every default port number"),
     start(
         "node.initial_cluster",
@@ -250,6 +254,12 @@ const OTHERS: &[Key] = &[
     },
     start("peer.addr", "peer-addr", Some("127.0.0.1:2380"), "Address to listen on for other members"),
     start("peer.advertise", "peer-advertise", None, "Address that other members connect to [default: --peer-addr]"),
+    both(
+        "peer.transport",
+        "peer-transport",
+        "tcp",
+        "Protocol between members: tcp, or grpc for networks that carry only HTTP/2",
+    ),
     start("etcd.addr", "etcd-addr", Some("127.0.0.1:2379"), "Address to listen on for etcd clients"),
     start("etcd.advertise", "etcd-advertise", None, "Address that etcd clients connect to [default: --etcd-addr]"),
     both("etcd.request_bytes_max", "etcd-request-bytes-max", "1.5MiB", "Maximum size of a request, 1KiB to 64MiB"),

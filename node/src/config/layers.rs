@@ -1,11 +1,11 @@
 //! Collects the text of each setting from flags, the environment and a TOML file. Checks keys, but not values.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
 
-use super::{
-    ConfigError,
-    keys::{self, KEYS, Key},
-};
+use super::ConfigError;
+use super::keys::{self, KEYS, Key};
 
 /// Where a value was written.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -191,7 +191,7 @@ mod tests {
     fn flags_override_the_environment_which_overrides_the_file() {
         let file = Temporary::new(
             "order",
-            "[node]\nname = 'file'\ndoors = ['etcd', 'admin']\n[etcd]\naddr = 'f:1'\ntxn_ops_max = 7\n",
+            "[node]\nname = 'file'\nlisteners = ['etcd', 'admin']\n[etcd]\naddr = 'f:1'\ntxn_ops_max = 7\n",
         );
         let variables = environment(&[("TRIUNE_NAME", "env"), ("TRIUNE_ETCD_ADDR", "e:1"), ("TRIUNE_PORT", "tcp://x")]);
         let flag = keys::find("node.name").expect("a key");
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(text("node.name"), Some(("flag", &Origin::Flag)));
         assert_eq!(text("etcd.addr"), Some(("e:1", &Origin::Environment)));
         assert_eq!(text("etcd.txn_ops_max"), Some(("7", &Origin::File(file.0.clone()))));
-        assert_eq!(text("node.doors"), Some(("etcd,admin", &Origin::File(file.0.clone()))));
+        assert_eq!(text("node.listeners"), Some(("etcd,admin", &Origin::File(file.0.clone()))));
         assert_eq!(text("peer.addr"), None);
     }
 

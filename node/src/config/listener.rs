@@ -1,8 +1,8 @@
 //! The ports of a member: their names, settings and default numbers.
 
-/// A client protocol that `--doors` can enable.
+/// A client protocol that `--listeners` can enable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Door {
+pub enum Api {
     /// The key-value store and transactions, over the etcd v3 API.
     Etcd,
     /// The cache, on two ports.
@@ -13,8 +13,8 @@ pub enum Door {
     Admin,
 }
 
-impl Door {
-    /// Parses the value of `--doors`.
+impl Api {
+    /// Parses the value of `--listeners`.
     pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, &'static str> {
         let parse = |name| match name {
             "etcd" => Ok(Self::Etcd),
@@ -60,13 +60,13 @@ impl Listener {
         }
     }
 
-    pub(crate) fn is_open(self, doors: &[Door]) -> bool {
-        doors.contains(&match self {
+    pub(crate) fn is_open(self, listeners: &[Api]) -> bool {
+        listeners.contains(&match self {
             Self::Peer => return true,
-            Self::Etcd => Door::Etcd,
-            Self::Redis | Self::RedisCluster => Door::Redis,
-            Self::Kafka => Door::Kafka,
-            Self::Admin => Door::Admin,
+            Self::Etcd => Api::Etcd,
+            Self::Redis | Self::RedisCluster => Api::Redis,
+            Self::Kafka => Api::Kafka,
+            Self::Admin => Api::Admin,
         })
     }
 

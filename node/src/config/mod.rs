@@ -4,7 +4,7 @@
 //! typed, validated values and is all that the rest of the program sees.
 //!
 //! To add a setting, add a row to `keys.rs`, a field to `sections.rs` and a line to `reader.rs`. A limit that
-//! all clients share needs only a row in [`crate::member::limits`].
+//! all clients share needs only a row in the `limits` module of its crate.
 
 mod error;
 pub mod keys;
@@ -14,15 +14,18 @@ mod machine;
 mod reader;
 mod resolve;
 mod sections;
+pub(crate) use throwaway::Throwaway;
+pub use triune_listener::HostPort;
+pub use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
+
 #[cfg(test)]
 mod tests;
+mod throwaway;
 mod value;
 
 pub use error::{ConfigError, InitialClusterProblem};
 pub use layers::{Layers, Origin, Written};
-pub use listener::{Door, Listener};
+pub use listener::{Api, Listener};
 pub use resolve::{Dev, Resolved, Setting};
-pub use sections::{
-    Admin, Auth, Cache, ClientAuth, ClientTls, Consensus, Etcd, Kafka, Mq, Node, Peer, PeerTls, Redis, Storage, Tls,
-};
-pub use value::{AutoCompaction, DiskMode, HostPort, InitialMember, LogFormat, parse_bind, parse_bytes, parse_name};
+pub use sections::{Admin, Auth, Cache, Etcd, Kafka, Mq, Node, Peer, Redis, Tls};
+pub use value::{AutoCompaction, InitialMember, LogFormat, PeerTransport, parse_bind, parse_bytes, parse_name};

@@ -1,22 +1,26 @@
 //! Parses and validates the settings, one section at a time.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, str::FromStr};
-
-use triune_consensus::ReadMode;
-
-use crate::member::limits::{Limit, LimitValues};
-use crate::member::{Protocols, sizes::REQUEST_BYTES_CEILING};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
 
 use triune_cache::{Bindings, Class, Classes};
+use triune_consensus::ReadMode;
+use triune_member::Protocols;
+use triune_member::host::{ConsensusSettings, StorageSettings};
+use triune_member::limits::LimitValues;
+use triune_member::sizes::REQUEST_BYTES_CEILING;
 
 use super::keys::{self, KEYS};
 use super::machine::Machine;
-use super::value::{parse_log_level, parse_memory};
+use super::value::{parse_disk_mode, parse_log_level, parse_memory};
 use super::{
-    Admin, Auth, AutoCompaction, Cache, ClientAuth, ClientTls, ConfigError, Consensus, Door, Etcd, HostPort,
-    InitialClusterProblem, InitialMember, Kafka, Layers, Listener, Mq, Node, Origin, Peer, PeerTls, Redis, Resolved,
-    Setting, Storage, Tls, parse_bind, parse_bytes, parse_name,
+    Admin, Api, Auth, AutoCompaction, Cache, ClientAuth, ClientTls, ConfigError, Etcd, HostPort, InitialClusterProblem,
+    InitialMember, Kafka, Layers, Listener, Mq, Node, Origin, Peer, PeerTls, Redis, Resolved, Setting, Tls, parse_bind,
+    parse_bytes, parse_name,
 };
+use crate::stores::LIMITS;
 
 /// Reads the settings of one member and records the origin of each.
 pub(super) struct Reader<'a> {
@@ -116,7 +120,7 @@ impl<'a> Reader<'a> {
                 "" => Err("a path"),
                 path => Ok(PathBuf::from(path)),
             })?,
-            doors: self.value("node.doors", "", Door::parse_list)?,
+            listeners: self.value("node.listeners", "", Api::parse_list)?,
             groups: self.value("node.groups", "", |text| match text.parse() {
                 Ok(count @ 1..=1024) => Ok(count),
                 _ => Err("an integer from 1 to 1024"),
@@ -152,7 +156,7 @@ impl<'a> Reader<'a> {
 
     fn peer(&mut self) -> Result<Peer, ConfigError> {
         let (addr, advertise) = self.addresses(Listener::Peer, "peer.advertise")?;
-        Ok(Peer { addr, advertise })
+        Ok(Peer { transport: self.parsed("peer.transport")?, addr, advertise })
     }
 
     fn initial_cluster(&mut self, name: &str, own: &HostPort) -> Result<Vec<InitialMember>, ConfigError> {
@@ -346,24 +350,24 @@ impl<'a> Reader<'a> {
 
     fn limits(&mut self) -> Result<LimitValues, ConfigError> {
         let mut values = LimitValues::default();
-        for limit in Limit::ALL {
-            let path = limit.setting();
+        for limit in LIMITS {
+            let path = limit.setting;
             values.set(*limit, if path.contains("bytes") { self.positive_size(path)? } else { self.number(path, 1)? });
         }
         Ok(values)
     }
 
-    fn storage(&mut self) -> Result<Storage, ConfigError> {
-        let disk = self.parsed("storage.disk")?;
+    fn storage(&mut self) -> Result<StorageSettings, ConfigError> {
+        let disk = self.value("storage.disk", "", parse_disk_mode)?;
         let segment_bytes = self.value("storage.segment_bytes", "", |text| match parse_bytes(text)? {
             bytes @ SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX => Ok(bytes),
             _ => Err("a size from 1MiB to 1GiB"),
         })?;
         let direct_io = self.value("storage.direct_io", "", |text| text.parse().map_err(|_| "true or false"))?;
-        Ok(Storage { disk, segment_bytes, direct_io })
+        Ok(StorageSettings { disk, segment_bytes, direct_io })
     }
 
-    fn consensus(&mut self, groups: u32) -> Result<Consensus, ConfigError> {
+    fn consensus(&mut self, groups: u32) -> Result<ConsensusSettings, ConfigError> {
         let protocols: Protocols = self.parsed("consensus.protocol")?;
         if let Some(group) = protocols.group_max().filter(|group| group.0 >= groups) {
             return Err(ConfigError::Contradiction {
@@ -398,7 +402,7 @@ impl<'a> Reader<'a> {
                 right: format!("consensus.election_ms_min = {election_ms_min}"),
             });
         }
-        Ok(Consensus {
+        Ok(ConsensusSettings {
             heartbeat_ms,
             election_ms_min,
             election_ms_max,

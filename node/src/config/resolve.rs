@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 
+use triune_member::host::{ConsensusSettings, StorageSettings};
+use triune_member::limits::LimitValues;
+
 use super::keys::{self, Scope};
 use super::machine::Machine;
 use super::reader::Reader;
 use super::{
-    Admin, Auth, Cache, ConfigError, Consensus, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq,
-    Node, Origin, Peer, Redis, Storage, Tls,
+    Admin, Auth, Cache, ConfigError, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq, Node, Origin,
+    Peer, Redis, Throwaway, Tls,
 };
-use crate::member::limits::LimitValues;
-use crate::tls::Throwaway;
 
 /// All settings of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,8 +25,8 @@ pub struct Resolved {
     pub kafka: Kafka,
     pub mq: Mq,
     pub admin: Admin,
-    pub storage: Storage,
-    pub consensus: Consensus,
+    pub storage: StorageSettings,
+    pub consensus: ConsensusSettings,
     pub tls: Tls,
     pub auth: Auth,
     pub limits: LimitValues,
@@ -80,10 +81,10 @@ impl Resolved {
         shared.chain(exposed.map(|listener| format!("exposed={}", listener.name()))).collect()
     }
 
-    /// The address to listen on, or `None` if the door is disabled.
+    /// The address to listen on, or `None` if the port is disabled.
     #[must_use]
     pub fn bind_addr(&self, listener: Listener) -> Option<SocketAddr> {
-        listener.is_open(&self.node.doors).then_some(match listener {
+        listener.is_open(&self.node.listeners).then_some(match listener {
             Listener::Peer => self.peer.addr,
             Listener::Etcd => self.etcd.addr,
             Listener::Redis => self.redis.addr,
@@ -93,10 +94,10 @@ impl Resolved {
         })
     }
 
-    /// The address that others connect to. `None` if the door is disabled, and for the admin port.
+    /// The address that others connect to. `None` if the port is disabled, and for the admin port.
     #[must_use]
     pub fn advertised(&self, listener: Listener) -> Option<&HostPort> {
-        listener.is_open(&self.node.doors).then_some(match listener {
+        listener.is_open(&self.node.listeners).then_some(match listener {
             Listener::Peer => &self.peer.advertise,
             Listener::Etcd => &self.etcd.advertise,
             Listener::Redis => &self.redis.advertise,

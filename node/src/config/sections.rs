@@ -2,20 +2,18 @@
 
 #![allow(missing_docs, reason = "each field is a setting, and `keys::KEYS` describes it")]
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::net::SocketAddr;
+use std::path::PathBuf;
 
-use rustls::pki_types::ServerName;
-use triune_consensus::ReadMode;
+use super::{ClientTls, PeerTls, PeerTransport};
 
-use crate::member::Protocols;
-
-use super::{AutoCompaction, DiskMode, Door, HostPort, InitialMember, LogFormat};
+use super::{Api, AutoCompaction, HostPort, InitialMember, LogFormat};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     pub name: String,
     pub data_dir: PathBuf,
-    pub doors: Vec<Door>,
+    pub listeners: Vec<Api>,
     /// Includes this member. Sorted by name.
     pub initial_cluster: Vec<InitialMember>,
     /// Empty if the member forms a new cluster.
@@ -28,6 +26,7 @@ pub struct Node {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
+    pub transport: PeerTransport,
     pub addr: SocketAddr,
     pub advertise: HostPort,
 }
@@ -72,7 +71,6 @@ pub struct Kafka {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(test, derive(Default))]
 pub struct Mq {
     pub rack: Option<String>,
     pub auto_create_topics: bool,
@@ -90,57 +88,11 @@ pub struct Admin {
     pub addr: SocketAddr,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Storage {
-    pub disk: DiskMode,
-    pub segment_bytes: u64,
-    pub direct_io: bool,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Consensus {
-    pub protocols: Protocols,
-    pub heartbeat_ms: u32,
-    pub election_ms_min: u32,
-    pub election_ms_max: u32,
-    pub priority: u8,
-    pub member_stable_s: u32,
-    pub snapshot_entries: u64,
-    pub log_bytes_max: u64,
-    pub snapshot_bytes_per_s: u64,
-    pub read: ReadMode,
-    pub drift_ppm: u32,
-}
-
 /// `None` means plain connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     pub clients: Option<ClientTls>,
     pub peers: Option<PeerTls>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientTls {
-    pub cert: PathBuf,
-    pub key: PathBuf,
-    pub client_auth: ClientAuth,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ClientAuth {
-    Off,
-    Optional { ca: PathBuf },
-    Required { ca: PathBuf },
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PeerTls {
-    pub ca: PathBuf,
-    pub cert: PathBuf,
-    pub key: PathBuf,
-    pub name: Option<ServerName<'static>>,
-    /// Without `name`, it must differ from `ca`.
-    pub client_ca: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -31,7 +31,7 @@ fn the_default_is_one_member_on_loopback() {
     let resolved = start(&[]).expect("defaults hold");
     assert_eq!(resolved.node.name, "here");
     assert_eq!(resolved.node.data_dir, PathBuf::from("./triune-data/here"));
-    assert_eq!(resolved.node.doors, [Door::Etcd, Door::Redis, Door::Kafka, Door::Admin]);
+    assert_eq!(resolved.node.listeners, [Api::Etcd, Api::Redis, Api::Kafka, Api::Admin]);
     assert_eq!(resolved.cache.maxmemory, 2 << 30);
     for (listener, addr) in resolved.listeners() {
         assert_eq!(find(listener.addr_key()).unwrap().default.unwrap(), addr.to_string(), "the default in --help");
@@ -52,14 +52,14 @@ fn the_initial_cluster_is_sorted_by_name() {
         ("node.name", "m0"),
         ("node.data_dir", "D"),
         ("peer.addr", "127.0.0.1:7001"),
-        ("node.doors", "etcd"),
+        ("node.listeners", "etcd"),
         ("etcd.addr", "127.0.0.1:7002"),
         ("node.initial_cluster", "m2=127.0.0.1:7201,m0=127.0.0.1:7001,m1=127.0.0.1:7101"),
     ])
     .unwrap();
     let names: Vec<_> = resolved.node.initial_cluster.iter().map(|member| member.name.as_str()).collect();
     assert_eq!(names, ["m0", "m1", "m2"]);
-    assert_eq!(resolved.node.doors, [Door::Etcd]);
+    assert_eq!(resolved.node.listeners, [Api::Etcd]);
     assert_eq!(resolved.etcd.advertise.as_str(), "127.0.0.1:7002");
 }
 
@@ -73,7 +73,7 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
     refused(&[("consensus.election_ms_min", "200")], "election_ms_min = 200", "more than twice");
     refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = 1000", "more than");
-    refused(&[("node.doors", "etcd,http")], "http", "etcd, redis, kafka, admin");
+    refused(&[("node.listeners", "etcd,http")], "http", "etcd, redis, kafka, admin");
     for key in ["redis.addr", "redis.cluster_addr", "kafka.addr"] {
         refused(&[(key, "10.1.2.3:1")], key, "--insecure");
     }
@@ -129,8 +129,8 @@ fn a_host_name_is_resolved_for_listening_and_advertised_as_a_name() {
 }
 
 #[test]
-fn a_closed_door_exposes_nothing() {
-    let quiet = [("node.doors", "etcd"), ("admin.addr", "10.0.0.1:1")];
+fn a_closed_port_exposes_nothing() {
+    let quiet = [("node.listeners", "etcd"), ("admin.addr", "10.0.0.1:1")];
     assert!(start(&quiet).is_ok());
     assert!(start(&[("etcd.addr", "10.0.0.1:1"), ("node.insecure", "true")]).is_ok());
 }

@@ -1,80 +1,12 @@
 //! The types of individual settings and their parsers.
 
-use std::{
-    fmt,
-    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
-    str::FromStr,
-    time::Duration,
-};
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::str::FromStr;
+use std::time::Duration;
 
-/// `host:port` to connect to; the host may be a name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct HostPort(String);
-
-impl HostPort {
-    /// The text, `host:port`.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-
-    /// The part before the port. An IPv6 address keeps its brackets.
-    #[must_use]
-    pub fn host(&self) -> &str {
-        self.0.rsplit_once(':').map_or("", |(host, _)| host)
-    }
-
-    /// The part after the last colon.
-    #[must_use]
-    pub fn port(&self) -> u16 {
-        self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default()
-    }
-
-    /// The host as an IP address; `None` for a name.
-    #[must_use]
-    pub fn ip(&self) -> Option<IpAddr> {
-        self.0.parse().ok().map(|addr: SocketAddr| addr.ip())
-    }
-
-    /// Whether the host is `localhost` or a loopback address. Does not resolve names.
-    #[must_use]
-    pub fn is_loopback(&self) -> bool {
-        self.host() == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
-    }
-
-    /// Another port on the same host.
-    #[must_use]
-    pub fn with_port(&self, port: u16) -> Self {
-        Self(format!("{}:{port}", self.host()))
-    }
-}
-
-impl fmt::Display for HostPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl From<SocketAddr> for HostPort {
-    fn from(addr: SocketAddr) -> Self {
-        Self(addr.to_string())
-    }
-}
-
-impl FromStr for HostPort {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "host:port";
-        let (host, port) = text.rsplit_once(':').ok_or(EXPECTED)?;
-        let bracketed = host.starts_with('[') && host.ends_with(']');
-        let named = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-        match port.parse::<u16>() {
-            Ok(1..) if named || (bracketed && text.parse::<SocketAddr>().is_ok()) => Ok(Self(text.to_owned())),
-            _ => Err(EXPECTED),
-        }
-    }
-}
+use triune_kv::store::compactor::Keep;
+use triune_listener::HostPort;
+use triune_storage::DiskMode;
 
 /// One `name=host:port` of `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,6 +30,15 @@ pub enum AutoCompaction {
 }
 
 impl AutoCompaction {
+    /// Returns `None` if it is off.
+    pub(crate) fn keep(self) -> Option<Keep> {
+        match self {
+            Self::Off => None,
+            Self::Periodic(time) => Some(Keep::Time(time.into())),
+            Self::Revision(count) => Some(Keep::Revisions(count)),
+        }
+    }
+
     /// Reads mode and retention, as etcd does: a bare number is hours, or with mode revision a number of revisions.
     pub(super) fn parse(mode: &str, retention: &str) -> Result<Self, &'static str> {
         const TIME: &str = "0, a number of hours, or a time such as 30m, 72h or 90s";
@@ -126,41 +67,43 @@ impl AutoCompaction {
     }
 }
 
-/// Disk faults to inject, for testing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DiskMode {
-    /// Unsynced bytes live in process memory alone, so that `kill -9` loses them as power loss would.
-    pub lossy: bool,
-    /// Syncs do nothing: a known bug, which the tests must catch. Only with the feature `mutants`.
-    pub nosync: bool,
-    /// Fails this sync, counted from 1 over the life of the process.
-    pub fail_sync: Option<u64>,
+/// Parses the disk faults to inject, for testing.
+pub(super) fn parse_disk_mode(text: &str) -> Result<DiskMode, &'static str> {
+    const EXPECTED: &str = "real, or a comma-separated list of lossy and fail-sync=N (N at least 1)";
+    let mut mode = DiskMode::default();
+    if text == "real" {
+        return Ok(mode);
+    }
+    for word in text.split(',') {
+        match word.split_once('=') {
+            None if word == "lossy" => mode.lossy = true,
+            None if word == "nosync" && cfg!(feature = "mutants") => mode.nosync = true,
+            None if word == "nosync" => return Err("another mode: nosync requires a build with the feature `mutants`"),
+            Some(("fail-sync", n)) => mode.fail_sync = Some(n.parse().ok().filter(|n| *n > 0).ok_or(EXPECTED)?),
+            _ => return Err(EXPECTED),
+        }
+    }
+    if mode.nosync && !mode.lossy { Err("nosync together with lossy") } else { Ok(mode) }
 }
 
-impl FromStr for DiskMode {
+/// What carries the frames between members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerTransport {
+    /// Triune's own framing.
+    Tcp,
+    /// gRPC streams, for networks that carry only HTTP/2.
+    Grpc,
+}
+
+impl FromStr for PeerTransport {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "real, or a comma-separated list of lossy and fail-sync=N (N at least 1)";
-        let mut mode = Self::default();
-        if text == "real" {
-            return Ok(mode);
+        match text {
+            "tcp" => Ok(Self::Tcp),
+            "grpc" => Ok(Self::Grpc),
+            _ => Err("tcp or grpc"),
         }
-        for word in text.split(',') {
-            match word.split_once('=') {
-                None if word == "lossy" => mode.lossy = true,
-                None if word == "nosync" && cfg!(feature = "mutants") => mode.nosync = true,
-                None if word == "nosync" => {
-                    return Err("another mode: nosync requires a build with the feature `mutants`");
-                }
-                Some(("fail-sync", n)) => match n.parse() {
-                    Ok(n @ 1..) => mode.fail_sync = Some(n),
-                    _ => return Err(EXPECTED),
-                },
-                _ => return Err(EXPECTED),
-            }
-        }
-        if mode.nosync && !mode.lossy { Err("nosync together with lossy") } else { Ok(mode) }
     }
 }
 
@@ -288,14 +231,14 @@ mod tests {
 
     #[test]
     fn disk_faults_can_be_combined() {
-        assert_eq!("real".parse(), Ok(DiskMode::default()));
-        assert_eq!("lossy".parse(), Ok(DiskMode { lossy: true, ..DiskMode::default() }));
+        assert_eq!(parse_disk_mode("real"), Ok(DiskMode::default()));
+        assert_eq!(parse_disk_mode("lossy"), Ok(DiskMode { lossy: true, ..DiskMode::default() }));
         let both = DiskMode { lossy: true, fail_sync: Some(7), ..DiskMode::default() };
-        assert_eq!("lossy,fail-sync=7".parse(), Ok(both));
+        assert_eq!(parse_disk_mode("lossy,fail-sync=7"), Ok(both));
         for text in ["", "Lossy", "real,lossy", "fail-sync", "fail-sync=0", "fail-sync=x", "nosync"] {
-            assert!(text.parse::<DiskMode>().is_err(), "{text}");
+            assert!(parse_disk_mode(text).is_err(), "{text}");
         }
-        assert_eq!("lossy,nosync".parse::<DiskMode>().is_ok(), cfg!(feature = "mutants"));
+        assert_eq!(parse_disk_mode("lossy,nosync").is_ok(), cfg!(feature = "mutants"));
     }
 
     #[test]

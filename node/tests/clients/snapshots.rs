@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use triune_node::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, kv_client::KvClient, request_op};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
 use super::cluster::{Cluster, Server, output, triune};
 

@@ -208,7 +208,7 @@ def near_hits(cluster):
 
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 FAULTS, GROUPS = sys.argv[1:]
-FLAGS = ["--doors=etcd,redis,admin", f"--groups={GROUPS}", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
+FLAGS = ["--listeners=etcd,redis,admin", f"--groups={GROUPS}", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
 with Cluster(FLAGS) as cluster:
     cluster.start_all()
     subprocess.run([cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]], check=True, capture_output=True)

@@ -1,6 +1,6 @@
 """Three server processes on loopback, and the faults to inject into them: kills, pauses, partitions and new members.
 
-    with Cluster(["--doors=kafka,admin"]) as cluster:
+    with Cluster(["--listeners=kafka,admin"]) as cluster:
         cluster.start_all()
         for fault in cluster.faults(50):
             cluster.until("the clients make progress", ...)
@@ -46,7 +46,7 @@ FAULT_SECONDS = (0.3, 3.0)
 
 
 class Cluster:
-    """`flags` go to every member. The admin door must stay open. Without `proxied`, there are no network faults."""
+    """`flags` go to every member. The admin port must stay open. Without `proxied`, there are no network faults."""
 
     def __init__(self, flags=(), proxied=True):
         self.binary, self.flags = os.environ["TRIUNE"], list(flags)
@@ -73,8 +73,8 @@ class Cluster:
         else:
             shutil.rmtree(self.directory)
 
-    def addresses(self, door):
-        return [f"{HOST}:{ports[door]}" for ports in self.ports]
+    def addresses(self, port):
+        return [f"{HOST}:{ports[port]}" for ports in self.ports]
 
     def spawn(self, name, command, **options):
         """Starts a process that writes NAME.out and NAME.log. If it exits with an error, `until` fails."""
@@ -181,7 +181,7 @@ class Cluster:
             self.network.heal(reset=self.random.random() < 0.5)
 
     def replace(self, member):
-        """Removes a member and adds a new one under its name. The etcd door must be open."""
+        """Removes a member and adds a new one under its name. The etcd port must be open."""
         name, endpoint = f"m{member}", self.addresses("etcd")[(member + 1) % len(MEMBERS)]
 
         def command(*words):

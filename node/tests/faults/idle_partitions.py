@@ -87,7 +87,7 @@ def is_flushed(cluster, member):
     return figures == [len(PARTITIONS), 0]
 
 
-with Cluster(["--doors=kafka,admin", f"--groups={GROUPS}"], proxied=False) as cluster:
+with Cluster(["--listeners=kafka,admin", f"--groups={GROUPS}"], proxied=False) as cluster:
     servers = {"bootstrap.servers": ",".join(cluster.addresses("kafka"))}
     cluster.start_all(preexec_fn=limit_open_files)
     create(servers)

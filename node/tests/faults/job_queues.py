@@ -73,7 +73,7 @@ class Round:
 
 
 GROUPS, FRAMEWORK, HOME = sys.argv[1:]
-with Cluster(["--doors=redis,admin", f"--groups={GROUPS}"], proxied=False) as cluster:
+with Cluster(["--listeners=redis,admin", f"--groups={GROUPS}"], proxied=False) as cluster:
     cluster.start_all()
     for number, (fault, producer, worker) in enumerate(ROUNDS):
         leader = cluster.leader()

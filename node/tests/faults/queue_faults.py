@@ -96,7 +96,7 @@ def has_read(group, ends):
 
 
 FAULTS, GROUPS, DISK = sys.argv[1:]
-with Cluster(["--doors=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
+with Cluster(["--listeners=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
     cluster.start_all()
     workload = Workload(cluster)
     for _ in itertools.chain([None], cluster.faults(int(FAULTS), int(GROUPS))):

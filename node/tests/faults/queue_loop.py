@@ -65,7 +65,7 @@ def violations(sent, copied, read):
 
 
 COUNT, GROUPS, DISK = sys.argv[1:]
-with Cluster(["--doors=kafka,etcd,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
+with Cluster(["--listeners=kafka,etcd,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
     cluster.start_all()
     for topic, partitions in (TOPIC, COPIERS), (f"{TOPIC}-out", 2):
         create = ["topic", "create", topic, f"--partitions={partitions}", f"--brokers={cluster.addresses('kafka')[0]}"]

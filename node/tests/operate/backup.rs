@@ -6,11 +6,10 @@ use std::path::Path;
 
 use tonic::transport::Endpoint;
 use tonic::{Status, Streaming};
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{AlarmRequest, AlarmType, SnapshotRequest, SnapshotResponse};
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
-use triune_node::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient,
-};
 
 use crate::cluster::{Cluster, Server, triune};
 use crate::kafka::client::{Client, eventually, produce, record};
@@ -143,7 +142,8 @@ fn clients_that_stop_reading_delay_no_write_and_free_their_places_when_they_leav
 #[cfg(feature = "clients")]
 #[test]
 fn a_full_disk_on_either_side_ends_only_the_backup() {
-    use triune_node::pb::etcdserverpb::{CompactionRequest, kv_client::KvClient};
+    use triune_kv::pb::etcdserverpb::CompactionRequest;
+    use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     let _disks = crate::disks::SmallDisks::mount(&cluster);

@@ -59,7 +59,7 @@ fn a_port_in_use_is_named() {
             "start",
             "--data-dir",
             data.to_str().unwrap(),
-            "--doors",
+            "--listeners",
             "etcd",
             "--peer-addr",
             &free_addr(),
@@ -73,7 +73,7 @@ fn a_port_in_use_is_named() {
             "start",
             "--data-dir",
             data.to_str().unwrap(),
-            "--doors",
+            "--listeners",
             "etcd",
             "--peer-addr",
             &addr,
@@ -108,7 +108,7 @@ fn a_directory_of_another_member_or_of_another_format_is_refused() {
         let data = cluster.data(0);
         let start = |name: &str| {
             let (peer, etcd) = (free_addr(), free_addr());
-            let args = ["start", "--name", name, "--data-dir", data.to_str().unwrap(), "--doors", "etcd"];
+            let args = ["start", "--name", name, "--data-dir", data.to_str().unwrap(), "--listeners", "etcd"];
             triune(&[&args[..], &["--peer-addr", &peer, "--etcd-addr", &etcd]].concat())
         };
         let words = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
@@ -135,7 +135,8 @@ fn a_member_that_was_never_added_gets_an_explanatory_error() {
         let dir = scratch("never-added");
         let data = dir.join("d");
         let (peer, etcd, join) = (free_addr(), free_addr(), cluster.peer_addrs().join(","));
-        let start = ["start", "--name", "m9", "--data-dir", data.to_str().unwrap(), "--doors", "etcd", "--log-level"];
+        let start =
+            ["start", "--name", "m9", "--data-dir", data.to_str().unwrap(), "--listeners", "etcd", "--log-level"];
         let rest = ["warn", "--peer-addr", &peer, "--etcd-addr", &etcd, "--join", &join];
         refused(&[&start[..], &rest[..]].concat(), &["request of m9 to join", "triune member add"]);
         let _ = std::fs::remove_dir_all(dir);

@@ -2,8 +2,8 @@
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use triune_node::pb::etcdserverpb::RangeRequest;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::RangeRequest;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
 use super::cluster::{Cluster, Server};
 use super::{channel, put, runtime, serving, until};

@@ -6,7 +6,8 @@ use h2::{RecvStream, SendStream};
 use prost::Message;
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
-use triune_node::pb::etcdserverpb::{self as pb, watch_request::RequestUnion};
+use triune_kv::pb::etcdserverpb as pb;
+use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 
 use super::cluster::{Cluster, Server};
 use super::monitoring::metric;

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use triune_node::pb::etcdserverpb::cluster_client::ClusterClient;
-use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_node::pb::etcdserverpb::{HashKvRequest, MemberListRequest, MemberRemoveRequest};
+use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{HashKvRequest, MemberListRequest, MemberRemoveRequest};
 
 use super::cluster::{Cluster, Server};
 use super::{GoodClient, channel, get, put, runtime, serving, until};
@@ -54,7 +54,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
         for endpoint in &endpoints {
             serving(&channel(endpoint)).await;
         }
-        let members = |list: triune_node::pb::etcdserverpb::MemberListResponse| {
+        let members = |list: triune_kv::pb::etcdserverpb::MemberListResponse| {
             let mut ids: Vec<_> = list.members.iter().map(|m| (m.name.clone(), m.id, m.is_learner)).collect();
             ids.sort();
             ids
@@ -406,8 +406,8 @@ impl Drop for SmallDisks {
 #[test]
 fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
     use tonic::Code;
-    use triune_node::pb::etcdserverpb::kv_client::KvClient;
-    use triune_node::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
+    use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+    use triune_kv::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });

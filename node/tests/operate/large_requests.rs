@@ -1,7 +1,7 @@
 //! A request that one member accepts reaches every member, whatever their own request limits are.
 
-use triune_node::pb::etcdserverpb::RangeRequest;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::RangeRequest;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
 use super::cluster::{Cluster, Server};
 use super::{channel, put, runtime, serving, until};

@@ -8,12 +8,12 @@ use tonic::client::Grpc;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::lease_client::LeaseClient;
-use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_node::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, StatusRequest};
-use triune_node::pb::v3electionpb::{CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse};
-use triune_node::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, StatusRequest};
+use triune_kv::pb::v3electionpb::{CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse};
+use triune_kv::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 use super::cluster::{Cluster, Server};
 use super::connections::with_member;

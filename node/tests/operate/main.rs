@@ -25,6 +25,7 @@ mod large_requests;
 mod locks;
 mod member_add;
 mod monitoring;
+mod networks;
 mod open_files;
 mod ranges;
 mod read_through;
@@ -44,8 +45,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::{PutRequest, RangeRequest};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::{PutRequest, RangeRequest};
 
 /// How long anything may take before the test gives up: far beyond what it takes on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(90);

@@ -1,11 +1,11 @@
 //! Health checks, metrics, logs and defragmentation, as an operator's tools see them.
 
 use tonic::transport::Channel;
-use triune_node::pb::etcdserverpb::alarm_request::AlarmAction;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_node::pb::etcdserverpb::watch_client::WatchClient;
-use triune_node::pb::etcdserverpb::{
+use triune_kv::pb::etcdserverpb::alarm_request::AlarmAction;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::watch_client::WatchClient;
+use triune_kv::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DefragmentRequest, DeleteRangeRequest, StatusRequest, StatusResponse,
     WatchRequest,
 };

@@ -2,8 +2,8 @@
 
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
 
 use super::connections::with_member;
 use super::put;

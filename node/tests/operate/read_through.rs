@@ -1,10 +1,10 @@
 //! `[cache.bind]` on a real process: every way to change a key reaches the cache. `faults/cache_faults.py` adds faults.
 
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::lease_client::LeaseClient;
-use triune_node::pb::etcdserverpb::request_op::Request;
-use triune_node::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest};
-use triune_txn::mvcc::{DeleteRangeOp, PutOp};
+use triune_kv::mvcc::{DeleteRangeOp, PutOp};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
+use triune_kv::pb::etcdserverpb::request_op::Request;
+use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest};
 
 use crate::redis::{Redis, one_member, retry};
 use crate::{channel, runtime};

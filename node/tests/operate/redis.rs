@@ -4,8 +4,8 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use triune_node::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_node::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
 
 use crate::cluster::{Cluster, Server};
 use crate::{PATIENCE, channel, runtime};

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use triune_node::pb::etcdserverpb::PutRequest;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::PutRequest;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::{Cluster, Server};
 use crate::redis::{BOTH_CLASSES, Redis, one_member, owner, retry};

@@ -2,8 +2,8 @@
 
 use prost::Message;
 use tonic::{Code, Request, Status};
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
-use triune_node::pb::etcdserverpb::{
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest,
 };
 

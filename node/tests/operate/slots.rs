@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use triune_node::pb::etcdserverpb::PutRequest;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::PutRequest;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
 use crate::cluster::{Cluster, Server, output, triune};
 use crate::redis::{BOTH_CLASSES, Redis, one_member, retry};

@@ -5,7 +5,7 @@ use prost::Message;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, Streaming};
-use triune_node::pb::etcdserverpb as pb;
+use triune_kv::pb::etcdserverpb as pb;
 
 use super::cluster::{Cluster, Server};
 use super::connections::create;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use tokio::task::{JoinSet, spawn_blocking};
-use triune_node::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use triune_kv::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 
 use super::atomic::History;
 use super::cluster::{Cluster, MEMBERS, Server, triune};

@@ -4,16 +4,14 @@
 //! member that is down does not lose its port to an outgoing connection. On a panic the directory stays, with a log
 //! for each member.
 
-use std::{
-    collections::BTreeSet,
-    ffi::{OsStr, OsString},
-    fs::{self, File},
-    net::TcpStream,
-    path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
-    sync::Mutex,
-    sync::atomic::{AtomicU32, Ordering},
-};
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
@@ -48,7 +46,7 @@ struct Member {
     redis_port: u16,
     redis_cluster_port: u16,
     kafka_port: u16,
-    /// Of the admin door, where it is open.
+    /// Of the admin port, where it is open.
     admin_port: Option<u16>,
     child: Option<Child>,
     env: Vec<(&'static str, OsString)>,
@@ -133,13 +131,13 @@ impl Cluster {
         self.members[at].env.push((name, value.as_ref().into()));
     }
 
-    /// Opens the admin door of every member started from now on.
+    /// Opens the admin port of every member started from now on.
     #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn open_admin(&mut self) {
         self.members.iter_mut().for_each(|member| member.admin_port = Some(free_port()));
     }
 
-    /// `host:port` of the admin doors that are open.
+    /// `host:port` of the admin ports that are open.
     #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn admin_addrs(&self) -> Vec<String> {
         self.members.iter().filter_map(|member| Some(format!("127.0.0.1:{}", member.admin_port?))).collect()
@@ -312,7 +310,7 @@ impl Cluster {
                 let mut flags = vec![
                     ("--peer-addr", format!("127.0.0.1:{peer_port}")),
                     (
-                        "--doors",
+                        "--listeners",
                         if admin_port.is_some() { "etcd,redis,kafka,admin" } else { "etcd,redis,kafka" }.to_owned(),
                     ),
                     ("--etcd-addr", format!("127.0.0.1:{client_port}")),

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use triune_node::pb::etcdserverpb::{StatusRequest, maintenance_client::MaintenanceClient};
+use triune_kv::pb::etcdserverpb::StatusRequest;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use super::{
-    cluster::{Cluster, MEMBERS},
-    survey,
-    workload::{Random, Shared},
-};
+use super::cluster::{Cluster, MEMBERS};
+use super::survey;
+use super::workload::{Random, Shared};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {

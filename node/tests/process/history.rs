@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use triune_node::pb::etcdserverpb::{
+use triune_kv::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse,
 };

@@ -7,17 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use triune_node::pb::{
-    etcdserverpb::{
-        PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, compare::TargetUnion, request_op, response_op,
-    },
-    mvccpb::{Event, event::EventType},
+use triune_kv::pb::etcdserverpb::compare::TargetUnion;
+use triune_kv::pb::etcdserverpb::{
+    PutRequest, RequestOp, ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
 };
-use triune_sim::checker::{
-    Operation,
-    order::Report,
-    wgl::{self, Limits, Model},
-};
+use triune_kv::pb::mvccpb::Event;
+use triune_kv::pb::mvccpb::event::EventType;
+use triune_sim::checker::Operation;
+use triune_sim::checker::order::Report;
+use triune_sim::checker::wgl::{self, Limits, Model};
 
 use super::history::{Outcome, Record, Request, Response, nanos};
 
@@ -304,7 +302,8 @@ const CONTENDED: &[u8] = b"p/";
 mod tests {
     use std::time::Duration;
 
-    use triune_node::pb::{etcdserverpb::PutResponse, mvccpb::KeyValue};
+    use triune_kv::pb::etcdserverpb::PutResponse;
+    use triune_kv::pb::mvccpb::KeyValue;
 
     use super::*;
     use crate::order;

@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tonic::transport::Channel;
-use triune_node::pb::etcdserverpb::{
-    DeleteRangeRequest, MoveLeaderRequest, RangeRequest, StatusRequest, kv_client::KvClient,
-    maintenance_client::MaintenanceClient,
-};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, RangeRequest, StatusRequest};
 
 use super::cluster::{Cluster, MEMBERS, Server};
 use super::order::{self, Violation};

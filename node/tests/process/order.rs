@@ -1,20 +1,19 @@
 //! Translates records and watch events for [`triune_sim::checker::order`]. Also checks what that model cannot express,
 //! such as response fields that were not requested.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
+use std::fmt;
 
-use triune_node::pb::{
-    etcdserverpb::{
-        Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-        RequestOp, ResponseOp, TxnRequest, TxnResponse,
-        compare::{CompareResult, CompareTarget, TargetUnion},
-        request_op, response_op,
-    },
-    mvccpb::{Event, KeyValue, event::EventType},
+use triune_kv::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use triune_kv::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
+    ResponseOp, TxnRequest, TxnResponse, request_op, response_op,
 };
-use triune_sim::checker::{
-    Operation,
-    order::{self, Act, ActResult, KeyRange, Kv, MemberOrder, Op, Relation, Reply, Report, Revision, Target},
+use triune_kv::pb::mvccpb::event::EventType;
+use triune_kv::pb::mvccpb::{Event, KeyValue};
+use triune_sim::checker::Operation;
+use triune_sim::checker::order::{
+    self, Act, ActResult, KeyRange, Kv, MemberOrder, Op, Relation, Reply, Report, Revision, Target,
 };
 
 use super::history::{Outcome, Record, Request, Response, nanos};
@@ -198,7 +197,8 @@ fn txn_reply(txn: &TxnRequest, revision: i64, response: &TxnResponse) -> Result<
 }
 
 fn act_result(op: &RequestOp, response: &ResponseOp) -> Result<ActResult, &'static str> {
-    use {request_op::Request as In, response_op::Response as Out};
+    use request_op::Request as In;
+    use response_op::Response as Out;
     match (op.request.as_ref(), response.response.as_ref()) {
         (Some(In::RequestRange(_)), Some(Out::ResponseRange(response))) => ranged(response),
         (Some(In::RequestPut(put)), Some(Out::ResponsePut(response))) => replaced(put, response),

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tonic::transport::Channel;
-use triune_node::pb::{
-    etcdserverpb::{
-        HashKvRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest, kv_client::KvClient,
-        maintenance_client::MaintenanceClient, watch_client::WatchClient, watch_request::RequestUnion,
-    },
-    mvccpb::{Event, KeyValue},
-};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::watch_client::WatchClient;
+use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
+use triune_kv::pb::etcdserverpb::{HashKvRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest};
+use triune_kv::pb::mvccpb::{Event, KeyValue};
 
-use super::{cluster::Cluster, order};
+use super::cluster::Cluster;
+use super::order;
 
 /// What the first member holds, and whether the others hold the same.
 pub struct Survey {

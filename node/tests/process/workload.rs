@@ -4,31 +4,24 @@
 //! member. A client that no member serves is reported. Values are unique, so that each change names its request. A
 //! contended key is replaced by a fresh one after [`KEY_OPS_MAX`] requests, so that the search per key stays small.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeSet,
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use tonic::{
-    Code, Status,
-    transport::{Channel, Endpoint},
-};
-use triune_node::pb::etcdserverpb::{
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use triune_kv::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
+use triune_kv::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest,
-    RangeRequest, RequestOp, ResponseHeader, TxnRequest,
-    compare::{CompareResult, CompareTarget, TargetUnion},
-    kv_client::KvClient,
-    lease_client::LeaseClient,
-    request_op,
+    RangeRequest, RequestOp, ResponseHeader, TxnRequest, request_op,
 };
 
-use super::{
-    cluster::MEMBERS,
-    history::{Outcome, Record, Request, Response},
-};
+use super::cluster::MEMBERS;
+use super::history::{Outcome, Record, Request, Response};
 
 /// What all clients share.
 pub struct Shared {
@@ -385,10 +378,8 @@ async fn call(channel: Channel, request: &Request) -> Result<(Option<ResponseHea
 }
 
 /// Headers inside a transaction's answer repeat the one outside.
-fn without_headers(
-    mut response: triune_node::pb::etcdserverpb::TxnResponse,
-) -> triune_node::pb::etcdserverpb::TxnResponse {
-    use triune_node::pb::etcdserverpb::response_op::Response as Out;
+fn without_headers(mut response: triune_kv::pb::etcdserverpb::TxnResponse) -> triune_kv::pb::etcdserverpb::TxnResponse {
+    use triune_kv::pb::etcdserverpb::response_op::Response as Out;
     for op in &mut response.responses {
         match op.response.as_mut() {
             Some(Out::ResponseRange(response)) => response.header = None,

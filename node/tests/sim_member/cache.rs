@@ -14,16 +14,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use triune_cache::store::{Answer, Op, Query};
 use triune_cache::{Batch, End, Replies, Speculation, Watch};
 use triune_consensus::Role;
-use triune_node::member::Member;
-use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
-use triune_node::member::stores::Ops;
-use triune_node::member::stores::cache::{Answer, Op, Query};
+use triune_member::Member;
+use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_member::store::Ops;
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
+use crate::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 9] = [
@@ -167,7 +168,7 @@ impl Client {
         let write = batch(format!(
             "INCR counter\nRPUSH list {token}\nSET {token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
         ));
-        let query = |query: Query| Call::Read { group, query: query.into(), linearizable: true };
+        let query = |query: Query| Call::Read { group, query: query.erase(), linearizable: true };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };
         match self.step {
             Step::Watch => query(Query::Versions { db: DB, keys: vec!["list".into()] }),

@@ -10,16 +10,18 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::*;
+use triune_mq::store::{Answer, Op, Query};
 use triune_mq::{
     Append, Batch, Cleaner, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence,
     Settings, TopicChange,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
-use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
+
+use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
@@ -157,7 +159,7 @@ impl CleanupClients {
             Role::Cleaner(cleaner, counter) => {
                 let Some(cleanups) = std::iter::from_fn(|| cleaner.as_mut()?.step()).find(|step| !step.is_empty())
                 else {
-                    return Call::read(
+                    return read_call(
                         Query::Cleaner {
                             first_topic: String::new(),
                             time: Time { log_ms: self.acknowledged as u64, day_offset_ms: 0 },

@@ -6,16 +6,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use triune_node::member::api::{Call, KvError, Refusal, Reply};
-use triune_node::member::stores::{LeaderRequest, kv, system};
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, KvError};
+use triune_member::api::{Call, Refusal};
+use triune_member::system;
 use triune_sim::Rng;
+use triune_sim::checker::Operation;
 use triune_sim::checker::order::{self, Act, ActResult, Compare, Event, KeyRange, Kv, Op, Relation, Target};
-use triune_sim::checker::register::{Expect, RegisterOp, RegisterRet, Seen};
-use triune_sim::checker::{Operation, register};
+use triune_sim::checker::register::{self, Expect, RegisterOp, RegisterRet, Seen};
 use triune_transport::Nanos;
-use triune_txn::mvcc;
 
 use crate::orders::Orders;
+use crate::typed::{Reply, read_call};
 
 pub type Single = (Bytes, RegisterOp<Bytes>);
 pub type Judge = register::Keyed<Bytes, register::Register<Bytes>>;
@@ -123,8 +125,7 @@ impl Clients {
     fn get(&mut self) -> (Call, Asked) {
         let key = self.key("s");
         let serializable = self.rng.below(4) == 0;
-        let call =
-            Call::read(kv::Query::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }), !serializable);
+        let call = read_call(kv::Query::Range(mvcc::RangeOp { key: key.clone(), ..Default::default() }), !serializable);
         if serializable {
             return kv(call, Op::Serializable(KeyRange::key(key)), None);
         }
@@ -150,7 +151,7 @@ impl Clients {
             failure: Vec::new(),
         };
         let single = (key, RegisterOp::Cas { expect: Expect::ModRevision(revision), value });
-        kv(Call::txn(op, true), ours, Some(single))
+        kv(kv::txn(op, true), ours, Some(single))
     }
 
     fn txn(&mut self) -> (Call, Asked) {
@@ -188,7 +189,7 @@ impl Clients {
             success: acts,
             failure: vec![all],
         };
-        kv(Call::txn(op, true), ours, None)
+        kv(kv::txn(op, true), ours, None)
     }
 
     fn range(&mut self) -> (Call, Asked) {
@@ -196,7 +197,7 @@ impl Clients {
         let op = mvcc::RangeOp { key: "s".into(), range_end: "u".into(), ..Default::default() };
         let range = KeyRange::of("s", "u");
         let ours = if serializable { Op::Serializable(range) } else { Op::range(range) };
-        kv(Call::read(kv::Query::Range(op), !serializable), ours, None)
+        kv(read_call(kv::Query::Range(op), !serializable), ours, None)
     }
 
     fn leased_put(&mut self) -> (Call, Asked) {
@@ -220,7 +221,7 @@ impl Clients {
     fn keep_alive(&mut self) -> (Call, Asked) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
         (
-            Call::ask(LeaderRequest::Kv(kv::Request::keep_alive(lease))),
+            Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)),
             Asked { op: None, single: None, kind: Kind::KeepAlive(lease) },
         )
     }
@@ -257,15 +258,11 @@ impl Clients {
             // The outcome is unknown.
             Err(Refusal::TimedOut | Refusal::Unknown | Refusal::Ended) => histories.lost(client, at, asked),
             // Never carried out.
-            Err(
-                Refusal::NoLeader
-                | Refusal::NeverProposed
-                | Refusal::Busy
-                | Refusal::NoSpace
-                | Refusal::Stopped
-                | Refusal::Kv(KvError::LeaseNotFound),
-            ) => {}
-            Err(Refusal::Kv(KvError::Compacted { .. } | KvError::FutureRev { .. })) if asked.kind == Kind::Compact => {}
+            Err(Refusal::NoLeader | Refusal::NeverProposed | Refusal::Busy | Refusal::NoSpace | Refusal::Stopped) => {}
+            Err(refusal) if refusal.as_own() == Some(&KvError::LeaseNotFound) => {}
+            Err(refusal)
+                if asked.kind == Kind::Compact
+                    && matches!(refusal.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}
             Err(other) => return Err(format!("{asked:?} was refused: {other}")),
             Ok(Reply::Kv(kv::Answer::LeaseGrant { id, .. })) => self.leases.push(id),
             Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id, ttl })) => {

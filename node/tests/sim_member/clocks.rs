@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use triune_node::member::api::Time;
+use triune_member::api::Time;
 use triune_sim::Clock;
 use triune_transport::{Nanos, NodeId};
 

@@ -10,9 +10,9 @@ use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
 use triune_consensus::Position;
+use triune_member::format::mark::applied_mark;
 use triune_mq::tables::{RECORDS, TOPICS};
 use triune_mq::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
-use triune_node::member::mark::applied_mark;
 use triune_sim::{Counters, Rng};
 use triune_storage::{Disk, Fate, MemDisk, OpenMode, OrderedStore};
 use triune_transport::{GroupId, Nanos, NodeId};

@@ -11,17 +11,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use triune_member::api::{Call, Refusal, RequestId, Time};
+use triune_mq::store::{Answer, Op, Query};
 use triune_mq::{
     DELIVER_AT_HEADER, Due, NewTopic, Plan, QueueError, Record, Release, Scheduler, Setting, Settings,
     partition_for_key,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId, Time};
-use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
 use crate::pipeline::{Pipeline, Place, SOURCE_PARTITIONS, Shards, answer_in, fetch, group_of, number_in, records_in};
+use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 5] = [
@@ -189,7 +190,7 @@ impl DelayClients {
         let partition = self.rng.below(target.partitions as u64) as i32;
         let offset = self.seen.range((partition, 0)..(partition + 1, 0)).next_back().map_or(0, |(last, _)| last.1 + 1);
         self.fetching = Some((id, member, partition));
-        Call::read(Query::Fetch(fetch(target, (partition, offset))), false).in_group(group_of(target, partition))
+        read_call(Query::Fetch(fetch(target, (partition, offset))), false).in_group(group_of(target, partition))
     }
 
     fn consumed(&mut self, partition: i32, answer: Option<Answer>) -> Result<(), String> {
@@ -225,7 +226,7 @@ impl DelayClients {
             let day_ms = clocks.time(member).map_or(0, Time::day_ms);
             let now_ms = if self.is_finishing { clocks.true_ms() + self.ahead_ms } else { day_ms };
             self.latest_ms = self.latest_ms.max(now_ms);
-            Call::read(Query::Due { now_ms }, false)
+            read_call(Query::Due { now_ms }, false)
         } else {
             Call::write(Op::Release(leader.releases.clone()))
         };

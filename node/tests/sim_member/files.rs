@@ -1,23 +1,24 @@
-//! A member's store files and snapshots in memory. This does the work of the shell's store thread.
+//! A member's store files and snapshots in memory. This does the work of the host's store thread.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use triune_consensus::{Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
+use triune_member::api::{FIRST_GROUP, Flush, Request};
+use triune_member::format::shared::GroupRows;
+use triune_member::format::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
+use triune_member::{StoreList, StoredState};
 use triune_mq::SegmentStore;
 use triune_storage::{DiskError, Fate, MemDisk, MemStore, OrderedStore, StoreError};
 use triune_transport::GroupId;
-
-use super::member::StoredState;
-use super::member::api::{FIRST_GROUP, Flush, Request};
-use super::member::shared::GroupRows;
-use super::member::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
 
 /// A group's rows and segment files.
 pub(crate) type Store = SegmentStore<Arc<dyn OrderedStore>>;
 
 pub(crate) struct Files {
+    /// The stores whose rows a snapshot carries.
+    pub(crate) list: StoreList,
     pub(crate) first: Arc<dyn OrderedStore>,
     shared: Arc<dyn OrderedStore>,
     /// Each store has a disk of its own, so a read that began before a snapshot was installed can finish.
@@ -39,7 +40,15 @@ impl Default for Files {
     fn default() -> Self {
         let (first, shared) = (open(Arc::new(MemStore::new()), MemDisk::new()), Arc::new(MemStore::new()));
         let stores = RefCell::new([(FIRST_GROUP, first.clone())].into());
-        Self { first: first.0, shared, stores, taken: BTreeMap::new(), receiving: BTreeMap::new(), seen: Vec::new() }
+        Self {
+            list: triune_node::stores::list(),
+            first: first.0,
+            shared,
+            stores,
+            taken: BTreeMap::new(),
+            receiving: BTreeMap::new(),
+            seen: Vec::new(),
+        }
     }
 }
 
@@ -60,7 +69,8 @@ impl Files {
     pub(crate) fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let event = match op {
             SnapshotOp::Take { .. } => {
-                let stream = Outgoing::new(self.store(group).0.pinned_view().unwrap()).unwrap();
+                let stream =
+                    Outgoing::new(self.store(group).0.pinned_view().unwrap(), self.list.state_tables()).unwrap();
                 let meta = stream.meta().clone();
                 self.taken.insert((group, meta.mark.position), stream);
                 SnapshotEvent::Taken(Some(meta))
@@ -88,7 +98,7 @@ impl Files {
             }
             _ => panic!("unknown snapshot operation"),
         };
-        let read = || Box::new(StoredState::read(group, self.rows(group)).unwrap());
+        let read = || Box::new(StoredState::read(&self.list, group, self.rows(group)).unwrap());
         Some(Request::Snapshot { group, state: matches!(event, SnapshotEvent::Installed(_)).then(read), event })
     }
 
@@ -99,7 +109,8 @@ impl Files {
 
     /// The group's store, and the disk of its segment files.
     pub(crate) fn store(&self, group: GroupId) -> (Arc<Store>, MemDisk) {
-        let blank = || open(Arc::new(GroupRows::open(&self.shared, group).unwrap()), MemDisk::new());
+        let blank =
+            || open(Arc::new(GroupRows::open(&self.shared, group, self.list.all_tables()).unwrap()), MemDisk::new());
         self.stores.borrow_mut().entry(group).or_insert_with(blank).clone()
     }
 
@@ -111,14 +122,15 @@ impl Files {
         let old = self.store(group).0;
         if offset == 0 {
             self.abandon(group, "snapshot given up");
-            let generation = (group != FIRST_GROUP).then(|| GroupRows::open(&self.shared, group)?.next_generation());
+            let generation = (group != FIRST_GROUP)
+                .then(|| GroupRows::open(&self.shared, group, self.list.all_tables())?.next_generation());
             let generation = generation.transpose()?;
             let successor = old.successor(match generation.clone() {
                 Some(rows) => Arc::new(rows),
                 None => Arc::new(MemStore::new()),
             })?;
-            self.receiving
-                .insert(group, Receiving { incoming: Incoming::new(meta.clone(), 1 << 10), successor, generation });
+            let incoming = Incoming::new(meta.clone(), &*old, self.list.state_tables(), 1 << 10);
+            self.receiving.insert(group, Receiving { incoming, successor, generation });
         }
         let known = self.receiving.get_mut(&group).filter(|it| it.incoming.meta() == meta);
         let Receiving { incoming, successor, .. } = known.ok_or(ReceiveError::Gap)?;

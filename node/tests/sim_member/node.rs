@@ -7,15 +7,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use triune_consensus::{Config, Configuration, MachineInput, Position, ReadMode, Recovered, SnapshotOp};
-use triune_node::member::api::{ClusterClock, Flush, Request, StreamId, Time};
-use triune_node::member::mark::applied_mark;
-use triune_node::member::stores::system::FormedMember;
-use triune_node::member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
+use triune_kv::store::StreamId;
+use triune_member::api::{ClusterClock, Flush, Request, Time};
+use triune_member::format::mark::applied_mark;
+use triune_member::system::FormedMember;
+use triune_member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
 use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use crate::files::Files;
+use crate::typed::{StoreLimits, WithKv as _};
 
 pub const GROUP: GroupId = GroupId(0);
 
@@ -168,12 +170,13 @@ impl Node {
         if boot.is_multiple_of(4) {
             replica.election_min = Nanos::from_millis(600);
         }
-        let mut limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
-        (limits.stores.mq.unwritten_bytes_max, limits.stores.mq.recent_bytes_max) = (400, 2_000);
+        let limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        let mut list = StoreLimits::default();
+        (list.mq.unwritten_bytes_max, list.mq.recent_bytes_max) = (400, 2_000);
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
-            (limits.stores.kv.slice_work, limits.stores.kv.chunk_bytes) = (8, 150);
-            limits.stores.cache.turn_budget = triune_cache::Budget(4_000);
+            (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);
+            list.cache.turn_budget = triune_cache::Budget(4_000);
         }
         let wall_ms = u64::try_from(self.clock.wall_ms_at(now)).unwrap_or(0);
         let config = MemberConfig {
@@ -186,6 +189,7 @@ impl Node {
             client_urls: vec![format!("http://{}:2379", self.name)],
             version: "0.1.0".into(),
             wall_ms,
+            stores: list.list(),
             limits,
             protocols: protocols(),
             first: FirstGroup { replica, recovered, store: self.files.first.clone() },
@@ -236,7 +240,7 @@ impl Node {
     /// Describes the node for a failure report.
     pub fn describe(&self) -> String {
         let view = self.member.as_ref().and_then(Member::view);
-        let at = self.member.as_ref().map(|m| (m.position(), m.store().revision(), m.store().leases().len()));
+        let at = self.member.as_ref().map(|m| (m.position(), m.kv().revision(), m.kv().leases().len()));
         let others: Vec<String> = self.member.iter().flat_map(Member::views).skip(1).map(|(group, view)| {
             let Configuration { voters, outgoing, learners, .. } = &view.config;
             format!(

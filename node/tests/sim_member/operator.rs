@@ -1,10 +1,12 @@
 //! Simulated operators change the membership during faults. Each retries one task at any member until it succeeds or is
 //! rejected. A task that never ends is a failure.
 
-use triune_node::member::api::{Call, Refusal, Reply};
-use triune_node::member::stores::system::MemberRecord;
+use triune_member::api::{Call, Refusal};
+use triune_member::system::MemberRecord;
 use triune_sim::{Counters, Rng};
 use triune_transport::{Nanos, NodeId};
+
+use crate::typed::Reply;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Task {

@@ -5,19 +5,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
-use triune_mq::{Fetch, FetchPartition, Plan as _, Publish};
-use triune_node::member::Member;
-use triune_node::member::api::{Call, Output, Reply, Request, RequestId};
-use triune_node::member::stores::{Query, cache, kv, mq};
+use triune_kv::{mvcc, store as kv};
+use triune_member::Member;
+use triune_member::api::{Call, FIRST_GROUP, Output, Request, RequestId};
+use triune_member::store::Query;
+use triune_mq::{Fetch, FetchPartition, Plan as _, Publish, store as mq};
 use triune_sim::Rng;
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
 use triune_transport::Nanos;
-use triune_txn::mvcc;
 
 use crate::atomic::{Found, History};
 use crate::clients::{Asked, Kind};
+use crate::typed::{Reply, StoreQuery as _};
 
 pub struct Orders {
     newest: u64,
@@ -35,7 +37,10 @@ impl Orders {
         self.newest += u64::from(choice > 3);
         let (order, kind) = (self.newest, Kind::Order(self.newest));
         if let Some(query) = queries(order).into_iter().nth(choice) {
-            return (Call::read(query, true), Asked { op: None, single: None, kind });
+            return (
+                Call::Read { group: FIRST_GROUP, query, linearizable: true },
+                Asked { op: None, single: None, kind },
+            );
         }
         let op = Op::Txn {
             compares: vec![Compare { key: key(order), target: Target::Version(0), relation: Relation::Equal }],
@@ -101,8 +106,8 @@ fn queries(order: u64) -> [Query; 3] {
     let batch =
         triune_cache::Batch { db: DB.into(), commands: format!("EXISTS o{order}\n").into(), ..Default::default() };
     [
-        kv::Query::Range(mvcc::RangeOp { key: key(order), count_only: true, ..Default::default() }).into(),
-        cache::Query::Batch { batch, now_ms: 0 }.into(),
+        kv::Query::Range(mvcc::RangeOp { key: key(order), count_only: true, ..Default::default() }).erase(),
+        cache::Query::Batch { batch, now_ms: 0 }.erase(),
         fetch(order, 0),
     ]
 }
@@ -111,7 +116,7 @@ fn fetch(order: u64, offset: usize) -> Query {
     let partitions =
         vec![FetchPartition { topic: topic(order), partition: 0, offset: offset as i64, bytes_max: 1 << 20 }];
     mq::Query::Fetch(Fetch { partitions, bytes_min: 0, bytes_max: 1 << 20, wait: Nanos::ZERO, read_committed: false })
-        .into()
+        .erase()
 }
 
 /// Returns the values of a fetch and the partition's length. A missing topic counts as empty.
@@ -136,14 +141,14 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
 
 /// Reads the member's local state. Its other effects are dropped, so the world must not run afterwards.
 fn read(member: &mut Member, now: Nanos, query: Query) -> Reply {
-    let (call, mut out) = (Call::read(query, false), Vec::new());
+    let (call, mut out) = (Call::Read { group: FIRST_GROUP, query, linearizable: false }, Vec::new());
     let request = Request::Call { id: RequestId(0), within: None, needs_leader: false, call };
     member.step(now, MachineInput::Request(request), &mut out);
     while member.has_backlog() {
         member.idle(now, &mut out);
     }
     let reply = out.into_iter().find_map(|effect| match effect {
-        MachineEffect::Output(Output::Reply { id: RequestId(0), result, .. }) => Some(result),
+        MachineEffect::Output(Output::Reply { id: RequestId(0), result, .. }) => Some(result.map(Reply::from)),
         _ => None,
     });
     reply.expect("a local read needs no other member").unwrap()

@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use triune_member::api::{Call, Refusal, RequestId};
+use triune_mq::store::{Answer, Op, Query};
 use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Queue, Record, TopicDescription};
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
-use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::Rng;
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
+
+use crate::typed::{Reply, read_call};
 
 pub const SOURCE_PARTITIONS: i32 = 2;
 
@@ -75,7 +77,7 @@ impl Pipeline {
         if !self.is_ready() {
             let names = self.wanted.iter().map(|topic| topic.name.clone()).collect();
             let (create, describe) = (Op::CreateTopics(self.wanted.to_vec()), Query::Topics(Some(names)));
-            return Some((member, if self.is_created { Call::read(describe, true) } else { Call::write(create) }));
+            return Some((member, if self.is_created { read_call(describe, true) } else { Call::write(create) }));
         }
         let (partition, mut records) = (rng.below(SOURCE_PARTITIONS as u64) as i32, Vec::new());
         for _ in 0..rng.range(1, 3) {

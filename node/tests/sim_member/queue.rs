@@ -9,17 +9,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use triune_member::api::{Call, Refusal, RequestId};
+use triune_mq::store::{Answer, Op, Query};
 use triune_mq::{
     Append, Appended, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish,
     Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
-use triune_node::member::stores::mq::{Answer, Op, Query};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::{GroupId, Nanos};
 
 use crate::transactions::TransactionalClient;
+use crate::typed::{Reply, read_call};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 5] =
@@ -99,9 +100,9 @@ impl QueueClients {
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.shard_of(client.partition))) {
-            None if !self.is_ready() => Call::read(Query::Shard, false),
+            None if !self.is_ready() => read_call(Query::Shard, false),
             None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
-            None => Call::read(Query::Topics(Some(vec![TOPIC.into()])), true),
+            None => read_call(Query::Topics(Some(vec![TOPIC.into()])), true),
             Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
             Some(_) if self.rng.below(50) == 0 => self.change_quota(),
             Some(group) => self.next_call(&mut client, group).in_group(group),
@@ -110,7 +111,7 @@ impl QueueClients {
         Some((member, call))
     }
 
-    /// Like the door, no client starts before the queue is spread over the groups.
+    /// Like the API, no client starts before the queue is spread over the groups.
     pub const fn is_ready(&self) -> bool {
         self.shard.is_some()
     }
@@ -188,7 +189,7 @@ impl QueueClients {
                 *offset = [self.rng.below(end as u64 + 1) as i64, end, *offset][self.rng.below(3) as usize];
                 client.end_min = self.rng.coin().then_some(end);
                 let fetch = fetch(partition, *offset, self.rng.below(600) as usize);
-                return Call::read(Query::Fetch(fetch), client.end_min.is_some());
+                return read_call(Query::Fetch(fetch), client.end_min.is_some());
             }
             Role::Idempotent(sequence) => *sequence,
             Role::Plain => None,

@@ -1,6 +1,6 @@
 //! The workers of a share group with a dead-letter topic, at random members. `jobs.rs` checks what they see.
 //!
-//! A worker makes the calls that the Kafka door makes for a consumer:
+//! A worker makes the calls that the Kafka API makes for a consumer:
 //!
 //! ```text
 //! Poll ─┬─▶ Start, if the group is new to the partition
@@ -16,21 +16,22 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use triune_member::api::{Call, Refusal, RequestId};
 use triune_mq::share::Verdict::{Accept, Reject, Release, Renew};
 use triune_mq::share::{
     self, Ack, Acquire, Copies, GroupSettings, Holder, Offer, Op, Outlook, Poll, Rest, Rules, Settle, Settlement,
     Start, Verdict,
 };
+use triune_mq::store::{self as mq, Answer, Query, ShareQuery};
 use triune_mq::wire::{AcquiredRecords, ErrorCode};
 use triune_mq::{Batch, NewTopic, Plan, QueueError, Setting, Settings};
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
-use triune_node::member::stores::mq::{self, Answer, Query, ShareQuery};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
 use crate::jobs::{Jobs, Lock};
 use crate::pipeline::{Pipeline, SOURCE_PARTITIONS, Shards, agreed, answer_in, group_of, load};
+use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 10] = [
@@ -240,7 +241,7 @@ impl ShareClients {
         let partition = (u128::from_be_bytes(self.pipeline.source().id), worker.partition);
         let (group_id, rules) = (GROUP.into(), Rules { lock_ms: worker.lock_ms, ..self.rules.clone() });
         let holder = Holder::new(&worker.session.to_string(), worker.session);
-        let read = |query: ShareQuery| Call::read(Query::Share(query.into()), false);
+        let read = |query: ShareQuery| read_call(Query::Share(query.into()), false);
         let op = match &worker.step {
             Step::Poll => {
                 let (records_max, whole_batches) = (self.rng.range(1, 4) as usize, self.rng.coin());

@@ -11,18 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
+use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::store::Ops;
+use triune_mq::store::{Answer, Op, Query};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire::{self, ErrorCode};
 use triune_mq::{
     Append, Batch, CommittedFilter, Fence, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
     Sequence, Shard, group, tables,
 };
-use triune_node::member::api::{Call, Refusal, Reply, RequestId};
-use triune_node::member::stores::mq::{Answer, Op, Query};
-use triune_node::member::stores::{self, Ops};
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
+
+use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
 pub const SOMETIMES: [&str; 5] = [
@@ -87,7 +89,8 @@ impl TransactionalClient {
             return Some(self.stuck.remove(0).1);
         }
         let mut call = self.request(shard);
-        if let Call::Write { group, ops: Ops::One(stores::Op::Mq(op)) } = &mut call
+        if let Call::Write { group, ops: Ops::One(op) } = &mut call
+            && let Some(op) = op.get_mut::<Op>()
             && let Some(fence) = op.fence()
         {
             let seen = self.marks.get(&(member, *group)).copied().unwrap_or(0);
@@ -110,7 +113,7 @@ impl TransactionalClient {
         let (transactional_id, Producer { id: producer_id, epoch }) = (NAME.into(), self.producer);
         let (producer, action) = match self.step {
             Step::Create => return Call::write(Op::CreateTopics(vec![NewTopic::new(NAME, 2)])),
-            Step::Locate => return Call::read(Query::Topics(Some(vec![NAME.into()])), true),
+            Step::Locate => return read_call(Query::Topics(Some(vec![NAME.into()])), true),
             Step::AddPartitions => (
                 self.producer,
                 Action::AddPartitions(vec![wire::TopicPartitions { name: NAME.into(), partitions: vec![0, 1] }]),

@@ -337,7 +337,7 @@ fn a_queried_peer_refuses_if_unprepared_and_reports_a_known_outcome() {
     world.settle_down();
     world.pass(Nanos::from_secs(1));
     assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
-    // The late copy finds the door shut.
+    // The late copy is refused.
     let body = Bytes::from_static(b"work");
     let mode = triune_txn::two_phase::Mode {
         presumption: Presumption::Abort,

@@ -98,7 +98,7 @@ fn timestamps_and_retention_follow_the_time_of_day_but_tombstones_elapsed_time()
     let batch = Batch::build(&[record(1)], None);
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, 9_000).unwrap();
     assert_eq!(clean_at(&mut queue, 9_100, 1_100), [1_000]);
-    assert_eq!(clean_at(&mut queue, 9_100, 1_101), []);
+    assert!(clean_at(&mut queue, 9_100, 1_101).is_empty());
 
     let (mut queue, _disk) = setup_with(&COMPACT);
     for record in [keyed("a", None), keyed("b", Some("1"))] {
@@ -278,7 +278,7 @@ fn a_batch_that_grows_in_compaction_is_counted() {
     queue.append(&Append { topic: "t".into(), partition: 0, batch: Batch::parse(bytes.into()).unwrap() }, 0).unwrap();
     assert!(clean(&mut queue, 100) == [1] && queue.stats().stored_bytes > before);
     set(&mut queue, &[(CleanupPolicy, "delete"), (RetentionBytes, "0")]);
-    assert_eq!(clean(&mut queue, 100), []);
+    assert!(clean(&mut queue, 100).is_empty());
 }
 
 /// What a consumer that reads all these records ends up with.

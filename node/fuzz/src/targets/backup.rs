@@ -3,25 +3,26 @@
 use std::io::{Cursor, Write as _};
 use std::sync::Arc;
 
-use triune_node::backup::{ChecksumWriter, Error, Verified, bbolt, etcd, native};
-use triune_node::member::stores::auth::{Accounts, Password, Permission, Role, User};
-use triune_node::member::stores::kv::TABLES;
-use triune_node::member::{StoredState, restore};
+use triune_kv::mvcc::{CompactOp, LeaseGrantOp, PutOp, Store, StoreLimits};
+use triune_kv::store::TABLES;
+use triune_member::StoredState;
+use triune_member::users::{Accounts, Password, Permission, Role, User};
+use triune_node::backup::{ChecksumWriter, Error, Verified, bbolt, etcd, native, restore};
+use triune_node::stores::list;
 use triune_storage::{Index, MemStore, OrderedStore as _};
 use triune_transport::{ClusterId, GroupId};
-use triune_txn::mvcc::{CompactOp, LeaseGrantOp, PutOp, Store, StoreLimits};
 
 use super::PAYLOAD;
 use super::cap::Cap;
 
 /// The input is a file without its trailer.
 pub(super) fn file(input: &[u8]) -> bool {
-    let mut file = Cursor::new(with_checksums(input.to_vec()));
+    let (mut file, stores) = (Cursor::new(with_checksums(input.to_vec())), list());
     let restore = || -> Result<StoredState, Error> {
         let store = Arc::new(MemStore::new());
         Verified::check(&mut file)?.import(&mut file, GroupId(0), &*store)?;
-        restore::detach(&*store, 0)?;
-        Ok(StoredState::read(GroupId(0), store)?)
+        restore::detach(GroupId(0), &*store, 0)?;
+        Ok(StoredState::read(&stores, GroupId(0), store)?)
     };
     Cap::RESTORE.check(input.len(), restore).is_ok()
 }
@@ -54,7 +55,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let permissions = ["a", ".triune/mq/t"].map(|key| Permission { key: key.into(), ..Permission::default() }).into();
     Accounts::new(false, 1, vec![user], vec![Role { name: "r".into(), permissions }]).write(&mut rows);
     store.commit(rows).unwrap();
-    restore::detach(&*store, 0).unwrap();
+    restore::detach(GroupId(0), &*store, 0).unwrap();
 
     let (view, mut seeds) = (&*store.view().unwrap(), vec![Vec::new(); 3]);
     let header = native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1 };

@@ -4,7 +4,7 @@ use super::PAYLOAD;
 use super::cap::Cap;
 
 pub(super) fn common_name(input: &[u8]) -> bool {
-    Cap::BINARY.check(input.len(), || triune_node::tls::common_name(input)).is_some()
+    Cap::BINARY.check(input.len(), || triune_listener::tls::common_name(input)).is_some()
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {

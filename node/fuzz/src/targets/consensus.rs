@@ -9,7 +9,7 @@ use triune_consensus::{
     Config, ConfigEntry, Configuration, Entry, Epoch, Index, Position, Protocol, QuorumSystem, Recovered, Run, Wire,
     Zone, frame_group,
 };
-use triune_node::member::ProtocolKind;
+use triune_member::ProtocolKind;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::cap::Cap;

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use prost::Message;
-use triune_node::doors::etcd::fuzz;
-use triune_node::pb::{etcdserverpb as pb, health, v3electionpb, v3lockpb};
-use triune_node::shell::fuzz::rewrite_authority;
-use triune_txn::mvcc::{self, RequestLimits};
+use triune_kv::api::fuzz;
+use triune_kv::api::port_fuzz::rewrite_authority;
+use triune_kv::mvcc::{self, RequestLimits};
+use triune_kv::pb::{etcdserverpb as pb, health, v3electionpb, v3lockpb};
 
 use super::cap::Cap;
 use super::{PAYLOAD, select, with_selector};

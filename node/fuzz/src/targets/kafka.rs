@@ -54,7 +54,7 @@ pub(super) fn requests(input: &[u8]) -> bool {
         };
         let bytes = op.to_bytes();
         let logged = Cap::BINARY.check(bytes.len(), || Op::from_bytes(bytes));
-        let logged = logged.expect("every replica can decode what a door accepts");
+        let logged = logged.expect("every replica can decode what an API accepts");
         let topic = &|name: &str| Some(Topic { id: crc32c::crc32c(name.as_bytes()).into(), partitions: 3 });
         coordinator.apply(Entry { stamp_ms: 1, unique, topic }, &logged);
     }

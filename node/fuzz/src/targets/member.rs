@@ -6,16 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_consensus::session::{Seq, SessionTable, SessionTag};
+use triune_kv::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
+use triune_kv::store as kv;
+use triune_member::format::mark::{MARK_TABLE, SESSION_TABLE};
+use triune_member::format::shared;
+use triune_member::format::snapshot::{self, ReadError};
+use triune_member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
+use triune_member::system::MemberRecord;
+use triune_member::{StoredState, fuzz};
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, Sequence};
-use triune_node::member::formation::{self, Formation, Members, Request, RequestFrame, Response, ResponseFrame};
-use triune_node::member::mark::{MARK_TABLE, SESSION_TABLE};
-use triune_node::member::snapshot::{self, ReadError};
-use triune_node::member::stores::kv;
-use triune_node::member::stores::system::MemberRecord;
-use triune_node::member::{StoredState, forced_context, fuzz, shared};
+use triune_node::stores::list;
 use triune_storage::{Identity, Index, MemStore, OrderedStore as _, StoreBatch};
-use triune_transport::{GroupId, NodeId};
-use triune_txn::mvcc::{DeleteRangeOp, LeaseGrantOp, PutOp, Store, StoreLimits};
+use triune_transport::GroupId;
 
 use super::cap::Cap;
 use super::consensus::weighted;
@@ -23,17 +25,17 @@ use super::etcd::{field, txn};
 use super::{PAYLOAD, crc_of, join, seal, select, split, with_selector, zero_filled};
 
 pub(super) fn message(input: &[u8]) -> bool {
-    let len = input.len();
+    let (len, stores) = (input.len(), &list());
     match select(input) {
-        (0, body) => Cap::BINARY.check(len, || fuzz::forward(body)),
-        (1, body) => Cap::REPEATED.check(len, || fuzz::command(body, Vec::new())),
+        (0, body) => Cap::BINARY.check(len, || fuzz::forward(stores, body)),
+        (1, body) => Cap::REPEATED.check(len, || fuzz::command(stores, body, Vec::new())),
         (2, body) => Cap::BINARY.check(len, || fuzz::config_context(body)),
         (3, body) => Cap::REPEATED.check(len, || question(body)),
         (4, body) => Cap::REPEATED.check(len, || ResponseFrame::decode(body).is_ok()),
         (6, body) => {
             let mut parts = split(&body).into_iter();
             let (head, sections) = (parts.next().unwrap_or_default(), parts.collect());
-            Cap::REPEATED.check(len, || fuzz::command(head, sections))
+            Cap::REPEATED.check(len, || fuzz::command(stores, head, sections))
         }
         (_, body) => group_row(body),
     }
@@ -61,7 +63,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
         with_selector(0, [&[1, 0, 1][..], &[0; 53], &[3, 0, 0, 0, 0x82, 2], &[0; 5]].concat()), // An empty put.
         command(17, &field(1, record().encode_to_vec())),
         command(34, &txn()),
-        with_selector(2, forced_context(PAYLOAD, NodeId(1))),
+        with_selector(2, fuzz::forced_context(PAYLOAD)),
         with_selector(3, RequestFrame { request }.encode_to_vec()),
         with_selector(4, ResponseFrame { response }.encode_to_vec()),
         with_selector(4, field(2, field(1, "").repeat(1025))), // The largest repeated element.
@@ -92,12 +94,12 @@ pub(super) fn snapshot(input: &[u8]) -> bool {
     seal(&mut stream, crc_at, crc_of(&[&body[..crc_at]]));
     let (rows, result) = Cap::RECOVERY.check(input.len(), || read_stream(&stream, usize::from(chunk_bytes) + 1));
     assert_eq!(read_stream(&stream, usize::MAX), (rows.clone(), result), "chunk boundaries changed the result");
-    let store = store_of(rows);
-    Cap::RECOVERY.check(input.len(), || StoredState::read(GroupId(0), store)).is_ok() && result.is_ok()
+    let (store, stores) = (store_of(rows), list());
+    Cap::RECOVERY.check(input.len(), || StoredState::read(&stores, GroupId(0), store)).is_ok() && result.is_ok()
 }
 
 fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), ReadError>) {
-    let (mut reader, mut rows) = (snapshot::Reader::new(), StoreBatch::default());
+    let (mut reader, mut rows) = (snapshot::Reader::new(list().state_tables()), StoreBatch::default());
     let pushed = stream.chunks(chunk_bytes).try_for_each(|chunk| reader.push(chunk, &mut rows));
     (rows, pushed.and_then(|()| reader.finish()))
 }
@@ -124,7 +126,7 @@ pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
         stream.extend(piece);
         Ok::<_, Infallible>(())
     };
-    snapshot::write(&*store_of(rows).view().unwrap(), sink).unwrap();
+    snapshot::write(&*store_of(rows).view().unwrap(), &list().state_tables(), sink).unwrap();
     vec![with_selector(99, stream)]
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use triune_node::doors::auth::Mechanism::Sha256;
-use triune_node::doors::sasl::{ClientFirst, plain};
-use triune_node::member::stores::auth::Scram;
+use triune_listener::login::Mechanism::Sha256;
+use triune_member::users::Scram;
+use triune_mq::api::sasl::{ClientFirst, plain};
 
 use super::cap::Cap;
 use super::{join, split};

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use triune_consensus::SnapshotMeta;
+use triune_member::format::mark::MARK_TABLE;
+use triune_member::format::transfer::{Incoming, Outgoing, StorePair};
 use triune_mq::tables::RECORDS;
 use triune_mq::{Append, Batch, NewTopic, Queue, Record, SegmentStore};
-use triune_node::member::mark::MARK_TABLE;
-use triune_node::member::transfer::{Incoming, Outgoing, StorePair};
-use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
+use triune_node::stores::list;
+use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 use super::cap::Cap;
 use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
@@ -16,10 +17,12 @@ use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
 pub(super) fn stream(input: &[u8]) -> bool {
     let ((piece_bytes, body), (old, rows)) = (select(input), store(1));
     let stream = sealed(&body);
-    let (successor, piece_bytes) = (old.successor(MemStore::new()).unwrap(), usize::from(piece_bytes) + 1);
+    let (successor, piece_bytes) = (old.successor(no_rows()).unwrap(), usize::from(piece_bytes) + 1);
     let meta = SnapshotMeta { bytes: stream.len() as u64, ..outgoing().meta().clone() };
+    let tables = list().state_tables();
     let is_valid = Cap::RECOVERY.check(input.len(), || {
-        let (mut incoming, stores) = (Incoming::new(meta, 64), StorePair { old: &old, successor: &successor });
+        let (mut incoming, stores) =
+            (Incoming::new(meta, &old, tables, 64), StorePair { old: &old, successor: &successor });
         let mut pieces = (0..).step_by(piece_bytes).zip(stream.chunks(piece_bytes));
         pieces.all(|(offset, piece)| incoming.push(stores, offset, piece).is_ok()) && incoming.finish(stores).is_ok()
     });
@@ -58,11 +61,11 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 }
 
 fn outgoing() -> Outgoing {
-    Outgoing::new(store(2).0.pinned_view().unwrap()).unwrap()
+    Outgoing::new(store(2).0.pinned_view().unwrap(), list().state_tables()).unwrap()
 }
 
 /// One partition has a single batch, and the other has `batches`.
-fn store(batches: usize) -> (SegmentStore<MemStore>, StoreBatch) {
+fn store(batches: usize) -> (SegmentStore<Arc<dyn OrderedStore>>, StoreBatch) {
     let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
     queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
     for partition in [0].into_iter().chain(vec![1; batches]) {
@@ -71,7 +74,11 @@ fn store(batches: usize) -> (SegmentStore<MemStore>, StoreBatch) {
     }
     let mut rows = StoreBatch { ops: vec![(MARK_TABLE, "mark".into(), Some("".into()))] };
     queue.take_rows(&mut rows);
-    let store = SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap();
+    let store = SegmentStore::open(no_rows(), Arc::new(MemDisk::new()), "mq").unwrap();
     store.commit(rows.clone()).unwrap();
     (store, rows)
+}
+
+fn no_rows() -> Arc<dyn OrderedStore> {
+    Arc::new(MemStore::new())
 }

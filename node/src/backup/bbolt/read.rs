@@ -6,10 +6,10 @@
 use std::io::SeekFrom;
 
 use bytes::{Buf as _, Bytes};
+use triune_member::format::snapshot::ROW_BYTES_MAX;
 
 use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, Meta};
 use crate::backup::{Error, Source};
-use crate::member::snapshot::ROW_BYTES_MAX;
 
 /// An open file. Each bucket can be scanned once.
 pub struct Reader<'a> {

@@ -1,12 +1,13 @@
 //! Converts users and roles to and from etcd's three buckets.
 
 use prost::Message;
+use triune_listener::login::Verifiers as _;
+use triune_member::users::{Accounts, Password, Role, User};
 use triune_storage::StoreBatch;
 
 use super::leading_number;
 use crate::backup::Error;
 use crate::backup::bbolt::Writer;
-use crate::member::stores::auth::{Accounts, Password, Role, User};
 
 /// `authpb.User`.
 #[derive(Message)]

@@ -11,15 +11,15 @@ use std::ops::Bound::Unbounded;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
+use triune_kv::mvcc::{LeaseRow, MarkRow, Revision};
+use triune_kv::store::TABLES;
+use triune_member::format::snapshot::ROW_BYTES_MAX;
+use triune_member::users::Accounts;
 use triune_storage::{OrderedStore, StoreView, Table};
-use triune_txn::mvcc::{LeaseRow, MarkRow, Revision};
 
 use super::bbolt::{self, Meta, Writer};
 use super::{Error, Importer, Source};
-use crate::member::restore::kv_mark;
-use crate::member::snapshot::ROW_BYTES_MAX;
-use crate::member::stores::auth::Accounts;
-use crate::member::stores::kv::TABLES;
+use crate::backup::kv_mark;
 
 /// The page size that etcd uses on most machines. It can read any other.
 pub const PAGE_BYTES: u32 = 4096;

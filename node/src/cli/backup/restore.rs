@@ -9,9 +9,8 @@ use anyhow::Context as _;
 use clap::Args;
 
 use super::progress::ProgressBar;
-use crate::backup::{Source, Verified};
+use crate::backup::{Source, Verified, restore};
 use crate::cli::client::print_line;
-use crate::shell::restore::Restore;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -38,7 +37,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
     if let Some(dir) = &options.data_dir {
         let revision_bump = options.bump_revision.unwrap_or(0);
-        let restored = with_progress("restoring", &file, |file| Restore { file, backup, revision_bump }.run(dir));
+        let restored = with_progress("restoring", &file, |file| restore::run(file, backup, revision_bump, dir));
         let groups = if backup.groups() > 1 { format!(" with --groups {}", backup.groups()) } else { String::new() };
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         print_line(&format!(

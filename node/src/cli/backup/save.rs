@@ -12,14 +12,15 @@ use bytes::Bytes;
 use clap::Args;
 use tokio::time::timeout;
 use tonic::{Request, Streaming};
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
 use super::progress::ProgressBar;
+use crate::across::backup::BACKUP_HEADER;
 use crate::backup::Verifier;
 use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
 use crate::cli::client::{Target, print_line, refused};
-use crate::doors::etcd::BACKUP_HEADER;
-use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse, maintenance_client::MaintenanceClient};
-use crate::shell::start::on_signals;
+use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

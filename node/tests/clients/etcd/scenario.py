@@ -38,7 +38,7 @@ def start_members(stack):
     cluster = ",".join(f"m{n}={addrs[n]}" for n in range(3))
     directory, members = stack.enter_context(tempfile.TemporaryDirectory()), {}
     for n, addr in enumerate(addrs[3:]):
-        flags = f"--name m{n} --doors etcd --etcd-addr {addr} --peer-addr {addrs[n]} --initial-cluster {cluster}"
+        flags = f"--name m{n} --listeners etcd --etcd-addr {addr} --peer-addr {addrs[n]} --initial-cluster {cluster}"
         command = [sys.argv[1], "start", "--log-level=error", f"--data-dir={directory}/{n}", *flags.split()]
         members[f"http://{addr}"] = process = stack.enter_context(subprocess.Popen(command))
         stack.callback(process.kill)

@@ -69,7 +69,7 @@ def kafka_python_logs_in_with_each_mechanism(tls):
 with tempfile.TemporaryDirectory(prefix="triune-logins-") as work:
     Path(work, "password").write_text("secret")
     flags = [f"--data-dir={work}/dev", f"--port-offset={OFFSET}", f"--root-password-file={work}/password"]
-    command = [TRIUNE, "dev", "--doors=etcd,kafka", "--tls", "--tls-client-auth=optional", *flags]
+    command = [TRIUNE, "dev", "--listeners=etcd,kafka", "--tls", "--tls-client-auth=optional", *flags]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env={}) as server:
         try:
             assert server.stdout.readline(), "triune dev did not start"

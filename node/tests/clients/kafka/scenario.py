@@ -87,7 +87,7 @@ class Cluster:
     def start(self):
         peers = ",".join(f"m{n}={member['peer']}" for n, member in enumerate(self.addresses))
         for n, member in enumerate(self.addresses):
-            flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}", "--doors=kafka,admin"]
+            flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}", "--listeners=kafka,admin"]
             flags += [f"--{port}-addr={address}" for port, address in member.items()] + ["--mq-cleanup-interval-ms=200"]
             flags += [f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
             self.running[n] = spawn(f"m{n}", [TRIUNE, "start", *flags], env={})

@@ -38,7 +38,7 @@ TEST_SECONDS_MAX = 1800
 
 @contextmanager
 def started(*flags):
-    common = ["--doors=kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval-ms=2000"]
+    common = ["--listeners=kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval-ms=2000"]
     common += ["--mq-initial-rebalance-delay-ms=3000"]
     with Cluster([*common, *flags, *os.environ.get("TRIUNE_FLAGS", "").split()], proxied=False) as cluster:
         shared = cluster.flags

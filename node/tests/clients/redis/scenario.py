@@ -107,7 +107,7 @@ def run(processes, triune, clients):
         name = f"m{offset}"
         flags = ["--name", name, "--port-offset", offset, "--data-dir", processes.directory / name]
         flags += ["--cache-memory-databases", "0-7"]
-        processes.start(name, [triune, "start", "--doors", "redis", "--initial-cluster", members, *flags])
+        processes.start(name, [triune, "start", "--listeners", "redis", "--initial-cluster", members, *flags])
     owner = processes.wait_until("there is an owner", lambda: serving_owner(offsets))
     offsets.remove(owner)
     for offset in (owner, offsets[0]):

@@ -50,7 +50,7 @@ func StartEtcd(config *Config) (*Etcd, error) {
 	command := exec.Command(os.Getenv("SERVER_BINARY"), "start",
 		"--name", config.Name,
 		"--data-dir", config.Dir,
-		"--doors", "etcd",
+		"--listeners", "etcd",
 		"--etcd-addr", clientAddr,
 		"--peer-addr", "127.0.0.1:"+config.ListenPeerUrls[0].Port(),
 		"--etcd-watch-progress-s", fmt.Sprint(config.WatchProgressNotifyInterval.Seconds()))

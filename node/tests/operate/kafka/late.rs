@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
+use triune_kv::pb::etcdserverpb::PutRequest;
+use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_mq::wire::*;
 use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
-use triune_node::pb::etcdserverpb::PutRequest;
-use triune_node::pb::etcdserverpb::kv_client::KvClient;
 
 use super::client::{Client, batch, eventually, produce, record};
 use super::transactions::read_committed;

@@ -19,8 +19,9 @@ mod transactions;
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};
 
+use triune_kv::pb::etcdserverpb::AlarmRequest;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_mq::wire::*;
-use triune_node::pb::etcdserverpb::{AlarmRequest, maintenance_client::MaintenanceClient};
 
 use self::client::{Client, batch, eventually, fetch, produce, values};
 use crate::cluster::{Cluster, Server};

@@ -5,9 +5,10 @@ use std::io::Write as _;
 use bytes::Bytes;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
+use triune_kv::pb::etcdserverpb as pb;
+use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
+use triune_listener::login::Mechanism;
 use triune_mq::wire::*;
-use triune_node::doors::auth::Mechanism;
-use triune_node::pb::etcdserverpb::{self as pb, auth_client::AuthClient};
 
 use super::admin::{set_quota, subscribe, use_by_id};
 use super::client::{Client, batch, eventually, fetch, frame, produce, values};

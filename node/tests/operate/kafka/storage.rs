@@ -4,8 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use triune_kv::pb::etcdserverpb::DefragmentRequest;
+use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_mq::wire::DeleteTopicsRequest;
-use triune_node::pb::etcdserverpb::{DefragmentRequest, maintenance_client::MaintenanceClient};
 
 use super::client::{Client, batch, eventually, produce};
 use super::connect;

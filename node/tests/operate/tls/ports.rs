@@ -118,6 +118,6 @@ async fn client_commands_log_in_with_a_password_or_a_certificate() {
 
 #[test]
 fn the_common_name_is_that_of_the_subject() {
-    assert_eq!(triune_node::tls::common_name(Ca::new("issuer").client().cert.der()), Some("root"));
-    assert_eq!(triune_node::tls::common_name(Ca::new("").0.der()), None);
+    assert_eq!(triune_listener::tls::common_name(Ca::new("issuer").client().cert.der()), Some("root"));
+    assert_eq!(triune_listener::tls::common_name(Ca::new("").0.der()), None);
 }

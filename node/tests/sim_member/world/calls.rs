@@ -1,12 +1,13 @@
 //! Decides when each kind of client calls, and passes the call to a member. The clients choose what they ask.
 
 use triune_consensus::MachineInput;
-use triune_node::member::api::{Call, Refusal, Reply, Request, RequestId};
+use triune_member::api::{Call, Refusal, Request, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
 use crate::clients::Open;
 use crate::clocks::Clocks;
+use crate::typed::Reply;
 
 impl World {
     pub(super) fn next_call(&mut self, client: u64) {
@@ -72,7 +73,7 @@ impl World {
             return Ok(());
         }
         self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(14))), Ev::PipelineClient);
-        // Like the door, no client starts before the queue is spread over the groups.
+        // Like the API, no client starts before the queue is spread over the groups.
         if !self.queue.is_ready() {
             return Ok(());
         }

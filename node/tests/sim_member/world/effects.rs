@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_consensus::{MachineEffect, MachineInput, Role};
-use triune_node::member::api::{Call, Fatal, Output, Refusal, Reply, Request};
-use triune_node::member::stores::kv::WatchRequest;
-use triune_node::member::stores::{self, Event, kv};
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, WatchRequest};
+use triune_member::api::{Fatal, Header, Output, Refusal, Request, RequestId};
+use triune_mq::store as mq;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
 use triune_transport::{GroupId, Nanos};
-use triune_txn::mvcc;
 
 use super::{Ev, World};
 use crate::clients::{Kind, event_of};
 use crate::clocks::Clocks;
 use crate::node::{Job, Node};
+use crate::typed::{Reply, read_call};
 
 impl World {
     pub(super) fn execute(&mut self, n: usize, effects: Vec<MachineEffect<Output>>) -> Result<(), String> {
@@ -68,9 +69,9 @@ impl World {
         Ok(())
     }
 
-    fn output(&mut self, n: usize, output: Output) -> Result<(), String> {
-        match output {
-            Output::Reply { id, result, .. } if self.joins.contains_key(&id) => {
+    fn reply(&mut self, n: usize, id: RequestId, header: Header, result: Result<Reply, Refusal>) -> Result<(), String> {
+        match result {
+            result if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
                 let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
                 if unknown && self.allowed_tasks.removes && self.nodes[node].id == disk {
@@ -83,11 +84,11 @@ impl World {
                     self.events.push(self.now.after(Nanos::from_millis(5)), Ev::Restart(node));
                 }
             }
-            Output::Reply { id, result, .. } if self.tasks.contains_key(&id) => {
+            result if self.tasks.contains_key(&id) => {
                 let (o, _) = self.tasks.remove(&id).expect("just seen");
                 self.task_answered(o, &result)?;
             }
-            Output::Reply { id, result, .. } if self.cache.waits_for(id) => {
+            result if self.cache.waits_for(id) => {
                 self.cache.answered(
                     id,
                     result,
@@ -95,23 +96,23 @@ impl World {
                     &mut self.counters,
                 )?;
             }
-            Output::Reply { id, result, .. } if self.cleanup.waits_for(id) => {
+            result if self.cleanup.waits_for(id) => {
                 self.cleanup.answered(id, result, &mut self.counters)?;
             }
-            Output::Reply { id, result, .. } if self.queue.waits_for(id) => {
+            result if self.queue.waits_for(id) => {
                 self.queue.answered(id, result, &mut self.counters)?;
             }
-            Output::Reply { id, result, .. } if self.shares.waits_for(id) || self.delays.waits_for(id) => {
+            result if self.shares.waits_for(id) || self.delays.waits_for(id) => {
                 self.pipeline_answered(id, result)?;
             }
-            Output::Reply { id, result, .. } if self.probes.contains_key(&id) => {
+            result if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
                     self.counters.hit("group probed");
                     self.probed.insert(group);
                 }
             }
-            Output::Reply { id, result: Ok(Reply::Kv(kv::Answer::RangeChunk { kvs, rest })), .. } => {
+            Ok(Reply::Kv(kv::Answer::RangeChunk { kvs, rest })) => {
                 let Some((_, open)) = self.open.get_mut(&id) else { return Ok(()) };
                 open.chunks.extend(kvs);
                 self.counters.hit("range in chunks");
@@ -120,11 +121,11 @@ impl World {
                     id,
                     within: None,
                     needs_leader: false,
-                    call: Call::read(kv::Query::RangeRest(rest), false),
+                    call: read_call(kv::Query::RangeRest(rest), false),
                 };
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input: MachineInput::Request(call) });
             }
-            Output::Reply { id, header, mut result } => {
+            mut result => {
                 let Some((client, mut open)) = self.open.remove(&id) else { return Ok(()) };
                 if let Ok(Reply::Kv(kv::Answer::Range(range))) = &mut result {
                     range.kvs.splice(..0, open.chunks.drain(..));
@@ -143,25 +144,30 @@ impl World {
                 self.clients.answered(client, now, open, header.revision, result, &mut self.histories)?;
                 self.next_call(client);
             }
-            Output::Store { event: Event::Kv(kv::Event::Responses { stream, responses, bytes }), .. } => {
-                if stream == self.nodes[n].stream {
-                    self.watched(n, &responses)?;
+        }
+        Ok(())
+    }
+
+    fn output(&mut self, n: usize, output: Output) -> Result<(), String> {
+        match output {
+            Output::Reply { id, header, result } => self.reply(n, id, header, result.map(Reply::from))?,
+            Output::Store { event, .. } if event.get::<kv::KvStore>().is_some() => match event.take::<kv::KvStore>() {
+                Some(kv::Event::Responses { stream, responses, bytes }) => {
+                    if stream == self.nodes[n].stream {
+                        self.watched(n, &responses)?;
+                    }
+                    let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
+                    let input = MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes }));
+                    self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
                 }
-                let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
-                let event = WatchRequest::Taken { bytes };
-                let input = MachineInput::Request(Request::watch(stream, event));
-                self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
-            }
-            // It drains, or its member was removed.
-            Output::Store { event: Event::Kv(kv::Event::End { refusal: Refusal::Stopped, .. }), .. }
-                if self.allowed_tasks.changes => {}
-            Output::Store { event: Event::Kv(kv::Event::End { refusal, .. }), .. } => {
-                return Err(format!("a watch ended: {refusal}"));
-            }
-            Output::Store { group, event: Event::Cache(stores::cache::Event::Job(job)), .. } => {
+                // It drains, or its member was removed.
+                Some(kv::Event::End { refusal: Refusal::Stopped, .. }) if self.allowed_tasks.changes => {}
+                other => return Err(format!("a watch ended: {other:?}")),
+            },
+            Output::Offload { group, job } => {
                 self.counters.hit("cache job");
                 let at = self.now.after(self.rng.exponential(Nanos::from_millis(5)));
-                let input = MachineInput::Request(Request::Resume { group, input: stores::Input::Cache(job.run()) });
+                let input = MachineInput::Request(Request::Resume { group, input: job.run() });
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
             Output::Resend(resend) => {
@@ -169,8 +175,10 @@ impl World {
                 let input = MachineInput::Request(Request::Resend(resend));
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
             }
-            Output::Store { group, event: Event::Mq(stores::mq::Event::Marked(count)), .. } => {
-                self.queue.transactional.marked(n, group, count);
+            Output::Store { group, event, .. } => {
+                if let Some(mq::Event::Marked(count)) = event.take::<mq::MqStore>() {
+                    self.queue.transactional.marked(n, group, count);
+                }
             }
             Output::Flush(flush) => {
                 self.nodes[n].jobs.push_back(Job::Flush(flush));
@@ -213,10 +221,7 @@ impl World {
             }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
-            Output::Members(_)
-            | Output::Stuck(_)
-            | Output::Farewell { .. }
-            | Output::Store { event: Event::Cache(_), .. } => {}
+            Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}
             _ => return Err("an output this world does not know".into()),
         }
         Ok(())

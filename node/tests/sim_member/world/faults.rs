@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use triune_consensus::MachineInput;
-use triune_node::member::api::{Call, Request, RequestId};
-use triune_node::member::stores::kv::WatchRequest;
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, WatchRequest};
+use triune_member::api::{Call, Request, RequestId};
 use triune_sim::{DiskOp, Fault};
 use triune_transport::{Nanos, NodeId};
-use triune_txn::mvcc;
 
 use super::{Ev, World};
 use crate::node::Node;
@@ -59,7 +59,7 @@ impl World {
         let open = WatchRequest::Open { needs_leader: false };
         let wish = mvcc::WatchCreate { range_end: "\0".into(), start_revision: seen + 1, ..Default::default() };
         for event in [open, WatchRequest::Create(wish)] {
-            self.input(n, MachineInput::Request(Request::watch(stream, event)))?;
+            self.input(n, MachineInput::Request(kv::watch(stream, event)))?;
         }
         Ok(())
     }
@@ -83,8 +83,8 @@ impl World {
         }
         self.events.push(self.now.after(Nanos::from_millis(300)), Ev::Rejoin(n));
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
-        let door = self.rng.pick(&alive).copied();
-        if let (true, Some(door)) = (self.nodes[n].blank, door) {
+        let via = self.rng.pick(&alive).copied();
+        if let (true, Some(via)) = (self.nodes[n].blank, via) {
             self.next_request += 1;
             let request = RequestId(self.next_request);
             self.joins.insert(request, (n, id));
@@ -95,7 +95,7 @@ impl World {
                 Call::Replace { name, disk: id, peer_addr }
             };
             let call = Request::Call { id: request, within: None, needs_leader: false, call };
-            self.input(door, MachineInput::Request(call))?;
+            self.input(via, MachineInput::Request(call))?;
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl World {
                 self.next_call(client);
             }
         }
-        for (_, (o, _)) in self.tasks.extract_if(.., |_, (_, door)| *door == n).collect::<Vec<_>>() {
+        for (_, (o, _)) in self.tasks.extract_if(.., |_, (_, via)| *via == n).collect::<Vec<_>>() {
             self.operators[o].asked = false;
         }
     }

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
-use triune_node::member::api::{Request, RequestId, StoreFile};
-use triune_node::member::stores::system::FormedMember;
+use triune_member::api::{Request, RequestId, StoreFile};
+use triune_member::system::FormedMember;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};

@@ -1,14 +1,15 @@
 //! Runs the operators' tasks against the members. `crate::operator` draws the tasks and judges their answers.
 
 use triune_consensus::{MachineInput, Role};
-use triune_node::member::Member;
-use triune_node::member::api::{Refusal, Reply, Request, RequestId};
-use triune_node::member::stores::system::MemberRecord;
+use triune_member::Member;
+use triune_member::api::{Refusal, Request, RequestId};
+use triune_member::system::MemberRecord;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Ev, LOOK_EVERY, World};
 use crate::node::Node;
 use crate::operator::{self, ClusterView, Operator, RestartStep, Task, TaskResult};
+use crate::typed::Reply;
 
 impl World {
     pub(super) fn operate(&mut self, o: usize) -> Result<(), String> {
@@ -29,7 +30,7 @@ impl World {
         }
         let running = self.running();
         let leader = running.iter().copied().find(|n| self.leads(*n));
-        let door = match task {
+        let via = match task {
             // Only the leader can.
             Task::Move { .. } => leader,
             _ => self.rng.pick(&running).copied(),
@@ -40,13 +41,13 @@ impl World {
             self.operators[o].task = None;
             return Ok(());
         }
-        let (Some(door), Some(call)) = (door, task.call()) else { return Ok(()) };
+        let (Some(via), Some(call)) = (via, task.call()) else { return Ok(()) };
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.tasks.insert(id, (o, door));
+        self.tasks.insert(id, (o, via));
         self.operators[o].asked = true;
         self.operators[o].tries += 1;
-        self.input(door, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
+        self.input(via, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
     fn begin_task(&mut self, o: usize) -> Result<(), String> {

@@ -1,9 +1,9 @@
 //! The end of a seed: stops the faults, waits for progress, and runs the checkers on the histories and the stores.
 
 use triune_consensus::MachineInput;
-use triune_node::member::Member;
-use triune_node::member::api::Request;
-use triune_node::member::stores::system::MemberRecord;
+use triune_member::Member;
+use triune_member::api::Request;
+use triune_member::system::MemberRecord;
 use triune_sim::Fault;
 use triune_sim::checker::order::{self, MemberOrder};
 use triune_sim::checker::wgl::{Limits, check_by_key};
@@ -12,6 +12,7 @@ use triune_transport::{Nanos, NodeId};
 use super::World;
 use crate::clients::Judge;
 use crate::node::Node;
+use crate::typed::WithKv as _;
 
 impl World {
     /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
@@ -80,10 +81,10 @@ impl World {
         })?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
-            let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.store().leases().len()));
+            let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
             let told = |n: usize| w.orders[n].last().map_or(1, |r| r.revision);
             let first = all[0];
-            let revision = w.nodes[first].member.as_ref().map_or(0, |m| m.store().revision());
+            let revision = w.nodes[first].member.as_ref().map_or(0, |m| m.kv().revision());
             let groups = |n: usize| w.nodes[n].member.iter().flat_map(Member::groups).collect::<Vec<_>>();
             let same = all.iter().all(|n| at(*n) == at(first) && groups(*n) == groups(first) && told(*n) == revision);
             Ok(same && at(first).is_some_and(|(_, l)| l == 0))

@@ -1,0 +1,51 @@
+//! Decides when the leader logs the removal of expired keys.
+//!
+//! Deadlines are in the log's time, which only an entry can tell. The sweeper extrapolates from the last entry. An
+//! error only changes when memory is freed: an expired key is invisible either way.
+
+use triune_transport::Nanos;
+
+use super::op::Op;
+use crate::Durable;
+
+/// It starts blank in every term.
+#[derive(Debug, Default)]
+pub(super) struct Sweeper {
+    /// When the last entry was applied.
+    applied_at: Option<Nanos>,
+    /// When the last sweep was proposed.
+    proposed_at: Option<Nanos>,
+    in_flight: bool,
+}
+
+impl Sweeper {
+    pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
+        let wait_ms = durable.keyspace().next_expiry()?.saturating_sub(durable.clock_ms());
+        let pause = match (self.in_flight, wait_ms) {
+            (true, _) => RETRY_AFTER,
+            (false, 0) => PAUSE_WITH_BACKLOG,
+            (false, _) => PAUSE,
+        };
+        let due = self.applied_at.map(|at| at.after(Nanos::from_millis(wait_ms.min(WAIT_MS_MAX))));
+        Some(due.max(self.proposed_at.map(|at| at.after(pause))).unwrap_or(Nanos::ZERO))
+    }
+
+    /// Returns the operation to propose, if one is due.
+    pub(super) fn tick(&mut self, now: Nanos, durable: &Durable) -> Option<Op> {
+        self.next_tick(durable).filter(|due| *due <= now)?;
+        (self.proposed_at, self.in_flight) = (Some(now), true);
+        Some(Op::Expire(KEYS_PER_SWEEP))
+    }
+
+    pub(super) fn applied(&mut self, now: Nanos, op: &Op) {
+        self.applied_at = Some(now);
+        self.in_flight &= !matches!(op, Op::Expire(_));
+    }
+}
+
+const KEYS_PER_SWEEP: u32 = 2_000;
+const PAUSE: Nanos = Nanos::from_millis(100);
+const PAUSE_WITH_BACKLOG: Nanos = Nanos::from_millis(10);
+const RETRY_AFTER: Nanos = Nanos::from_secs(1);
+/// Keeps a deadline that is centuries away from overflowing the timer.
+const WAIT_MS_MAX: u64 = 3_600_000;

@@ -1,0 +1,32 @@
+//! A replicated key-value store for etcd clients: three members in one process.
+//!
+//! ```text
+//! cargo run -p triune-kv --example kv-cluster
+//! ```
+
+#![allow(clippy::print_stdout, reason = "an example")]
+
+use triune_kv::listener::{self, Listeners};
+use triune_kv::member::host::{Host, Running, Settings};
+use triune_kv::member::transport::tcp::TcpNetwork;
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let peers = [("a", "127.0.0.1:7101"), ("b", "127.0.0.1:7102"), ("c", "127.0.0.1:7103")];
+    let mut members = Vec::new();
+    // In production, each turn of this loop is a process on a machine of its own.
+    for ((name, peer_addr), port) in peers.into_iter().zip([2379, 2479, 2579]) {
+        let mut host = Host::open(Settings::new(name, format!("kv-data/{name}"), &peers)).await?;
+        let listeners = Listeners::new(&mut host, listener::Settings::default());
+        triune_kv::api::serve(&mut host, &listeners, ([127, 0, 0, 1], port).into()).await?;
+        members.push(host.start(TcpNetwork::new(peer_addr.parse()?)));
+    }
+    let members = Running::all_ready(members).await?;
+    println!("ready; try: etcdctl put colour blue");
+
+    tokio::signal::ctrl_c().await?;
+    for member in members {
+        member.stop().await;
+    }
+    Ok(())
+}

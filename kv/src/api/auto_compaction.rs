@@ -1,0 +1,52 @@
+//! Automatic compaction: samples the revision every second and compacts when `store::compactor` says so.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{MissedTickBehavior, interval};
+use triune_consensus::Role;
+use triune_member::Bridge;
+use triune_member::api::Call;
+use triune_transport::Nanos;
+
+use crate::mvcc::CompactOp;
+use crate::store::compactor::{Compactor, Keep};
+use crate::store::{self as kv, KvError};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Compacts the history until it is dropped.
+pub(crate) async fn run(bridge: Arc<Bridge>, keep: Keep, clock: impl Fn() -> Nanos + Send) {
+    let mut compactor = Compactor::new(keep, clock());
+    let mut ticks = interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        ticks.tick().await;
+        let Some((header, status)) = bridge.status().await else { continue };
+        let leads = status.role == Role::Leader;
+        if let Some(revision) = compactor.step(clock(), header.revision, leads)
+            && compact(&bridge, revision).await
+        {
+            compactor.compacted(clock(), revision);
+        }
+    }
+}
+
+/// Returns whether the history is now compacted up to `revision`, by this call or an earlier one.
+async fn compact(bridge: &Bridge, revision: i64) -> bool {
+    let call = Call::write(kv::Op::Compact(CompactOp { revision, ..CompactOp::default() }));
+    match bridge.call(call, Some(CALL_TIMEOUT.into()), false).await {
+        Ok(_) => {
+            tracing::info!(revision, "auto-compaction completed");
+            true
+        }
+        Err(error) => {
+            let done = matches!(error.refusal.as_own(), Some(KvError::Compacted { .. }));
+            if !done {
+                tracing::warn!(revision, reason = %error.refusal, "auto-compaction failed; it will be retried");
+            }
+            done
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Bounds the memory of unfinished requests and unread answers. HTTP/2 flow control bounds neither.
+//!
+//! While all connections together hold more than the limit, a connection that already has [`MESSAGES_FREE`] such
+//! messages gets no further one. So a client that stalls is refused, and the others are not.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::{Body as _, Frame};
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+use triune_member::Gauges;
+
+use crate::store::limits;
+
+/// The accounts of one API.
+#[derive(Clone, Debug)]
+pub(super) struct Buffers(Arc<Mutex<Usage>>);
+
+/// A connection, identified by the client's address.
+pub(super) type Owner = Option<SocketAddr>;
+
+#[derive(Debug, Default)]
+struct Usage {
+    bytes: usize,
+    bytes_max: usize,
+    messages: HashMap<Owner, usize>,
+}
+
+/// Counts one message until it is dropped.
+pub(super) struct Charge {
+    buffers: Buffers,
+    owner: Owner,
+    bytes: usize,
+}
+
+impl Buffers {
+    pub(super) fn new(gauges: &Gauges) -> Self {
+        let usage = Arc::new(Mutex::new(Usage { bytes_max: gauges.max(limits::BUFFER_BYTES), ..Usage::default() }));
+        let measured = Arc::clone(&usage);
+        gauges.measure(limits::BUFFER_BYTES, move || measured.lock().bytes as u64);
+        Self(usage)
+    }
+
+    pub(super) fn charge(&self, owner: Owner, bytes: usize) -> Option<Charge> {
+        let usage = &mut *self.0.lock();
+        let messages = usage.messages.entry(owner).or_default();
+        (*messages < MESSAGES_FREE || usage.bytes + bytes <= usage.bytes_max).then(|| {
+            *messages += 1;
+            usage.bytes += bytes;
+            Charge { buffers: self.clone(), owner, bytes }
+        })
+    }
+
+    /// Counts a unary answer until its last byte has left the HTTP/2 library.
+    pub(super) fn hold(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
+        if let Some(charge) = self.charge_answer(owner, body.size_hint().lower() as usize)? {
+            *body = Body::new(Charged(std::mem::take(body), Arc::new(charge)));
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the answer is too small to count.
+    pub(super) fn charge_answer(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
+        // The request has run, so the code must be the one for an unknown outcome.
+        let refusal = || Status::unavailable("etcdserver: too many unread responses on this connection");
+        (bytes >= COUNTED_BYTES_MIN).then(|| self.charge(owner, bytes).ok_or_else(refusal)).transpose()
+    }
+}
+
+impl Charge {
+    /// The charge ends when the returned bytes are dropped.
+    pub(super) fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Charged(bytes, Arc::new(self)))
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let mut usage = self.buffers.0.lock();
+        usage.bytes -= self.bytes;
+        if let Some(messages @ 2..) = usage.messages.remove(&self.owner) {
+            usage.messages.insert(self.owner, messages - 1);
+        }
+    }
+}
+
+struct Charged<T>(T, Arc<Charge>);
+
+impl hyper::body::Body for Charged<Body> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = Pin::new(&mut self.0).poll_frame(cx);
+        frame.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(Charged(bytes, Arc::clone(&self.1)))))
+    }
+}
+
+impl AsRef<[u8]> for Charged<Bytes> {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+const MESSAGES_FREE: usize = 64;
+/// A smaller answer costs no more than the call's own state, which the limit on open calls bounds.
+const COUNTED_BYTES_MIN: usize = 4 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::super::large::Encoded;
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_connection_with_unread_answers_is_refused_until_it_reads_one() {
+        let (buffers, stalled) = (Buffers::new(&Gauges::default()), "127.0.0.1:1".parse().ok());
+        let answer = |owner| {
+            let mut body = Body::new(Encoded::whole(&vec![0; COUNTED_BYTES_MIN]).unwrap());
+            buffers.hold(owner, &mut body).map(|()| body)
+        };
+        let large = buffers.charge(None, 512 << 20);
+        let mut unread: Vec<_> = (0..MESSAGES_FREE).map(|_| answer(stalled).unwrap()).collect();
+        let mut body = unread.pop().unwrap();
+        let queued = std::future::poll_fn(move |cx| Pin::new(&mut body).poll_frame(cx)).await;
+        assert!(answer(stalled).is_err() && answer(None).is_ok());
+        drop(queued);
+        assert!(answer(stalled).is_ok());
+        drop((large, unread));
+        let usage = buffers.0.lock();
+        assert_eq!((usage.bytes, usage.messages.len()), (0, 0));
+    }
+}

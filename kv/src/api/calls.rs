@@ -1,0 +1,130 @@
+//! Limits the open calls of the etcd port. One HTTP/2 connection can have more than the whole member has room for.
+//!
+//! A connection may have at most [`SHARE`] times as many calls as are still free, so the one that has most is refused
+//! first. It may always have [`GUARANTEED`], because a client can open more connections. Calls that stay open for long
+//! have their own limit.
+
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::Frame;
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::body::Body;
+use triune_member::Gauges;
+use triune_member::api::Refusal;
+use triune_member::limits::{Limit, SHARE};
+
+use super::buffers::Owner;
+use super::status_of;
+use crate::store::limits;
+
+#[derive(Clone, Debug)]
+pub(super) struct Calls {
+    short: Pool,
+    watching: Pool,
+}
+
+#[derive(Clone, Debug)]
+struct Pool(Arc<Mutex<Counts>>);
+
+#[derive(Debug)]
+struct Counts {
+    open: usize,
+    max: usize,
+    by_owner: HashMap<Owner, usize>,
+}
+
+/// Counts one call until it is dropped.
+pub(super) struct OpenCall(Pool, Owner);
+
+impl Calls {
+    pub(super) fn new(gauges: &Gauges) -> Self {
+        Self { short: Pool::new(gauges, limits::CALLS), watching: Pool::new(gauges, limits::WATCH_STREAMS) }
+    }
+
+    /// Returns `None` for the methods that an operator needs during an overload, and for renewals of leases.
+    pub(super) fn admit(&self, owner: Owner, path: &str) -> Result<Option<OpenCall>, Status> {
+        Ok(Some(match path.rsplit_once('/').unwrap_or_default() {
+            // etcd's client opens a watch again only after `Unavailable`.
+            ("/etcdserverpb.Watch", _) | (_, "Lock" | "Campaign" | "Observe") => {
+                self.watching.admit(owner).ok_or_else(|| Status::unavailable("etcdserver: too many watch streams"))?
+            }
+            ("/etcdserverpb.Maintenance" | "/grpc.health.v1.Health", _) | (_, "LeaseKeepAlive") => return Ok(None),
+            _ => self.short.admit(owner).ok_or_else(|| status_of(&Refusal::Busy))?,
+        }))
+    }
+}
+
+impl Pool {
+    fn new(gauges: &Gauges, limit: Limit) -> Self {
+        let counts = Arc::new(Mutex::new(Counts { open: 0, max: gauges.max(limit), by_owner: HashMap::new() }));
+        let measured = Arc::clone(&counts);
+        gauges.measure(limit, move || measured.lock().open as u64);
+        Self(counts)
+    }
+
+    fn admit(&self, owner: Owner) -> Option<OpenCall> {
+        let Counts { open, max, by_owner } = &mut *self.0.lock();
+        let own = by_owner.get(&owner).copied().unwrap_or(0);
+        (own < GUARANTEED || own / SHARE < max.saturating_sub(*open)).then(|| {
+            *by_owner.entry(owner).or_default() += 1;
+            *open += 1;
+            OpenCall(self.clone(), owner)
+        })
+    }
+}
+
+impl OpenCall {
+    /// A stream counts until its last message. A response of a known size is complete already.
+    pub(super) fn until_end_of(self, body: &mut Body) {
+        if hyper::body::Body::size_hint(body).exact().is_none() {
+            *body = Body::new(Counted { body: std::mem::take(body), _call: self });
+        }
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        let mut counts = self.0.0.lock();
+        counts.open -= 1;
+        if let Some(own @ 2..) = counts.by_owner.remove(&self.1) {
+            counts.by_owner.insert(self.1, own - 1);
+        }
+    }
+}
+
+struct Counted {
+    body: Body,
+    _call: OpenCall,
+}
+
+impl hyper::body::Body for Counted {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+}
+
+const GUARANTEED: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_connection_is_served_however_many_others_take_all_they_can() {
+        let calls = Calls::new(&Gauges::default());
+        let take = |port| {
+            let admit = || calls.admit(Some(([127, 0, 0, 1], port).into()), "/etcdserverpb.KV/Put").ok();
+            std::iter::from_fn(admit).collect::<Vec<_>>()
+        };
+        let held = [1, 2, 3, 4, 5, 6].map(take);
+        assert_eq!(held.each_ref().map(Vec::len), [10_000, 910, 82, 8, 8, 8]);
+    }
+}

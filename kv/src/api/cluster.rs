@@ -1,0 +1,153 @@
+//! The Cluster service: lists, adds, removes, promotes and updates members.
+//!
+//! Unlike in etcd, every new member is a learner until it has caught up, and a member has exactly one peer address.
+
+use tonic::{Request, Response, Status};
+use triune_member::api::{Call, Header, Refusal};
+use triune_member::system::{self, MemberRecord};
+
+use super::errors::status_of;
+use super::{CallOptions, EtcdApi, SETTING_HEADER, header, mismatch};
+use crate::pb::etcdserverpb as pb;
+
+#[tonic::async_trait]
+impl pb::cluster_server::Cluster for EtcdApi {
+    async fn member_add(
+        &self,
+        request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+        let peer_addr = peer_addr(&peer_ur_ls)?;
+        let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
+        let (h, system::Answer::MemberAdd { member: added, members }) = self.ask_store(&options, call).await? else {
+            return Err(mismatch());
+        };
+        let mut response = Response::new(pb::MemberAddResponse {
+            header: bare(h),
+            member: Some(member(*added, self.config.peer_scheme)),
+            members: list(members, self.config.peer_scheme),
+        });
+        for setting in self.config.shared_settings.iter().filter_map(|setting| setting.parse().ok()) {
+            response.metadata_mut().append(SETTING_HEADER, setting);
+        }
+        Ok(response)
+    }
+
+    async fn member_remove(
+        &self,
+        request: Request<pb::MemberRemoveRequest>,
+    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let call = Call::MemberRemove { member: request.into_inner().id };
+        let (header, members) = self.ask_members(&options, call).await?;
+        Ok(Response::new(pb::MemberRemoveResponse { header, members }))
+    }
+
+    async fn member_update(
+        &self,
+        request: Request<pb::MemberUpdateRequest>,
+    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+        let call = Call::MemberUpdate { member: id, peer_addr: peer_addr(&peer_ur_ls)? };
+        let (header, members) = self.ask_members(&options, call).await?;
+        Ok(Response::new(pb::MemberUpdateResponse { header, members }))
+    }
+
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let linearizable = request.into_inner().linearizable;
+        let (header, members) = self.ask_members(&options, Call::MemberList { linearizable }).await?;
+        Ok(Response::new(pb::MemberListResponse { header, members }))
+    }
+
+    async fn member_promote(
+        &self,
+        request: Request<pb::MemberPromoteRequest>,
+    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let call = Call::MemberPromote { member: request.into_inner().id };
+        let (header, members) = self.ask_members(&options, call).await?;
+        Ok(Response::new(pb::MemberPromoteResponse { header, members }))
+    }
+}
+
+impl EtcdApi {
+    /// A call that is answered with the members.
+    async fn ask_members(
+        &self,
+        options: &CallOptions,
+        call: Call,
+    ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
+        match self.ask_store(options, call).await? {
+            (h, system::Answer::MemberList(members)) => Ok((bare(h), list(members, self.config.peer_scheme))),
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+/// As in etcd, the header of a membership response has no revision.
+const fn bare(h: Header) -> Option<pb::ResponseHeader> {
+    header(Header { revision: 0, ..h })
+}
+
+/// In the order of their ids, as etcd lists them.
+fn list(members: Vec<MemberRecord>, peer_scheme: &str) -> Vec<pb::Member> {
+    let mut members: Vec<pb::Member> = members.into_iter().map(|record| member(record, peer_scheme)).collect();
+    members.sort_by_key(|member| member.id);
+    members
+}
+
+fn member(record: MemberRecord, peer_scheme: &str) -> pb::Member {
+    let started = record.is_started();
+    pb::Member {
+        id: record.member_id,
+        // An empty name is how etcd's clients know a member that has not started.
+        name: if started { record.name } else { String::new() },
+        peer_ur_ls: vec![format!("{peer_scheme}://{}", record.peer_addr)],
+        client_ur_ls: record.client_urls,
+        // A member whose disk is being replaced is listed as a learner.
+        is_learner: record.learner || record.joining_disk != 0,
+    }
+}
+
+/// The one address in etcd's list of peer URLs.
+fn peer_addr(urls: &[String]) -> Result<String, Status> {
+    let [url] = urls else { return Err(status_of(&Refusal::BadPeerUrl)) };
+    let addr = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
+    let addr = addr.ok_or_else(|| status_of(&Refusal::BadPeerUrl))?;
+    Ok(addr.strip_suffix('/').unwrap_or(addr).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(urls: &[&str], expected: Option<&str>) {
+        let urls: Vec<String> = urls.iter().map(|url| (*url).to_owned()).collect();
+        assert_eq!(peer_addr(&urls).ok().as_deref(), expected, "{urls:?}");
+    }
+
+    #[test]
+    fn a_member_has_one_peer_url() {
+        check(&["http://10.0.0.1:2380"], Some("10.0.0.1:2380"));
+        check(&["https://m3.example:2380/"], Some("m3.example:2380"));
+        check(&[], None);
+        check(&["http://a:1", "http://b:2"], None);
+        check(&["10.0.0.1:2380"], None);
+        check(&["unix:///tmp/peer"], None);
+    }
+
+    #[test]
+    fn a_member_that_has_not_started_has_no_name_yet() {
+        let mut record = MemberRecord::default();
+        (record.name, record.member_id, record.learner) = ("m3".into(), 7, true);
+        assert_eq!(member(record.clone(), "http").name, "");
+        record.disk = 3;
+        assert_eq!(member(record, "http").name, "m3");
+    }
+}

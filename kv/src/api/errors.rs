@@ -1,0 +1,151 @@
+//! Maps each refusal to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
+//! `api/v3rpc/rpctypes/error.go` of etcd 3.5 exactly.
+
+use tonic::{Code, Status};
+use triune_member::api::{AuthError, Refusal};
+
+use crate::store::KvError;
+
+/// The status a client of etcd expects for this refusal.
+pub fn status_of(refusal: &Refusal) -> Status {
+    if let Refusal::Auth(error) = refusal {
+        return auth_status(*error);
+    }
+    if let Refusal::Reserved { .. } | Refusal::Invalid(_) | Refusal::NoSuchGroup { .. } = refusal {
+        return Status::invalid_argument(format!("etcdserver: {refusal}"));
+    }
+    if let Refusal::Exhausted(_) = refusal {
+        return Status::resource_exhausted(format!("etcdserver: {refusal}"));
+    }
+    if let Refusal::Defragment(_) = refusal {
+        return Status::failed_precondition(format!("etcdserver: {refusal}"));
+    }
+    let (code, text) = entry(refusal);
+    Status::new(code, text)
+}
+
+/// Like [`status_of`], for `map_err`.
+pub fn status(refusal: impl Into<Refusal>) -> Status {
+    status_of(&refusal.into())
+}
+
+fn auth_status(error: AuthError) -> Status {
+    use AuthError::{Conflict, Failed, InvalidChange, InvalidToken, PermissionDenied, RoleEmpty, UserEmpty};
+    let code = match error {
+        AuthError::NotReady => Code::Unavailable,
+        InvalidToken => Code::Unauthenticated,
+        PermissionDenied => Code::PermissionDenied,
+        UserEmpty | RoleEmpty | Failed | InvalidChange | Conflict => Code::InvalidArgument,
+        _ => Code::FailedPrecondition,
+    };
+    Status::new(code, format!("etcdserver: {error}"))
+}
+
+fn entry(refusal: &Refusal) -> (Code, &'static str) {
+    match refusal {
+        Refusal::Own(_) => kv(refusal.as_own().unwrap_or(&KvError::Unnamed)),
+        Refusal::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
+        // etcd's Go client repeats a write after this code, so it must never stand for an unknown outcome.
+        Refusal::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
+        Refusal::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
+        Refusal::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
+        Refusal::NoSpace => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        Refusal::Corrupt => (Code::DataLoss, "etcdserver: corrupt cluster"),
+        Refusal::TooLarge { .. } => (Code::InvalidArgument, "etcdserver: request is too large"),
+        Refusal::BadTransferee => (Code::FailedPrecondition, "etcdserver: bad leader transferee"),
+        Refusal::TransferTimedOut => {
+            (Code::Unavailable, "etcdserver: request timed out, leader transfer took too long")
+        }
+        Refusal::MemberNotFound => (Code::NotFound, "etcdserver: member not found"),
+        Refusal::NotAdded => (Code::NotFound, "etcdserver: member not found"),
+        Refusal::MemberExists => (Code::FailedPrecondition, "etcdserver: member ID already exist"),
+        Refusal::PeerUrlExists => (Code::FailedPrecondition, "etcdserver: Peer URLs already exists"),
+        Refusal::BadPeerUrl => (Code::InvalidArgument, "etcdserver: given member URLs are invalid"),
+        Refusal::TooManyLearners { .. } => {
+            (Code::FailedPrecondition, "etcdserver: too many learner members in cluster")
+        }
+        // etcd has no such error, because it does not limit the number of voters.
+        Refusal::TooManyVoters { .. } => (
+            Code::FailedPrecondition,
+            "etcdserver: too many voting members in cluster: remove one first, or add this one as a learner",
+        ),
+        Refusal::NotLearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
+        Refusal::LearnerNotReady => {
+            (Code::FailedPrecondition, "etcdserver: can only promote a learner member which is in sync with leader")
+        }
+        Refusal::NotEnoughStarted => {
+            (Code::FailedPrecondition, "etcdserver: re-configuration failed due to not enough started members")
+        }
+        Refusal::Unhealthy => (Code::Unavailable, "etcdserver: unhealthy cluster"),
+        Refusal::DiskIsGone => (Code::FailedPrecondition, "etcdserver: this disk was removed from the cluster"),
+        // After `Ended` the outcome is unknown, which is what `Unavailable` means to etcd clients.
+        Refusal::Stopped | Refusal::Ended => (Code::Unavailable, "etcdserver: server stopped"),
+        // The outcome is unknown, so the text must not suggest that the request had no effect.
+        _ => (Code::Unavailable, "etcdserver: request timed out"),
+    }
+}
+
+const fn kv(error: &KvError) -> (Code, &'static str) {
+    match error {
+        KvError::EmptyKey => (Code::InvalidArgument, "etcdserver: key is not provided"),
+        KvError::KeyNotFound => (Code::InvalidArgument, "etcdserver: key not found"),
+        KvError::ValueProvided => (Code::InvalidArgument, "etcdserver: value is provided"),
+        KvError::LeaseProvided => (Code::InvalidArgument, "etcdserver: lease is provided"),
+        KvError::TooManyOps { .. } => (Code::InvalidArgument, "etcdserver: too many operations in txn request"),
+        KvError::DuplicateKey => (Code::InvalidArgument, "etcdserver: duplicate key given in txn request"),
+        KvError::InvalidSortOption => (Code::InvalidArgument, "etcdserver: invalid sort option"),
+        KvError::Compacted { .. } => (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted"),
+        KvError::FutureRev { .. } => (Code::OutOfRange, "etcdserver: mvcc: required revision is a future revision"),
+        KvError::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
+        KvError::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
+        KvError::LeaseTtlTooLarge { .. } => (Code::OutOfRange, "etcdserver: too large lease TTL"),
+        KvError::Unnamed => (Code::InvalidArgument, "etcdserver: invalid request"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(refusal: Refusal, code: Code, text: &str) {
+        let status = status_of(&refusal);
+        assert_eq!((status.code(), status.message()), (code, text));
+    }
+
+    #[test]
+    fn refusals_have_the_codes_and_texts_of_etcd() {
+        check(Refusal::from(KvError::EmptyKey), Code::InvalidArgument, "etcdserver: key is not provided");
+        check(
+            Refusal::from(KvError::Compacted { compacted: 7 }),
+            Code::OutOfRange,
+            "etcdserver: mvcc: required revision has been compacted",
+        );
+        check(Refusal::from(KvError::LeaseNotFound), Code::NotFound, "etcdserver: requested lease not found");
+        check(Refusal::NoSpace, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
+    }
+
+    #[test]
+    fn an_unknown_outcome_never_maps_to_a_definite_failure() {
+        for refusal in [Refusal::Unknown, Refusal::TimedOut] {
+            check(refusal, Code::Unavailable, "etcdserver: request timed out");
+        }
+        check(Refusal::Ended, Code::Unavailable, "etcdserver: server stopped");
+    }
+
+    #[test]
+    fn membership_refusals_have_the_codes_and_texts_of_etcd() {
+        let refused = Code::FailedPrecondition;
+        check(Refusal::MemberNotFound, Code::NotFound, "etcdserver: member not found");
+        check(Refusal::MemberExists, refused, "etcdserver: member ID already exist");
+        check(Refusal::PeerUrlExists, refused, "etcdserver: Peer URLs already exists");
+        check(Refusal::BadPeerUrl, Code::InvalidArgument, "etcdserver: given member URLs are invalid");
+        check(Refusal::TooManyLearners { max: 1 }, refused, "etcdserver: too many learner members in cluster");
+        check(Refusal::NotLearner, refused, "etcdserver: can only promote a learner member");
+        let lags = "etcdserver: can only promote a learner member which is in sync with leader";
+        check(Refusal::LearnerNotReady, refused, lags);
+        let few = "etcdserver: re-configuration failed due to not enough started members";
+        check(Refusal::NotEnoughStarted, refused, few);
+        check(Refusal::Unhealthy, Code::Unavailable, "etcdserver: unhealthy cluster");
+        check(Refusal::Stopped, Code::Unavailable, "etcdserver: server stopped");
+    }
+}

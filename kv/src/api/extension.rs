@@ -1,0 +1,70 @@
+//! The requests of the etcd port that concern more than the key-value store.
+
+use std::fmt;
+
+use bytes::Bytes;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Request, Status};
+use triune_member::api::{Call, Header, Refusal};
+
+use super::streams::Responses;
+use super::{CallOptions, EtcdApi};
+use crate::mvcc::{self, TxnOp, TxnResult};
+use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use crate::store::{CACHE_PREFIX, QUEUE_PREFIX};
+
+/// What a program with several stores adds to the etcd port.
+///
+/// Without one, reserved keys are refused, and `Maintenance.Snapshot` is not implemented.
+#[tonic::async_trait]
+pub trait Extension: fmt::Debug + Send + Sync {
+    /// Runs a transaction whose outermost level has a [reserved key](is_reserved).
+    async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status>;
+
+    /// Whether the answer to `call` must wait for [`Self::sync`].
+    ///
+    /// # Errors
+    /// The call is refused.
+    fn needs_sync(&self, call: &Call) -> Result<bool, Refusal>;
+
+    /// Waits until no copy of a key from before this revision is served any more.
+    async fn sync(&self, revision: mvcc::Revision) -> Result<(), Refusal>;
+
+    /// Starts to stream a backup.
+    ///
+    /// # Errors
+    /// If the request is malformed.
+    fn snapshot(
+        &self,
+        etcd: &EtcdApi,
+        request: &Request<SnapshotRequest>,
+    ) -> Result<Responses<SnapshotResponse>, Status>;
+
+    /// The paths of further unary gRPC methods. Only users with the role `root` may call them.
+    fn methods(&self) -> &[&str];
+
+    /// Serves one of [`Self::methods`]. See [`decode`](super::decode) and [`unary`](super::unary).
+    async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status>;
+}
+
+/// Whether the key addresses another store.
+pub fn is_reserved(key: &[u8]) -> bool {
+    key.starts_with(CACHE_PREFIX.as_bytes()) || key.starts_with(QUEUE_PREFIX.as_bytes())
+}
+
+/// Returns the key of a step that is not a nested transaction.
+pub fn key_of(step: &mvcc::RequestOp) -> Option<&Bytes> {
+    match step.request.as_ref()? {
+        mvcc::Request::Range(op) => Some(&op.key),
+        mvcc::Request::Put(op) => Some(&op.key),
+        mvcc::Request::DeleteRange(op) => Some(&op.key),
+        mvcc::Request::Txn(_) => None,
+    }
+}
+
+/// Whether the outermost level of the transaction has a reserved key. The store refuses one at a deeper level.
+pub fn spans_stores(txn: &TxnOp) -> bool {
+    txn.compares.iter().any(|compare| is_reserved(&compare.key))
+        || txn.success.iter().chain(&txn.failure).filter_map(key_of).any(|key| is_reserved(key))
+}

@@ -1,0 +1,205 @@
+//! The KV service.
+
+use std::pin::Pin;
+
+use futures_util::{Stream, StreamExt as _};
+use tonic::{Request, Response, Status};
+use triune_member::api::{Call, Header};
+use triune_member::users::{Access, Resource};
+
+use super::extension::{is_reserved, spans_stores};
+use super::large::{Encoded, LARGE_BYTES};
+use super::{CallOptions, EtcdApi, convert, header, mismatch, status};
+use crate::mvcc::{self, KeyValue, OpResult, SortOrder, SortTarget, TxnResult};
+use crate::pb::etcdserverpb as pb;
+use crate::store as kv;
+
+#[tonic::async_trait]
+impl pb::kv_server::Kv for EtcdApi {
+    async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
+        let options = CallOptions::of(&request);
+        if self.is_extended(&request.get_ref().key) {
+            return match self.commit_step(&options, mvcc::Request::Range(request.into_inner())).await? {
+                (h, OpResult::Range(result)) => Ok(Response::new(convert::range(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
+        let (first, mut rest) = self.range_chunk(&options, range_call(request.into_inner())).await?;
+        if rest.is_none() {
+            let bytes = weight(&first.kvs);
+            return self.encoder.respond(first, bytes).await;
+        }
+        let mut encoded = Encoded::default();
+        encoded.push(&first)?;
+        while let Some(unread) = rest {
+            let (chunk, more) = self
+                .range_chunk(&CallOptions::default(), Call::read::<kv::KvStore>(kv::Query::RangeRest(unread), false))
+                .await?;
+            encoded.push(&chunk)?;
+            rest = more;
+        }
+        Ok(encoded.into_response())
+    }
+
+    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<pb::RangeStreamResponse, Status>> + Send>>;
+
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
+        let (order, is_sorted) = (request.get_ref().sort_order(), request.get_ref().sort_target() != SortTarget::Key);
+        // As in etcd, another target than the key is accepted only without an explicit order.
+        if order == SortOrder::Descend || (order == SortOrder::Ascend && is_sorted) {
+            return Err(unsupported());
+        }
+        let (principal, range) = (CallOptions::of(&request).principal, request.get_ref().clone());
+        let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
+        // A chunk is read only when HTTP/2 flow control asks for it.
+        let chunks = futures_util::stream::try_unfold(start, move |(etcd, options, call)| async move {
+            let Some(call) = call else { return Ok(None) };
+            let (chunk, mut rest) = etcd.range_chunk(&options, call).await?;
+            if let Some(rest) = &mut rest {
+                // The rest would stay in memory, whole, for as long as the client takes to read it.
+                if is_sorted {
+                    return Err(unsupported());
+                }
+                rest.pace_by_client();
+            }
+            let response = pb::RangeStreamResponse { range_response: Some(chunk) };
+            Ok(Some((
+                response,
+                (
+                    etcd,
+                    CallOptions::default(),
+                    rest.map(|rest| Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), false)),
+                ),
+            )))
+        });
+        // The member checks the rights only for the first chunk.
+        let accounts = self.logins.subscribe();
+        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
+            let keys = Resource::Keys(&range.key, &range.range_end);
+            accounts.borrow().authorize(&principal, |account| account.allows(Access::Read, keys)).map_err(status)?;
+            chunk
+        }))))
+    }
+
+    async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {
+        let options = CallOptions::of(&request);
+        if self.is_extended(&request.get_ref().key) {
+            return match self.commit_step(&options, mvcc::Request::Put(request.into_inner())).await? {
+                (h, OpResult::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
+        match self.ask_store(&options, Call::write(kv::Op::Put(request.into_inner()))).await? {
+            (h, kv::Answer::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        let options = CallOptions::of(&request);
+        if self.is_extended(&request.get_ref().key) {
+            return match self.commit_step(&options, mvcc::Request::DeleteRange(request.into_inner())).await? {
+                (h, OpResult::DeleteRange(result)) => Ok(Response::new(convert::delete(Some(h), result))),
+                _ => Err(mismatch()),
+            };
+        }
+        match self.ask_store(&options, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
+            (h, kv::Answer::DeleteRange(result)) => {
+                let bytes = weight(&result.prev_kvs);
+                self.encoder.respond(convert::delete(Some(h), result), bytes).await
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let op = convert::txn(request.into_inner());
+        let (h, result) = if let Some(extension) = self.extension.as_ref().filter(|_| spans_stores(&op)) {
+            extension.commit(self, &options, op).await?
+        } else {
+            let linearizable = !convert::all_serializable(&op);
+            match self.ask_store(&options, kv::txn(op, linearizable)).await? {
+                (h, kv::Answer::Txn(result)) => (h, result),
+                _ => return Err(mismatch()),
+            }
+        };
+        let bytes = txn_weight(&result);
+        self.encoder.respond(convert::txn_response(Some(h), result), bytes).await
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactionRequest>,
+    ) -> Result<Response<pb::CompactionResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let pb::CompactionRequest { revision, physical } = request.into_inner();
+        let op = mvcc::CompactOp { revision, physical };
+        match self.ask_store(&options, Call::write(kv::Op::Compact(op))).await? {
+            (h, kv::Answer::Compact) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+impl EtcdApi {
+    /// Without an extension, the store refuses a reserved key.
+    fn is_extended(&self, key: &[u8]) -> bool {
+        self.extension.is_some() && is_reserved(key)
+    }
+
+    /// Runs a put, a deletion or a range of a reserved key as a transaction of one step.
+    async fn commit_step(&self, options: &CallOptions, step: mvcc::Request) -> Result<(Header, OpResult), Status> {
+        let txn = mvcc::TxnOp { success: vec![step.into()], ..mvcc::TxnOp::default() };
+        let (header, mut result) = self.extension.as_ref().ok_or_else(mismatch)?.commit(self, options, txn).await?;
+        Ok((header, result.responses.pop().ok_or_else(mismatch)?))
+    }
+
+    /// Returns a chunk of a range, and the rest if there is any. Only the last chunk has a header, `more` and `count`.
+    async fn range_chunk(
+        &self,
+        options: &CallOptions,
+        call: Call,
+    ) -> Result<(pb::RangeResponse, Option<Box<kv::RangeRest>>), Status> {
+        if matches!(&call, Call::Read { query, .. } if query.is_continuation()) {
+            // Otherwise this task and the member wake each other in turn, and the runtime rarely polls its sockets.
+            tokio::task::yield_now().await;
+        }
+        match self.ask_store(options, call).await? {
+            (h, kv::Answer::Range(result)) => Ok((convert::range(Some(h), result), None)),
+            (_, kv::Answer::RangeChunk { kvs, rest }) => {
+                Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+fn range_call(op: pb::RangeRequest) -> Call {
+    let linearizable = !op.serializable;
+    Call::read::<kv::KvStore>(kv::Query::Range(op), linearizable)
+}
+
+/// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.
+fn weight(kvs: &[KeyValue]) -> usize {
+    kvs.iter().take(LARGE_BYTES / PAIR_WEIGHT).map(|kv| PAIR_WEIGHT + kv.key.len() + kv.value.len()).sum()
+}
+
+fn txn_weight(result: &TxnResult) -> usize {
+    let step_weight = |step: &OpResult| match step {
+        OpResult::Range(range) => weight(&range.kvs),
+        OpResult::Put(put) => weight(put.prev_kv.as_slice()),
+        OpResult::DeleteRange(deletion) => weight(&deletion.prev_kvs),
+        OpResult::Txn(nested) => txn_weight(nested),
+    };
+    result.responses.iter().map(step_weight).sum()
+}
+
+const PAIR_WEIGHT: usize = 256;

@@ -1,0 +1,143 @@
+//! The Lease service.
+
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryFutureExt as _};
+use tonic::{Request, Response, Status, Streaming};
+use triune_member::api::Call;
+use triune_member::users::{Access, Account, Resource};
+
+use super::streams::{self, Responder, Responses, retry_busy};
+use super::{CallOptions, EtcdApi, decoding, header, mismatch, status};
+use crate::mvcc::{LeaseGrantOp, LeaseRevokeOp};
+use crate::pb::etcdserverpb as pb;
+use crate::store as kv;
+
+#[tonic::async_trait]
+impl pb::lease_server::Lease for EtcdApi {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
+        match self.ask_store(&options, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
+            (h, kv::Answer::LeaseGrant { id, ttl }) => {
+                Ok(Response::new(pb::LeaseGrantResponse { header: header(h), id, ttl, error: String::new() }))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let id = request.into_inner().id;
+        match self.ask_store(&options, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
+            (h, kv::Answer::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
+            _ => Err(mismatch()),
+        }
+    }
+
+    type LeaseKeepAliveStream = Responses<pb::LeaseKeepAliveResponse>;
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let (etcd, options) = (self.clone(), CallOptions::of(&request));
+        Ok(Response::new(streams::spawn(BATCH_MAX, |out| etcd.keep_alive(request.into_inner(), options, out))))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let options = CallOptions::of(&request);
+        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        match self.ask_store(&options, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(id, keys))).await? {
+            (h, kv::Answer::LeaseTimeToLive { id, ttl, granted, keys }) => {
+                let may_read =
+                    |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
+                self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
+                Ok(Response::new(pb::LeaseTimeToLiveResponse {
+                    header: header(h),
+                    id,
+                    ttl,
+                    granted_ttl: granted,
+                    keys,
+                }))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        match self.ask_store(&CallOptions::of(&request), Call::read::<kv::KvStore>(kv::Query::Leases, true)).await? {
+            (h, kv::Answer::Leases(ids)) => {
+                let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
+                Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))
+            }
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+impl EtcdApi {
+    /// Answers renewals in order. Those that have already arrived go to the member together and share a round trip.
+    async fn keep_alive(
+        self,
+        requests: Streaming<pb::LeaseKeepAliveRequest>,
+        options: CallOptions,
+        out: Responder<pb::LeaseKeepAliveResponse>,
+    ) -> Result<(), Status> {
+        let mut batches = requests.ready_chunks(BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            // The first renewal needs no permit, so a client with one lease never waits behind another client's burst.
+            let ahead = u32::try_from(batch.len() - 1).expect("a batch is small");
+            let permits = self.renewals_ahead.acquire_many(ahead).await.expect("the semaphore is never closed");
+            let responses = join_all(batch.into_iter().map(|request| self.renew(request, &options))).await;
+            // A client that does not read must not hold permits.
+            drop(permits);
+            for response in responses {
+                out.send(response?).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew(
+        &self,
+        request: Result<pb::LeaseKeepAliveRequest, Status>,
+        options: &CallOptions,
+    ) -> Result<pb::LeaseKeepAliveResponse, Status> {
+        let id = request.map_err(decoding::translate)?.id;
+        if self.logins.accounts().authorize(&options.principal, |_| false).is_err() {
+            let check = || {
+                Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), true).by(options.principal.clone())
+            };
+            retry_busy(|| self.bridge.call(check(), None, options.needs_leader).map_err(|error| error.refusal)).await?;
+        }
+        let attempt = || {
+            self.bridge
+                .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)), None, options.needs_leader)
+                .map_err(|error| error.refusal)
+        };
+        let (h, reply) = retry_busy(attempt).await?;
+        match reply.answer() {
+            Some(kv::Answer::LeaseKeepAlive { id, ttl }) => {
+                Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl })
+            }
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+/// Renewals of one stream that wait in the member at the same time.
+const BATCH_MAX: usize = 256;
+/// Renewals read ahead on all streams. Those of five members fill half of the leader's 10,000 places for waiting calls.
+pub(super) const READ_AHEAD_MAX: usize = 4 * BATCH_MAX;

@@ -1,0 +1,323 @@
+//! The etcd v3 API: its gRPC services and their JSON gateway, with etcd's codes and texts.
+
+mod auth;
+mod auto_compaction;
+mod buffers;
+mod calls;
+mod cluster;
+mod concurrency;
+mod convert;
+mod decoding;
+mod errors;
+mod extension;
+mod framing;
+pub mod fuzz;
+pub(crate) mod gateway;
+mod health;
+mod kv;
+mod large;
+mod lease;
+mod maintenance;
+mod port;
+mod router;
+mod streams;
+mod watch;
+mod watched;
+mod watches;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::Semaphore;
+use tonic::Request;
+use triune_listener::login::Logins;
+use triune_listener::{HostPort, Listeners};
+use triune_member::api::{Call, Header, Refusal, Reply};
+use triune_member::clock::boot_time;
+use triune_member::host::Host;
+use triune_member::store::Message;
+use triune_member::users::Principal;
+use triune_member::{Bridge, Handle};
+use triune_transport::Nanos;
+
+use self::watches::{WatchStream, Watches};
+use crate::pb::etcdserverpb as pb;
+use crate::store::compactor::Keep;
+use crate::store::{KvStore, Limits};
+pub use errors::{status, status_of};
+pub use extension::{Extension, is_reserved, key_of, spans_stores};
+pub use framing::{decode, unary};
+pub use maintenance::minor_version;
+pub use port::{GrpcMetrics, fuzz as port_fuzz, listen};
+pub use router::Router;
+pub use streams::{Responder, Responses, spawn as spawn_stream};
+
+/// The version reported in `Status`. Clients enable features according to it.
+pub const ETCD_VERSION: &str = "3.5.21";
+
+/// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
+pub const SETTING_HEADER: &str = "triune-setting";
+
+/// Adds the key-value store to `host`. If `history` is set, older revisions are compacted automatically.
+pub fn add_store(host: &mut Host, mut limits: Limits, history: Option<Keep>) -> Handle<KvStore> {
+    // The API limits these, and knows which connection has most.
+    (limits.streams_max, limits.scans_max) = (usize::MAX, usize::MAX);
+    if let Some(keep) = history {
+        host.spawn(auto_compaction::run(Arc::clone(host.bridge()), keep, boot_time));
+    }
+    host.add_store(limits)
+}
+
+/// Adds the key-value store with etcd's defaults to `host`, and serves it on `addr`.
+///
+/// For other settings, use [`add_store`], [`EtcdApi::new`] and [`listen`].
+///
+/// # Errors
+/// If the port cannot be bound.
+pub async fn serve(host: &mut Host, listeners: &Listeners, addr: SocketAddr) -> anyhow::Result<Handle<KvStore>> {
+    let (advertise, request_bytes_max) = (HostPort::advertising(addr)?, host.settings().request_bytes_max);
+    let config = EtcdConfig { request_bytes_max, peer_scheme: listeners.peer_scheme(), ..EtcdConfig::default() };
+    listen(host, listeners, addr, &EtcdApi::new(listeners.logins().clone(), config), Default::default()).await?;
+    host.client_urls = vec![format!("{}://{advertise}", listeners.scheme())];
+    Ok(add_store(host, Limits::default(), None))
+}
+
+/// The settings that the API itself needs.
+#[derive(Clone, Debug)]
+pub struct EtcdConfig {
+    /// The maximum encoded size of a request. Slightly larger ones are still read, to return etcd's error for them.
+    pub request_bytes_max: usize,
+    /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
+    pub shared_settings: Arc<[String]>,
+    /// `https` if the members use TLS with each other, else `http`.
+    pub peer_scheme: &'static str,
+}
+
+impl Default for EtcdConfig {
+    fn default() -> Self {
+        Self { request_bytes_max: 3 << 19, shared_settings: Arc::default(), peer_scheme: "http" }
+    }
+}
+
+/// One member's etcd API.
+#[derive(Clone, Debug)]
+pub struct EtcdApi {
+    bridge: Arc<Bridge>,
+    logins: Logins,
+    config: EtcdConfig,
+    /// One permit for each lease renewal that is read ahead, shared by all streams.
+    renewals_ahead: Arc<Semaphore>,
+    buffers: buffers::Buffers,
+    calls: calls::Calls,
+    encoder: Arc<large::Encoder>,
+    watches: Arc<Watches>,
+    extension: Option<Arc<dyn Extension>>,
+}
+
+impl EtcdApi {
+    /// Serves the member that `logins` belongs to. Create it before that member starts.
+    pub fn new(logins: Logins, config: EtcdConfig) -> Self {
+        let (bridge, watches) = (Arc::clone(logins.bridge()), Arc::new(Watches::default()));
+        bridge.observe(watches.clone());
+        Self {
+            buffers: buffers::Buffers::new(bridge.gauges()),
+            calls: calls::Calls::new(bridge.gauges()),
+            bridge,
+            logins,
+            config,
+            renewals_ahead: Arc::new(Semaphore::new(lease::READ_AHEAD_MAX)),
+            encoder: Arc::default(),
+            watches,
+            extension: None,
+        }
+    }
+
+    /// Adds the requests that concern other stores.
+    #[must_use]
+    pub fn with_extension(self, extension: Arc<dyn Extension>) -> Self {
+        Self { extension: Some(extension), ..self }
+    }
+
+    /// Returns the member's logins, and through them the member.
+    pub const fn logins(&self) -> &Logins {
+        &self.logins
+    }
+
+    /// All its services.
+    pub fn routes(&self) -> Router {
+        Router(Arc::new(self.clone()))
+    }
+
+    /// Calls the member with the options of a request, on behalf of its caller.
+    ///
+    /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
+    ///
+    /// # Errors
+    /// The member's refusal, as etcd would report it.
+    pub async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
+        let limit = options.within.map(|within| (Instant::now(), within));
+        let refusal = match self.call_member(options, call).await {
+            Ok(answer) => return Ok(answer),
+            Err(refusal) => refusal,
+        };
+        if refusal == Refusal::TimedOut && limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within) {
+            return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
+        }
+        Err(status_of(&refusal))
+    }
+
+    /// Like [`Self::ask`], for a call that a store answers with an `A`.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
+        let (header, reply) = self.ask(options, call).await?;
+        Ok((header, reply.answer().ok_or_else(mismatch)?))
+    }
+
+    fn extends(&self, path: &str) -> bool {
+        self.extension.as_ref().is_some_and(|extension| extension.methods().contains(&path))
+    }
+
+    fn open_watch(&self, needs_leader: bool) -> Result<WatchStream, Refusal> {
+        self.watches.open(&self.bridge, needs_leader)
+    }
+
+    /// A write to a key that has copies returns when they have been dropped.
+    async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), Refusal> {
+        let waits_for = match &self.extension {
+            Some(extension) => extension.needs_sync(&call)?.then_some(extension),
+            None => None,
+        };
+        let call = call.by(options.principal.clone());
+        let (header, reply) =
+            self.bridge.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;
+        if let Some(extension) = waits_for {
+            extension.sync(header.revision).await?;
+        }
+        Ok((header, reply))
+    }
+
+    /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
+    async fn ping(&self) -> Result<(), Refusal> {
+        let call = Call::MemberList { linearizable: false };
+        self.bridge.ask(call).await.map(drop)
+    }
+}
+
+/// The caller, the deadline and the leader requirement of a request.
+#[derive(Clone, Debug, Default)]
+pub struct CallOptions {
+    /// The default if the caller has not logged in.
+    pub principal: Principal,
+    within: Option<Nanos>,
+    needs_leader: bool,
+}
+
+impl CallOptions {
+    /// Reads them from the metadata of a request that the router has admitted.
+    pub fn of<T>(request: &Request<T>) -> Self {
+        let metadata = request.metadata();
+        Self {
+            principal: request.extensions().get().cloned().unwrap_or_default(),
+            within: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
+            needs_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
+        }
+    }
+}
+
+/// Reads gRPC's `TimeoutValue TimeoutUnit`.
+fn grpc_timeout(text: &str) -> Option<Nanos> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let value: u64 = if digits.len() <= 8 { digits.parse().ok()? } else { return None };
+    let nanos = match unit {
+        "H" => 3_600_000_000_000,
+        "M" => 60_000_000_000,
+        "S" => 1_000_000_000,
+        "m" => 1_000_000,
+        "u" => 1_000,
+        "n" => 1,
+        _ => return None,
+    };
+    Some(Nanos(value.saturating_mul(nanos)))
+}
+
+/// The reply has the wrong type for the call, which is a bug in Triune.
+pub fn mismatch() -> tonic::Status {
+    tonic::Status::internal("unexpected reply from the member")
+}
+
+const fn header(h: Header) -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader {
+        cluster_id: h.cluster_id,
+        member_id: h.member_id,
+        revision: h.revision,
+        raft_term: h.raft_term,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+    use triune_member::api::{self, Output};
+    use triune_member::{Port, PortError};
+
+    use super::*;
+    use crate::store as kv;
+
+    /// A member in which every call times out.
+    struct Stalled {
+        bridge: std::sync::Weak<Bridge>,
+        refusal: Refusal,
+    }
+
+    impl Port for Stalled {
+        fn request(&self, request: api::Request) -> Result<(), PortError> {
+            if let api::Request::Call { id, .. } = request {
+                let result = Err(self.refusal.clone());
+                self.bridge.upgrade().unwrap().deliver(Output::Reply { id, header: Header::default(), result });
+            }
+            Ok(())
+        }
+
+        fn request_wait(&self, request: api::Request) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    #[tokio::test]
+    async fn a_timeout_is_deadline_exceeded_for_a_write_that_was_never_proposed_and_at_the_clients_deadline() {
+        let put = || Call::write(kv::Op::Put(pb::PutRequest::default()));
+        for (call, refusal, within, code) in [
+            (put(), Refusal::NeverProposed, None, Code::DeadlineExceeded),
+            (put(), Refusal::TimedOut, Some(Nanos::MAX), Code::Unavailable),
+            (Call::read::<KvStore>(kv::Query::Leases, true), Refusal::TimedOut, None, Code::Unavailable),
+            (
+                Call::read::<KvStore>(kv::Query::Leases, true),
+                Refusal::TimedOut,
+                Some(Nanos::ZERO),
+                Code::DeadlineExceeded,
+            ),
+        ] {
+            let bridge = Arc::new(Bridge::default());
+            bridge.connect(Box::new(Stalled { bridge: Arc::downgrade(&bridge), refusal }));
+            let etcd = EtcdApi::new(Logins::new(bridge, Default::default()), EtcdConfig::default());
+            assert_eq!(
+                etcd.ask(&CallOptions { within, ..CallOptions::default() }, call).await.unwrap_err().code(),
+                code
+            );
+        }
+    }
+
+    #[test]
+    fn a_grpc_timeout_is_read_in_every_unit_and_nothing_else() {
+        assert_eq!(grpc_timeout("5S"), Some(Nanos::from_secs(5)));
+        assert_eq!(grpc_timeout("250m"), Some(Nanos::from_millis(250)));
+        assert_eq!(grpc_timeout("1H"), Some(Nanos::from_secs(3_600)));
+        assert_eq!(grpc_timeout("99999999H"), Some(Nanos(u64::MAX)));
+        for bad in ["", "S", "5", "5X", "-5S", "999999999S", "5é"] {
+            assert_eq!(grpc_timeout(bad), None, "{bad}");
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! etcd's HTTP health checks on the client port: `/health`, `/livez` and `/readyz`.
+//!
+//! Paths, parameters, status codes and bodies are those of etcd 3.7, because the probes of kubeadm and of load
+//! balancers are written for them.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use axum::routing::{MethodRouter, get};
+use bytes::Bytes;
+use triune_consensus::Role;
+use triune_member::Bridge;
+use triune_member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
+
+use super::pages::json;
+use crate::api::status_of;
+use crate::mvcc::RangeOp;
+use crate::store as kv;
+
+/// The three endpoints, and below `/livez` and `/readyz` a path for each check.
+pub(super) fn routes(bridge: Arc<Bridge>) -> Router {
+    let mut router = Router::new().route("/health", get(health));
+    for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
+        router = router.route(path, endpoint(checks, true));
+        for check in checks {
+            router = router.route(&format!("{path}/{}", check.name()), endpoint(std::slice::from_ref(check), false));
+        }
+    }
+    router.with_state(bridge)
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+impl Check {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+
+    async fn run(self, bridge: &Bridge) -> Result<(), String> {
+        let fail_if = |failed, reason: &str| if failed { Err(reason.to_owned()) } else { Ok(()) };
+        match self {
+            Self::DataCorruption => {
+                let corrupt = status(bridge).await?.alarms.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt);
+                fail_if(corrupt, "alarm activated: CORRUPT")
+            }
+            // Restarting a member in a long entry would only make it apply that entry again.
+            Self::SerializableRead => tokio::select! {
+                result = read(bridge, true) => result,
+                () = is_applying(bridge) => Ok(()),
+            },
+            Self::LinearizableRead => {
+                read(bridge, false).await?;
+                bridge.lagging_group().map_or(Ok(()), |group| Err(format!("catching up in group {}", group.0)))
+            }
+            Self::NonLearner => fail_if(status(bridge).await?.role == Role::Learner, "not supported for learner"),
+        }
+    }
+}
+
+/// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.
+fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<Bridge>> {
+    get(move |State(bridge): State<Arc<Bridge>>, uri: Uri| async move {
+        let (mut report, mut failed) = (String::new(), false);
+        for check in checks {
+            let name = check.name();
+            if excludable && is_excluded(&uri, name) {
+                continue;
+            }
+            let outcome = check.run(&bridge).await;
+            failed |= outcome.is_err();
+            let _ = match outcome {
+                Ok(()) => writeln!(report, "[+]{name} ok"),
+                Err(reason) => writeln!(report, "[-]{name} failed: {reason}"),
+            };
+        }
+        if failed {
+            tracing::warn!(path = uri.path(), report, "health check failed");
+            return (StatusCode::SERVICE_UNAVAILABLE, report + "\n");
+        }
+        if parameter(&uri, "verbose").next().is_none() {
+            report.clear();
+        }
+        (StatusCode::OK, report + "ok\n")
+    })
+}
+
+async fn health(State(bridge): State<Arc<Bridge>>, uri: Uri) -> Response {
+    match check_health(&bridge, &uri).await {
+        Ok(()) => json(StatusCode::OK, r#"{"health":"true","reason":""}"#.to_owned()),
+        Err(reason) => {
+            tracing::warn!(path = uri.path(), reason, "health check failed");
+            let body = serde_json::json!({ "health": "false", "reason": reason });
+            json(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
+        }
+    }
+}
+
+async fn check_health(bridge: &Bridge, uri: &Uri) -> Result<(), String> {
+    let serializable = parameter(uri, "serializable").next() == Some("true");
+    let range_error = |error| format!("RANGE ERROR:{error}");
+    let status = status(bridge).await.map_err(range_error)?;
+    if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
+        return Err(format!("ALARM {}", alarm.name()));
+    }
+    if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
+        return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
+    }
+    if !serializable && !status.has_leader {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    read(bridge, serializable).await.map_err(range_error)
+}
+
+async fn status(bridge: &Bridge) -> Result<Box<Status>, String> {
+    match ask(bridge, Call::Status).await? {
+        Reply::Status(status) => Ok(status),
+        _ => Err("unexpected reply to a status request".to_owned()),
+    }
+}
+
+async fn read(bridge: &Bridge, serializable: bool) -> Result<(), String> {
+    let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
+    ask(bridge, Call::read::<kv::KvStore>(kv::Query::Range(op), !serializable)).await.map(drop)
+}
+
+/// Returns once the member reports that it is busy with a long entry.
+async fn is_applying(bridge: &Bridge) {
+    loop {
+        tokio::time::sleep(APPLYING_POLL).await;
+        if ask(bridge, Call::IsApplying).await.is_ok() {
+            return;
+        }
+    }
+}
+
+async fn ask(bridge: &Bridge, call: Call) -> Result<Reply, String> {
+    // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
+    let refusal = match tokio::time::timeout(WITHIN, bridge.call(call, Some(WITHIN.into()), false)).await {
+        Ok(Ok((_, reply))) => return Ok(reply),
+        Ok(Err(error)) => error.refusal,
+        Err(_) => Refusal::TimedOut,
+    };
+    Err(status_of(&refusal).message().to_owned())
+}
+
+fn is_excluded(uri: &Uri, name: &str) -> bool {
+    parameter(uri, "exclude").any(|value| value == name)
+}
+
+/// The values of a query parameter. They are not percent-decoded: no known name or value needs escaping.
+fn parameter<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value)
+}
+
+/// Liveness does not depend on other members: restarting this one does not bring back a quorum.
+const LIVE: &[Check] = &[Check::SerializableRead];
+const READY: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+const APPLYING_POLL: Duration = Duration::from_millis(50);
+/// How long one check may take.
+const WITHIN: Duration = Duration::from_secs(5);

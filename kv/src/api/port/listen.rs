@@ -1,0 +1,194 @@
+//! Serves HTTP on the etcd port.
+//!
+//! 1. Every request carries its connection's `Arc<Client>` as an extension.
+//! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
+//! 3. While authentication is enabled, so is a connection to the etcd port without a login after [`LOGIN_TIMEOUT`].
+//! 4. After the stop signal no connection is accepted. Running requests may finish until the owner drops the task.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use triune_listener::http::{HANDSHAKE_TIMEOUT, WithClient};
+use triune_listener::{Acceptor, Client, Place};
+use triune_member::users::Accounts;
+use triune_member::{ClientStream, Presence};
+
+use super::authority::AuthorityRewriter;
+use super::connection;
+use super::metrics::Measured;
+use super::pages::Routes;
+
+/// As on the Redis and Kafka ports. Running calls get as long again, and the client can connect again.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// HTTP/2's preface and the header of the settings that follow it.
+const FIRST_BYTES: usize = 24 + 9;
+/// The size of a read while the rewriter is active.
+const PIECE_BYTES: usize = 4 << 10;
+
+/// Serves gRPC and HTTP/1 pages. After `stop`, returns when the last request has ended.
+pub(super) async fn serve_grpc(
+    acceptor: Acceptor,
+    routes: Measured<Routes>,
+    accounts: watch::Receiver<Arc<Accounts>>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let closing = stop.clone();
+    let serve = move |stream, client: Client| {
+        let place = client.place.clone();
+        async move {
+            let end = async {
+                tokio::select! {
+                    _ = stop.wait_for(|stop| *stop) => {}
+                    () = login_overdue(&place, &accounts) => {}
+                }
+            };
+            // A graceful end waits for open calls, which the client may never finish.
+            let abort = async {
+                login_overdue(&place, &accounts).await;
+                login_overdue(&place, &accounts).await;
+            };
+            let serving = connection::serve(ClientSocket::new(stream), WithClient(routes, Arc::new(client)), end);
+            tokio::select! {
+                () = Presence::current().cancelling_in_band().scope(serving) => {}
+                () = abort => {}
+            }
+        }
+    };
+    acceptor.serve(closing, serve).await;
+}
+
+async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>) {
+    while !place.has_logged_in() {
+        sleep(LOGIN_TIMEOUT).await;
+        if !place.has_logged_in() && accounts.borrow().is_enabled() {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
+/// A client's socket, with the handshake timeout and the repair of `:authority`.
+struct ClientSocket {
+    stream: ClientStream,
+    /// Bytes that must still arrive before the deadline.
+    missing_bytes: usize,
+    deadline: Pin<Box<Sleep>>,
+    rewriter: AuthorityRewriter,
+    /// Output of the rewriter that has not been read yet.
+    ahead: BytesMut,
+}
+
+impl ClientSocket {
+    fn new(stream: ClientStream) -> Self {
+        let deadline = Box::pin(sleep_until(Instant::now() + HANDSHAKE_TIMEOUT));
+        Self {
+            stream,
+            missing_bytes: FIRST_BYTES,
+            deadline,
+            rewriter: AuthorityRewriter::default(),
+            ahead: BytesMut::new(),
+        }
+    }
+
+    /// Reads until the rewriter produces output or the stream ends.
+    fn poll_rewritten(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        while self.ahead.is_empty() {
+            let mut piece = [0; PIECE_BYTES];
+            let mut piece = ReadBuf::new(&mut piece);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut piece))?;
+            if piece.filled().is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            self.rewriter.push(piece.filled(), &mut self.ahead);
+        }
+        let taken = self.ahead.len().min(buf.remaining());
+        buf.put_slice(&self.ahead.split_to(taken));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for ClientSocket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        if self.missing_bytes > 0 && self.deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "handshake timed out")));
+        }
+        if self.rewriter.is_off() && self.ahead.is_empty() {
+            ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        } else {
+            ready!(self.poll_rewritten(cx, buf))?;
+        }
+        self.missing_bytes = self.missing_bytes.saturating_sub(buf.filled().len() - before);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientSocket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    async fn connect(listener: &TcpListener) -> (TcpStream, TcpStream) {
+        let addr = listener.local_addr().unwrap();
+        let (client, server) = tokio::join!(TcpStream::connect(addr), listener.accept());
+        (client.unwrap(), server.unwrap().0)
+    }
+
+    /// The clock is virtual and advances when all tasks are idle.
+    #[tokio::test(start_paused = true)]
+    async fn only_an_incomplete_handshake_times_out() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (text, ended) in [(&b"P"[..], true), (&[7; FIRST_BYTES][..], false)] {
+            let (mut client, server) = connect(&listener).await;
+            let mut etcd = ClientSocket::new(ClientStream::new(server.into()).0);
+            client.write_all(text).await.unwrap();
+            // Ask for one byte more than was sent, so that the read waits.
+            let mut received = vec![0; text.len() + 1];
+            let more = tokio::time::timeout(HANDSHAKE_TIMEOUT * 3, etcd.read_exact(&mut received)).await;
+            assert_eq!(more.is_ok_and(|read| read.is_err()), ended, "{} bytes", text.len());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_connection_without_a_required_login_is_overdue() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let mut acceptor = Acceptor::new(listener, triune_listener::Connections::new(9).limit(9, b""), None);
+        for (is_required, logs_in) in [(false, false), (true, true), (true, false)] {
+            let accounts =
+                watch::Sender::new(Arc::new(Accounts::new(is_required, 1, Vec::new(), Vec::new()))).subscribe();
+            let _client = TcpStream::connect(addr).await.unwrap();
+            let check = async |_, client: Client| {
+                if logs_in {
+                    client.place.log_in();
+                }
+                let overdue = tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(&client.place, &accounts));
+                assert_eq!(overdue.await.is_ok(), is_required && !logs_in);
+            };
+            acceptor.accept().await.serve(check).await;
+        }
+    }
+}

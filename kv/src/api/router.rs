@@ -1,0 +1,279 @@
+//! Dispatches a gRPC request to its handler.
+//!
+//! The handlers implement the service traits from `proto/generate`. This table replaces tonic's servers, which
+//! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::codegen::{BoxFuture, Service};
+use triune_listener::http::{Audience, remote_ip};
+use triune_listener::login::{Guest, Logins};
+use triune_member::api::Refusal;
+
+use super::decoding::translate;
+use super::framing::{Incoming, decode, streaming, unary};
+use super::{CallOptions, EtcdApi, concurrency, gateway, status};
+use crate::pb::etcdserverpb::cluster_server::Cluster as _;
+use crate::pb::etcdserverpb::kv_server::Kv as _;
+use crate::pb::etcdserverpb::lease_server::Lease as _;
+use crate::pb::etcdserverpb::maintenance_server::Maintenance as _;
+use crate::pb::etcdserverpb::watch_server::Watch;
+use crate::pb::health::health_server::Health;
+use crate::pb::v3electionpb::election_server::Election as _;
+use crate::pb::v3lockpb::lock_server::Lock as _;
+
+/// All gRPC services of an API as one HTTP service.
+#[derive(Clone, Debug)]
+pub struct Router(pub(super) Arc<EtcdApi>);
+
+impl Service<Request<Body>> for Router {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let etcd = Arc::clone(&self.0);
+        let (head, body) = request.into_parts();
+        let message_bytes_max = etcd.config.request_bytes_max + SLACK_BYTES;
+        let incoming = Incoming { headers: head.headers, extensions: head.extensions, body, message_bytes_max };
+        Box::pin(async move {
+            let result = serve(&etcd, head.uri.path(), incoming).await;
+            Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
+        })
+    }
+}
+
+/// Adds the caller to the request's extensions: a `Principal`, or else a `Guest` and the reason why its login failed.
+async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> Result<Option<Arc<Guest>>, Refusal> {
+    match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
+        Ok(Some(principal)) => {
+            incoming.extensions.insert(principal);
+            return Ok(None);
+        }
+        Ok(None) if audience != Audience::Anyone || !logins.accounts().is_enabled() => return Ok(None),
+        Err(error) if audience != Audience::Anyone => {
+            if let Some(_guest) = logins.admit_guest(remote_ip(&incoming.extensions)) {
+                Box::pin(incoming.discard()).await;
+            }
+            return Err(error.into());
+        }
+        Ok(None) => {}
+        Err(error) => _ = incoming.extensions.insert(error),
+    }
+    let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(Refusal::Busy)?);
+    incoming.extensions.insert(Arc::clone(&guest));
+    incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
+    Ok(Some(guest))
+}
+
+async fn serve(etcd: &EtcdApi, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
+    let (owner, audience) = (incoming.owner(), audience_of(path));
+    let _guest = admit(&etcd.logins, audience, &mut incoming).await.map_err(status)?;
+    let call = etcd.calls.admit(owner, path)?;
+    let mut response = dispatch(etcd, path, audience, incoming).await?;
+    if let Some(call) = call {
+        call.until_end_of(response.body_mut());
+    }
+    etcd.buffers.hold(owner, response.body_mut())?;
+    Ok(response)
+}
+
+async fn dispatch(
+    etcd: &EtcdApi,
+    path: &str,
+    audience: Audience,
+    mut incoming: Incoming,
+) -> Result<Response<Body>, Status> {
+    let logins = &etcd.logins;
+    gateway::translate_body(&mut incoming);
+    let request = match path {
+        "/etcdserverpb.Watch/Watch" => return Watch::watch(etcd, incoming.stream()?).await.map(streaming),
+        "/etcdserverpb.Lease/LeaseKeepAlive" => return etcd.lease_keep_alive(incoming.stream()?).await.map(streaming),
+        _ => incoming.message(&etcd.buffers).await?,
+    };
+    // A client can delay its message until after a revocation. The member repeats the check only for keys and leases.
+    if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
+        logins
+            .accounts()
+            .authorize(&CallOptions::of(&request).principal, |_| audience == Audience::Users)
+            .map_err(status)?;
+    }
+    if let Some(method) = path.strip_prefix("/etcdserverpb.Auth/") {
+        return Box::pin(etcd.auth(method, request)).await;
+    }
+    match path {
+        "/etcdserverpb.KV/Range" => etcd.range(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/RangeStream" => etcd.range_stream(decode(request)?).await.map(streaming),
+        "/etcdserverpb.KV/Put" => etcd.put(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/DeleteRange" => etcd.delete_range(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/Txn" => etcd.txn(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.KV/Compact" => etcd.compact(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseGrant" => etcd.lease_grant(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseRevoke" => etcd.lease_revoke(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseTimeToLive" => etcd.lease_time_to_live(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Lease/LeaseLeases" => etcd.lease_leases(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberAdd" => etcd.member_add(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberRemove" => etcd.member_remove(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberUpdate" => etcd.member_update(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberList" => etcd.member_list(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Cluster/MemberPromote" => etcd.member_promote(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Alarm" => etcd.alarm(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Status" => etcd.status(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Defragment" => etcd.defragment(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Hash" => etcd.hash(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/HashKV" => etcd.hash_kv(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Snapshot" => etcd.snapshot(decode(request)?).await.map(streaming),
+        "/etcdserverpb.Maintenance/MoveLeader" => etcd.move_leader(decode(request)?).await.and_then(unary),
+        "/etcdserverpb.Maintenance/Downgrade" => etcd.downgrade(decode(request)?).await.and_then(unary),
+        "/v3lockpb.Lock/Lock" => etcd.lock(decode(request)?).await.and_then(unary),
+        "/v3lockpb.Lock/Unlock" => etcd.unlock(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Campaign" => etcd.campaign(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Proclaim" => etcd.proclaim(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Leader" => etcd.leader(decode(request)?).await.and_then(unary),
+        "/v3electionpb.Election/Observe" => etcd.observe(decode(request)?).await.map(streaming),
+        "/v3electionpb.Election/Resign" => etcd.resign(decode(request)?).await.and_then(unary),
+        "/grpc.health.v1.Health/Check" => etcd.check(decode(request)?).await.and_then(unary),
+        "/grpc.health.v1.Health/Watch" => Health::watch(etcd, decode(request)?).await.map(streaming),
+        _ => match etcd.extension.as_ref().filter(|_| etcd.extends(path)) {
+            Some(extension) => extension.call(etcd, path, request).await,
+            None => Err(Status::unimplemented(format!("unknown method {path}"))),
+        },
+    }
+}
+
+/// The same as in etcd 3.7. A method that is not listed needs the role `root`.
+fn audience_of(path: &str) -> Audience {
+    match path.rsplit_once('/').unwrap_or_default() {
+        ("/etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn")
+        | ("/etcdserverpb.Lease" | "/v3lockpb.Lock" | "/v3electionpb.Election", _)
+        | ("/etcdserverpb.Cluster", "MemberList")
+        | ("/etcdserverpb.Maintenance", "Status" | "Alarm")
+        | ("/etcdserverpb.Auth", "UserGet" | "RoleGet") => Audience::Users,
+        ("/etcdserverpb.Watch" | "/grpc.health.v1.Health", _)
+        | ("/etcdserverpb.Auth", "Authenticate" | "AuthStatus") => Audience::Anyone,
+        _ => Audience::Root,
+    }
+}
+
+/// The largest message from a client that has to log in first.
+const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
+/// As in etcd, gRPC accepts this much more than the request limit, and the member rejects what lies in between.
+const SLACK_BYTES: usize = 512 << 10;
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use tonic::Code;
+
+    use super::*;
+    use crate::api::EtcdConfig;
+    use crate::pb::METHODS;
+
+    /// Returns the status of a call that fails before its first response. The body arrives in frames of `frame_bytes`.
+    async fn failure(path: &str, encoding: &str, body: &'static [u8], frame_bytes: usize) -> Option<Status> {
+        let frames = body.chunks(frame_bytes).map(|frame| Ok::<_, Infallible>(Bytes::from_static(frame)));
+        let body = if frame_bytes >= body.len() {
+            axum::body::Body::from(body)
+        } else {
+            axum::body::Body::from_stream(futures_util::stream::iter(frames))
+        };
+        let request = Request::post(path).header("grpc-encoding", encoding).body(Body::new(body)).unwrap();
+        let response = EtcdApi::new(Logins::new(Arc::default(), Default::default()), EtcdConfig::default())
+            .routes()
+            .call(request)
+            .await
+            .unwrap();
+        Status::from_header_map(response.headers())
+    }
+
+    #[tokio::test]
+    async fn every_method_of_the_proto_files_has_a_handler() {
+        let is_unknown = async |path| {
+            failure(path, "identity", &[0; 5], 5)
+                .await
+                .is_some_and(|status| status.message().contains("unknown method"))
+        };
+        for (path, _) in METHODS {
+            assert!(!is_unknown(*path).await, "{path}");
+        }
+        assert!(is_unknown("/etcdserverpb.KV/Other").await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unfinished_requests_are_limited_and_time_out() {
+        use futures_util::{StreamExt as _, future, stream};
+        let mut router = EtcdApi::new(Logins::new(Arc::default(), Default::default()), EtcdConfig::default()).routes();
+        let calls = (0..300).map(|_| {
+            let frames = stream::iter([Ok::<_, Infallible>(Bytes::from_static(&[0]))]).chain(stream::pending());
+            router.call(
+                Request::post("/etcdserverpb.KV/Put").body(Body::new(axum::body::Body::from_stream(frames))).unwrap(),
+            )
+        });
+        let responses = future::join_all(calls).await.into_iter().flatten();
+        let mut codes: Vec<_> =
+            responses.map(|response| Status::from_header_map(response.headers()).unwrap().code()).collect();
+        codes.dedup();
+        assert_eq!(codes, [Code::DeadlineExceeded, Code::ResourceExhausted]);
+    }
+
+    #[tokio::test]
+    async fn a_starting_member_sends_clients_elsewhere_and_limits_anonymous_streams() {
+        let settings =
+            triune_listener::login::AuthSettings { root_password: Some(Default::default()), ..Default::default() };
+        let mut router = EtcdApi::new(Logins::new(Arc::default(), settings), EtcdConfig::default()).routes();
+        let mut call = async |path| {
+            router
+                .call(Request::post(path).body(Body::new(axum::body::Body::from(&[0; 5][..]))).unwrap())
+                .await
+                .unwrap()
+        };
+        let code = |response: &Response<Body>| Status::from_header_map(response.headers()).map(|status| status.code());
+        for path in ["/etcdserverpb.KV/Put", "/etcdserverpb.Auth/Authenticate", "/etcdserverpb.Watch/Watch"] {
+            assert_eq!(code(&call(path).await), Some(Code::Unavailable), "{path}");
+        }
+        let mut open = Vec::new();
+        for _ in 0..1_001 {
+            open.push(call("/grpc.health.v1.Health/Watch").await);
+        }
+        assert_eq!(open.iter().filter_map(code).collect::<Vec<_>>(), [Code::ResourceExhausted]);
+        open.clear();
+        assert_eq!(code(&call("/grpc.health.v1.Health/Watch").await), None);
+
+        let (read, was_read) = std::sync::mpsc::channel();
+        let body = futures_util::stream::once(async move { read.send(()).map(|()| Bytes::new()) });
+        let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(axum::body::Body::from_stream(body)));
+        router.call(request.unwrap()).await.unwrap();
+        was_read.try_recv().expect("a refused request is read to its end");
+    }
+
+    #[tokio::test]
+    async fn the_status_of_a_request_does_not_depend_on_its_frames() {
+        // A health check for the service "x" is `NotFound`, which shows that the message was decoded.
+        let cases: [(&str, &[u8], Code); 9] = [
+            ("identity", b"\0\0\0\0\x03\x0a\x01x", Code::NotFound),
+            ("gzip", b"\0\0\0\0\x03\x0a\x01x", Code::NotFound),
+            ("snappy", b"\0\0\0\0\x03\x0a\x01x", Code::Unimplemented),
+            ("identity", b"\x01\0\0\0\x03\x0a\x01x", Code::Internal),
+            ("identity", b"\0\0\0\0\x04\x0a\x01x", Code::Internal),
+            ("identity", b"\0\0\0\0\x03\x0a\x02x", Code::Internal),
+            ("identity", b"\0\0\0\0\x03\x0a\x01x\0", Code::Internal),
+            ("identity", b"\0\x01\0\0\0", Code::ResourceExhausted),
+            ("identity", b"", Code::Internal),
+        ];
+        for (encoding, body, code) in cases {
+            for frame_bytes in 1..10 {
+                let status = failure("/grpc.health.v1.Health/Check", encoding, body, frame_bytes).await.unwrap();
+                assert_eq!(status.code(), code, "{encoding}, {body:?} in frames of {frame_bytes}: {status}");
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The Watch service: one task for each stream relays the client's requests and the member's responses.
+//!
+//! 1. The member sends responses against a credit, which the task returns when gRPC has taken them. A slow client
+//!    therefore delays only itself.
+//! 2. At most [`REQUESTS_AHEAD`] of a client's requests on one stream wait in the member's inbox.
+//! 3. Watches continue after the client closes its sending side, until the call is cancelled.
+//! 4. A stream ends when its user loses the right to any of its ranges, before any later event. etcd keeps it open.
+
+use std::future::ready;
+
+use tonic::{Request, Response, Status, Streaming};
+use triune_member::api::{AuthError, Header, Refusal};
+
+use super::errors::status_of;
+use super::streams::{self, Responder, Responses, retry_busy};
+use super::watched::Watched;
+use super::watches::{WatchItem, WatchStream};
+use super::{CallOptions, EtcdApi, convert, decoding, header, status};
+use crate::mvcc;
+use crate::pb::etcdserverpb as pb;
+use crate::store::WatchRequest;
+
+/// Responses handed to the gRPC stream and not yet taken by it.
+const RESPONSES_AHEAD: usize = 32;
+/// Requests after which a stream waits for the member to catch up. Few enough for a short turn.
+const REQUESTS_AHEAD: u64 = 64;
+
+#[tonic::async_trait]
+impl pb::watch_server::Watch for EtcdApi {
+    type WatchStream = Responses<pb::WatchResponse>;
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let CallOptions { principal, needs_leader, .. } = CallOptions::of(&request);
+        let (logins, watched) = (&self.logins, Watched::new(principal));
+        if watched.check_all(&logins.accounts()).is_err()
+            && let Err(error) = watched.check_all(&*logins.catch_up().await)
+        {
+            let (_, extensions, requests) = request.into_parts();
+            return match logins.if_ready(extensions.get().copied().unwrap_or(error)) {
+                AuthError::NotReady => Err(status(AuthError::NotReady)),
+                error => Ok(streams::holding(extensions, streams::spawn(1, |out| refuse(requests, error, out)))),
+            };
+        }
+        let stream = retry_busy(|| ready(self.open_watch(needs_leader))).await?;
+        Ok(Response::new(streams::spawn(RESPONSES_AHEAD, |out| {
+            run(self.clone(), stream, watched, request.into_inner(), out)
+        })))
+    }
+}
+
+/// Serves a client without a valid login. As in etcd, it learns the reason when it creates a watch.
+async fn refuse(
+    mut requests: Streaming<pb::WatchRequest>,
+    error: AuthError,
+    out: Responder<pb::WatchResponse>,
+) -> Result<(), Status> {
+    while let Some(request) = requests.message().await.map_err(decoding::translate)? {
+        let Some(WatchRequest::Create(_)) = decode(request) else { return Err(status(error)) };
+        out.send(refusal(error)).await?;
+    }
+    Ok(())
+}
+
+/// Relays in both directions until the stream fails.
+async fn run(
+    etcd: EtcdApi,
+    mut stream: WatchStream,
+    mut watched: Watched,
+    mut requests: Streaming<pb::WatchRequest>,
+    out: Responder<pb::WatchResponse>,
+) -> Result<(), Status> {
+    let (mut half_closed, mut forwarded) = (false, 0_u64);
+    let mut accounts = etcd.logins.subscribe();
+    accounts.mark_changed();
+    loop {
+        // All branches are cancel safe: a message is taken whole or not at all.
+        tokio::select! {
+            _ = accounts.changed() => watched.check_all(&etcd.logins.accounts()).map_err(status)?,
+            request = requests.message(), if !half_closed => {
+                let request = request.map_err(decoding::translate)?;
+                half_closed = request.is_none();
+                let Some(request) = request.and_then(decode) else { continue };
+                if let WatchRequest::Create(create) = &request && !admit(&etcd, &mut watched, create).await {
+                    send_refusals(&mut watched, &out).await?;
+                    continue;
+                }
+                retry_busy(|| ready(stream.send(request.clone()))).await?;
+                forwarded += 1;
+                // Counting responses would not work, because some requests have none.
+                if forwarded.is_multiple_of(REQUESTS_AHEAD) {
+                    // Any answer will do. A member that stops ends the stream itself.
+                    let _caught_up = retry_busy(|| etcd.ping()).await;
+                    // Lets the runtime poll its sockets, so that a burst does not delay other clients.
+                    tokio::task::yield_now().await;
+                }
+            }
+            item = stream.next() => match item.unwrap_or(WatchItem::End(Refusal::Stopped)) {
+                WatchItem::Responses { header: h, responses, bytes } => {
+                    // The member publishes a change of the table before the events that follow it.
+                    if accounts.borrow_and_update().has_changed() {
+                        watched.check_all(&etcd.logins.accounts()).map_err(status)?;
+                    }
+                    for response in responses {
+                        watched.on_response(&response);
+                        out.send(encode(h, response)).await?;
+                        send_refusals(&mut watched, &out).await?;
+                    }
+                    stream.taken(bytes).await;
+                }
+                WatchItem::End(refusal) => return Err(status_of(&refusal)),
+            },
+        }
+    }
+}
+
+/// Returns whether the user may create this watch.
+async fn admit(etcd: &EtcdApi, watched: &mut Watched, create: &mvcc::WatchCreate) -> bool {
+    let mut verdict = watched.check(&etcd.logins.accounts(), create);
+    if verdict.is_err() {
+        verdict = watched.check(&*etcd.logins.catch_up().await, create);
+    }
+    watched.on_request(create, verdict);
+    verdict.is_ok()
+}
+
+async fn send_refusals(watched: &mut Watched, out: &Responder<pb::WatchResponse>) -> Result<(), Status> {
+    while let Some(error) = watched.next_refusal() {
+        out.send(refusal(error)).await?;
+    }
+    Ok(())
+}
+
+/// The reason is the text of a Go gRPC error, which etcd's clients compare.
+fn refusal(error: AuthError) -> pb::WatchResponse {
+    let status = status(error);
+    pb::WatchResponse {
+        header: header(Header::default()),
+        watch_id: -1,
+        created: true,
+        canceled: true,
+        cancel_reason: format!("rpc error: code = {:?} desc = {}", status.code(), status.message()),
+        ..pb::WatchResponse::default()
+    }
+}
+
+/// Returns `None` for an unknown kind of request, which etcd ignores too.
+fn decode(request: pb::WatchRequest) -> Option<WatchRequest> {
+    use pb::watch_create_request::FilterType;
+    use pb::watch_request::RequestUnion;
+    match request.request_union {
+        Some(RequestUnion::CreateRequest(r)) => {
+            let filtered = |kind: FilterType| r.filters.contains(&i32::from(kind));
+            Some(WatchRequest::Create(mvcc::WatchCreate {
+                no_put: filtered(FilterType::Noput),
+                no_delete: filtered(FilterType::Nodelete),
+                key: r.key,
+                range_end: r.range_end,
+                start_revision: r.start_revision,
+                prev_kv: r.prev_kv,
+                progress_notify: r.progress_notify,
+                fragment: r.fragment,
+                watch_id: r.watch_id,
+            }))
+        }
+        Some(RequestUnion::CancelRequest(r)) => Some(WatchRequest::Cancel { watch_id: r.watch_id }),
+        Some(RequestUnion::ProgressRequest(_)) => Some(WatchRequest::Progress),
+        None => None,
+    }
+}
+
+fn encode(h: Header, response: mvcc::WatchResponse) -> pb::WatchResponse {
+    let cancel_reason = match response.canceled {
+        None | Some(mvcc::CancelReason::Requested) => String::new(),
+        Some(mvcc::CancelReason::Compacted) => "etcdserver: mvcc: required revision has been compacted".to_owned(),
+        Some(mvcc::CancelReason::NoLeader) => "etcdserver: no leader".to_owned(),
+        Some(reason) => reason.to_string(),
+    };
+    pb::WatchResponse {
+        header: header(Header { revision: response.revision, ..h }),
+        watch_id: response.watch_id,
+        created: response.created,
+        canceled: response.canceled.is_some(),
+        compact_revision: response.compact_revision,
+        cancel_reason,
+        fragment: response.fragment,
+        events: response.events.iter().map(convert::event).collect(),
+    }
+}

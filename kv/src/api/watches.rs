@@ -1,0 +1,187 @@
+//! Connects the tasks of watch streams to the store.
+//!
+//! 1. The responses of a stream arrive in order. The bytes on their way are bounded by the store's credit.
+//! 2. Returned credit and closures are retried while the member is busy. Otherwise a stream would stall or leak.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use triune_member::api::{Header, Output, Refusal};
+use triune_member::{Bridge, Observer};
+
+use crate::mvcc;
+use crate::store::{self, Event, KvStore, StreamId, WatchRequest};
+
+/// What a watch stream's task receives.
+#[derive(Debug)]
+pub(super) enum WatchItem {
+    /// Write these, then give the bytes back with [`WatchStream::taken`].
+    Responses {
+        /// The header of all these responses.
+        header: Header,
+        /// Must be sent in this order.
+        responses: Vec<mvcc::WatchResponse>,
+        /// The credit that these responses consumed.
+        bytes: usize,
+    },
+    /// The stream ends with this error.
+    End(Refusal),
+}
+
+/// The open streams of one port.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    streams: Mutex<HashMap<StreamId, mpsc::UnboundedSender<WatchItem>>>,
+}
+
+impl Watches {
+    pub(super) fn open(self: &Arc<Self>, bridge: &Arc<Bridge>, needs_leader: bool) -> Result<WatchStream, Refusal> {
+        // A member may have several ports, and their streams must not share an id.
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
+        // Bounded by the store's credit per stream, not by the channel.
+        let (sender, items) = mpsc::unbounded_channel();
+        self.streams.lock().insert(id, sender);
+        let stream = WatchStream { watches: Arc::clone(self), bridge: Arc::clone(bridge), id, items };
+        match stream.send(WatchRequest::Open { needs_leader }) {
+            // Before the member runs, a stream ends as it does without a leader.
+            Err(Refusal::NoLeader) => self.push(id, WatchItem::End(Refusal::NoLeader)),
+            result => result?,
+        }
+        Ok(stream)
+    }
+
+    fn push(&self, stream: StreamId, item: WatchItem) {
+        if let Some(sender) = self.streams.lock().get(&stream) {
+            let _ = sender.send(item);
+        }
+    }
+}
+
+impl Observer for Watches {
+    fn observe(&self, output: Output) -> Option<Output> {
+        let is_ours = |event: Option<&Event>| match event {
+            Some(Event::Responses { stream, .. } | Event::End { stream, .. }) => {
+                self.streams.lock().contains_key(stream)
+            }
+            _ => false,
+        };
+        match output {
+            Output::Store { header, event, .. } if is_ours(event.get::<KvStore>()) => match event.take::<KvStore>()? {
+                Event::Responses { stream, responses, bytes } => {
+                    self.push(stream, WatchItem::Responses { header, responses, bytes })
+                }
+                Event::End { stream, refusal } => self.push(stream, WatchItem::End(refusal)),
+                Event::Changed { .. } | Event::AnyChanged => {}
+            },
+            other => return Some(other),
+        }
+        None
+    }
+
+    fn closed(&self) {
+        self.streams.lock().clear();
+    }
+}
+
+/// One watch stream of a client. Dropping it ends its watches.
+#[derive(Debug)]
+pub(super) struct WatchStream {
+    watches: Arc<Watches>,
+    bridge: Arc<Bridge>,
+    id: StreamId,
+    items: mpsc::UnboundedReceiver<WatchItem>,
+}
+
+impl WatchStream {
+    pub(super) fn send(&self, request: WatchRequest) -> Result<(), Refusal> {
+        self.bridge.request(store::watch(self.id, request))
+    }
+
+    /// The next item; `None` when the member has ended. It is cancel safe.
+    pub(super) async fn next(&mut self) -> Option<WatchItem> {
+        self.items.recv().await
+    }
+
+    /// Gives back the bytes of an item that was written, however busy the member is.
+    ///
+    /// It is not cancel safe: the bytes may stay owed, so drop the stream too.
+    pub(super) async fn taken(&self, bytes: usize) {
+        self.bridge.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.watches.streams.lock().remove(&self.id);
+        // Without a runtime, the member is ending too.
+        if let (Err(Refusal::Busy), Ok(runtime)) = (self.send(WatchRequest::Close), Handle::try_current()) {
+            let (bridge, id) = (Arc::clone(&self.bridge), self.id);
+            runtime.spawn(async move { bridge.tell(|| store::watch(id, WatchRequest::Close)).await });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use triune_member::api::Request;
+    use triune_member::{Port, PortError};
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct Inbox(Arc<Mutex<(Option<PortError>, Vec<WatchRequest>)>>);
+
+    impl Port for Inbox {
+        fn request(&self, request: Request) -> Result<(), PortError> {
+            let (error, told) = &mut *self.0.lock();
+            if let (None, Request::Store { input, .. }) = (&error, request) {
+                told.extend(input.take::<KvStore>().map(|input| input.request));
+            }
+            error.map_or(Ok(()), Err)
+        }
+
+        fn request_wait(&self, request: Request) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    fn open(error: Option<PortError>) -> (WatchStream, Inbox) {
+        let (bridge, inbox) = (Arc::new(Bridge::default()), Inbox::default());
+        inbox.0.lock().0 = error;
+        bridge.connect(Box::new(inbox.clone()));
+        (Arc::new(Watches::default()).open(&bridge, false).unwrap(), inbox)
+    }
+
+    #[tokio::test]
+    async fn credit_is_given_back_to_a_member_that_was_too_busy_to_take_it() {
+        let (stream, inbox) = open(None);
+        inbox.0.lock().0 = Some(PortError::Busy);
+        tokio::join!(stream.taken(7), async { inbox.0.lock().0 = None });
+        assert_eq!(inbox.0.lock().1.last(), Some(&WatchRequest::Taken { bytes: 7 }));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_closure_is_retried_until_the_member_takes_it() {
+        let (stream, inbox) = open(None);
+        inbox.0.lock().0 = Some(PortError::Busy);
+        drop(stream);
+        for error in [None, None] {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            inbox.0.lock().0 = error;
+        }
+        assert_eq!(inbox.0.lock().1[1..], [WatchRequest::Close]);
+    }
+
+    #[tokio::test]
+    async fn a_stream_gets_no_leader_before_the_member_starts() {
+        let (mut stream, _) = open(Some(PortError::NotStarted));
+        assert!(matches!(stream.next().await, Some(WatchItem::End(Refusal::NoLeader))));
+    }
+}

@@ -1,0 +1,125 @@
+//! The leader's part of leases. Renewals are not logged: only the leader knows how long a lease has left.
+//!
+//! The leader proposes a revocation when a lease expires. It also logs the remaining time of long leases now and then,
+//! so that changes of leader cannot extend them without limit.
+
+use bytes::Bytes;
+use triune_member::store::{Context, LeaderReply, LeaderState};
+use triune_storage::Epoch;
+use triune_transport::Nanos;
+
+use super::KvStore;
+use super::messages::{Answer, Op};
+use crate::mvcc::{self, LeaseId, Renewal};
+
+/// A question about a lease.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Request {
+    #[prost(sfixed64, tag = "1")]
+    pub(crate) id: LeaseId,
+    #[prost(bool, tag = "2")]
+    renew: bool,
+    #[prost(bool, tag = "3")]
+    keys: bool,
+}
+
+impl Request {
+    /// Renews a lease. The answer is [`Answer::LeaseKeepAlive`].
+    pub const fn keep_alive(id: LeaseId) -> Self {
+        Self { id, renew: true, keys: false }
+    }
+
+    /// Asks how long a lease has left, and optionally for its keys. The answer is [`Answer::LeaseTimeToLive`].
+    pub const fn time_to_live(id: LeaseId, keys: bool) -> Self {
+        Self { id, renew: false, keys }
+    }
+}
+
+/// The leader's answer to a [`Request`], as it travels between members.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Response {
+    #[prost(sfixed64, tag = "1")]
+    id: LeaseId,
+    #[prost(bool, tag = "2")]
+    renew: bool,
+    #[prost(sint64, tag = "3")]
+    ttl: i64,
+    #[prost(int64, tag = "4")]
+    granted: i64,
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    keys: Vec<Bytes>,
+}
+
+impl From<Response> for Answer {
+    fn from(Response { id, renew, ttl, granted, keys }: Response) -> Self {
+        if renew { Self::LeaseKeepAlive { id, ttl } } else { Self::LeaseTimeToLive { id, ttl, granted, keys } }
+    }
+}
+
+impl LeaderState for KvStore {
+    type Request = Request;
+    type Response = Response;
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        self.lease_clock.promote(cx.now, self.store.leases(), self.election_min);
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.lease_clock.demote();
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
+        let Request { id, renew, keys } = request;
+        if !renew {
+            return LeaderReply::Now(self.time_to_live(cx.now, id, keys));
+        }
+        let ttl = match self.lease_clock.renew(cx.now, id) {
+            Renewal::Renewed { ttl_s, checkpointed } => {
+                if checkpointed {
+                    cx.propose(self.checkpoint(vec![(id, 0)]));
+                }
+                ttl_s
+            }
+            Renewal::NotFound => 0,
+            // The revocation is proposed but may still fail, so the lease is neither alive nor gone.
+            Renewal::Expired | Renewal::NotLeader => return LeaderReply::Retry,
+        };
+        LeaderReply::Now(Response { id, renew, ttl, ..Response::default() })
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.lease_clock.next_deadline()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        let remaining = self.lease_clock.checkpoints(cx.now, LEASES_PER_TICK);
+        if !remaining.is_empty() {
+            cx.propose(self.checkpoint(remaining));
+        }
+        for id in self.lease_clock.expired(cx.now, LEASES_PER_TICK) {
+            cx.propose(Op::LeaseRevoke(mvcc::LeaseRevokeOp { id, granted: self.grant_index(id) }));
+        }
+    }
+}
+
+impl KvStore {
+    fn time_to_live(&self, now: Nanos, id: LeaseId, keys: bool) -> Response {
+        let (Some(lease), Some(left)) = (self.store.leases().get(id), self.lease_clock.remaining(now, id)) else {
+            return Response { id, ttl: -1, ..Response::default() };
+        };
+        let keys = if keys { lease.keys.iter().cloned().collect() } else { Vec::new() };
+        Response { id, renew: false, ttl: (left.0 / 1_000_000_000).cast_signed(), granted: lease.ttl_s, keys }
+    }
+
+    fn checkpoint(&self, remaining: Vec<(LeaseId, i64)>) -> Op {
+        let checkpoint = |(id, remaining_s)| mvcc::LeaseCheckpoint { id, remaining_s, granted: self.grant_index(id) };
+        Op::LeaseCheckpoint(mvcc::LeaseCheckpointOp { checkpoints: remaining.into_iter().map(checkpoint).collect() })
+    }
+
+    /// Distinguishes the current lease from a later one with the same id.
+    fn grant_index(&self, id: LeaseId) -> u64 {
+        self.store.leases().get(id).map_or(0, |lease| lease.granted)
+    }
+}
+
+const LEASES_PER_TICK: usize = 1_000;

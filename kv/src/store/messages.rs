@@ -1,0 +1,282 @@
+//! The key-value store's operations, queries and answers, and the rules that a request must meet to be admitted.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::Refusal;
+use triune_member::store::{Body, CommandError, Operation, Payload, Rng, Space, Weight};
+use triune_member::users::Access;
+use triune_transport::Nanos;
+
+use super::KvError;
+use crate::mvcc;
+
+/// Keys with this prefix address the cache. The key-value store never holds them.
+pub const CACHE_PREFIX: &str = ".triune/cache/";
+/// Keys with this prefix address the queue. The key-value store never holds them.
+pub const QUEUE_PREFIX: &str = ".triune/mq/";
+
+/// A write. Only `Txn` can share an entry with operations of other stores.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "`mvcc` documents each operation")]
+pub enum Op {
+    Put(mvcc::PutOp),
+    DeleteRange(mvcc::DeleteRangeOp),
+    Txn(mvcc::TxnOp),
+    /// A transaction from before the limit on work. Only old logs have it.
+    UnlimitedTxn(mvcc::TxnOp),
+    Compact(mvcc::CompactOp),
+    /// For id 0, the member draws an id.
+    LeaseGrant(mvcc::LeaseGrantOp),
+    LeaseRevoke(mvcc::LeaseRevokeOp),
+    LeaseCheckpoint(mvcc::LeaseCheckpointOp),
+}
+
+/// A read.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// A large range is answered in chunks.
+    Range(mvcc::RangeOp),
+    /// Continues a range after an [`Answer::RangeChunk`] from this member.
+    RangeRest(Box<RangeRest>),
+    /// Refused if any branch writes.
+    Txn(mvcc::TxnOp),
+    /// The hash of all revisions up to this one. 0 selects the current revision.
+    HashKv(mvcc::Revision),
+    /// The ids of all leases, ascending.
+    Leases,
+    /// Reads nothing, but is refused unless the caller has this access to every key of this lease.
+    CheckLease(Access, mvcc::LeaseId),
+}
+
+/// The result of the operation, query or request of the same name. Times are in seconds.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "the names and fields of etcd's responses")]
+pub enum Answer {
+    /// A whole range, or the last chunk of a large one.
+    Range(mvcc::RangeResult),
+    /// Pass `rest` to [`Query::RangeRest`] for more, or drop it.
+    RangeChunk {
+        kvs: Vec<mvcc::KeyValue>,
+        rest: Box<RangeRest>,
+    },
+    Put(mvcc::PutResult),
+    DeleteRange(mvcc::DeleteRangeResult),
+    Txn(mvcc::TxnResult),
+    Compact,
+    LeaseGrant {
+        id: i64,
+        ttl: i64,
+    },
+    LeaseRevoke,
+    LeaseCheckpoint,
+    /// `ttl` is 0 if the lease does not exist.
+    LeaseKeepAlive {
+        id: i64,
+        ttl: i64,
+    },
+    /// `ttl` is −1 if the lease does not exist.
+    LeaseTimeToLive {
+        id: i64,
+        ttl: i64,
+        granted: i64,
+        keys: Vec<Bytes>,
+    },
+    Leases(Vec<i64>),
+    CheckLease,
+    Hash {
+        hash: u32,
+        compact_revision: i64,
+        hash_revision: i64,
+    },
+}
+
+/// The unread part of a large range. While it exists, compactions do not remove the rows that it needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangeRest {
+    pub(super) scan: mvcc::RangeScan,
+    pub(super) pin: Option<mvcc::HistoryPin>,
+}
+
+impl RangeRest {
+    /// Prepares for a client that may take any time to ask for more. The range then reads only a few MiB ahead and
+    /// does not delay compactions. As in etcd, it fails if its revision is removed meanwhile.
+    pub fn pace_by_client(&mut self) {
+        self.pin = None;
+    }
+}
+
+/// The key-value store's local settings.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Compares, and steps of each branch, in one level of a transaction. Default 128, as in etcd.
+    pub txn_ops_max: usize,
+    /// Shorter leases are extended to this. Default 2: 1.5 × the shortest election timeout, rounded up.
+    pub lease_ttl_s_min: i64,
+    /// Open watch streams. Default 100,000.
+    pub streams_max: usize,
+    /// Long reads in progress. Default 10,000.
+    pub scans_max: usize,
+    /// The interval of progress notifications for watches that want them. Default 10 min, as in etcd.
+    pub progress_every: Nanos,
+    /// The work that long reads may do in one turn, in units of [`mvcc::Budget`]; at least 1. Large writes and watches
+    /// that catch up get fixed multiples of it. Default 8,192: up to half a millisecond.
+    pub slice_work: usize,
+    /// A range with more bytes is answered in chunks. Default 256 KiB.
+    pub chunk_bytes: usize,
+    /// Changes of keys with these prefixes are reported as [events](super::Event::Changed). Default: none.
+    pub followed: Vec<Bytes>,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            txn_ops_max: 128,
+            lease_ttl_s_min: 2,
+            streams_max: 100_000,
+            scans_max: 10_000,
+            progress_every: Nanos::from_secs(600),
+            slice_work: 8_192,
+            chunk_bytes: 256 << 10,
+            followed: Vec::new(),
+        }
+    }
+}
+
+impl Limits {
+    fn of_requests(&self) -> mvcc::RequestLimits {
+        let (txn_ops_max, lease_ttl_min_s) = (self.txn_ops_max, self.lease_ttl_s_min);
+        mvcc::RequestLimits { txn_ops_max, lease_ttl_min_s, ..mvcc::RequestLimits::default() }
+    }
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 32..=63;
+
+    fn encode(self, body: &mut Body) {
+        match &self {
+            Self::Put(op) => body.put_field(32, op),
+            Self::DeleteRange(op) => body.put_field(33, op),
+            Self::UnlimitedTxn(op) => body.put_field(34, op),
+            Self::Compact(op) => body.put_field(35, op),
+            Self::LeaseGrant(op) => body.put_field(36, op),
+            Self::LeaseRevoke(op) => body.put_field(37, op),
+            Self::LeaseCheckpoint(op) => body.put_field(38, op),
+            Self::Txn(op) => body.put_field(48, op),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            32 => Self::Put(Message::decode(field)?),
+            33 => Self::DeleteRange(Message::decode(field)?),
+            34 => Self::UnlimitedTxn(Message::decode(field)?),
+            35 => Self::Compact(Message::decode(field)?),
+            36 => Self::LeaseGrant(Message::decode(field)?),
+            37 => Self::LeaseRevoke(Message::decode(field)?),
+            38 => Self::LeaseCheckpoint(Message::decode(field)?),
+            48 => Self::Txn(Message::decode(field)?),
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        match self {
+            Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) if has_put(txn) => Weight::Growing,
+            _ => Weight::Neutral,
+        }
+    }
+
+    fn space(&self) -> Space {
+        if self.weight() == Weight::Growing { Space::Quota } else { Space::Any }
+    }
+}
+
+impl Op {
+    pub(super) fn admit(&mut self, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
+        match self {
+            Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
+            Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
+            Self::Txn(op) | Self::UnlimitedTxn(op) => check_txn(op, limits),
+            Self::LeaseGrant(op) => {
+                while op.id == 0 {
+                    op.id = (rng.draw() >> 1).cast_signed();
+                }
+                mvcc::floor_ttl(op, &limits.of_requests());
+                Ok(())
+            }
+            Self::Compact(_) | Self::LeaseRevoke(_) | Self::LeaseCheckpoint(_) => Ok(()),
+        }
+    }
+
+    pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, Refusal> {
+        match self {
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) => Ok(txn),
+            _ => Err(Refusal::Invalid("only a transaction can commit together with other stores".into())),
+        }
+    }
+}
+
+impl Query {
+    pub(super) fn admit(&self, limits: &Limits, corrupt: bool) -> Result<(), Refusal> {
+        match self {
+            Self::Range(op) => mvcc::check_range(op).map_err(refusal).and_then(|()| check_key(&op.key))?,
+            Self::Txn(op) => check_txn(op, limits)?,
+            Self::RangeRest(_) => {}
+            // Operators need these to investigate the alarm.
+            Self::HashKv(_) | Self::Leases | Self::CheckLease(..) => return Ok(()),
+        }
+        if corrupt { Err(Refusal::Corrupt) } else { Ok(()) }
+    }
+}
+
+/// Refuses keys that address another store.
+pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
+    for (store, prefix) in [("the cache", CACHE_PREFIX), ("the queue", QUEUE_PREFIX)] {
+        if key.starts_with(prefix.as_bytes()) {
+            return Err(Refusal::Reserved { store, prefix });
+        }
+    }
+    Ok(())
+}
+
+/// A mistyped store name must not become an ordinary key: the commit would succeed without its cache entry or event.
+fn check_new_key(key: &[u8]) -> Result<(), Refusal> {
+    check_key(key)?;
+    if key.starts_with(b".triune/") {
+        return Err(Refusal::Invalid(
+            format!("a key under .triune/ must begin with {CACHE_PREFIX} or {QUEUE_PREFIX}").into(),
+        ));
+    }
+    Ok(())
+}
+
+fn check_txn(txn: &mvcc::TxnOp, limits: &Limits) -> Result<(), Refusal> {
+    mvcc::check_txn(txn, &limits.of_requests()).map_err(refusal)?;
+    check_txn_keys(txn)
+}
+
+fn check_txn_keys(txn: &mvcc::TxnOp) -> Result<(), Refusal> {
+    txn.compares.iter().try_for_each(|compare| check_key(&compare.key))?;
+    txn.success.iter().chain(&txn.failure).try_for_each(|step| match &step.request {
+        Some(mvcc::Request::Range(op)) => check_key(&op.key),
+        Some(mvcc::Request::Put(op)) => check_new_key(&op.key),
+        Some(mvcc::Request::DeleteRange(op)) => check_key(&op.key),
+        Some(mvcc::Request::Txn(op)) => check_txn_keys(op),
+        None => Ok(()),
+    })
+}
+
+fn has_put(txn: &mvcc::TxnOp) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|step| match &step.request {
+        Some(mvcc::Request::Put(_)) => true,
+        Some(mvcc::Request::Txn(txn)) => has_put(txn),
+        _ => false,
+    })
+}
+
+fn refusal(error: mvcc::RequestError) -> Refusal {
+    KvError::from(error).into()
+}

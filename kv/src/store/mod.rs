@@ -1,0 +1,386 @@
+//! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0.
+
+pub mod compactor;
+mod error;
+mod followed;
+mod lease;
+pub mod limits;
+mod messages;
+mod reads;
+mod rights;
+mod watch;
+mod writes;
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_member::api::{Call, FIRST_GROUP, Refusal, Status};
+use triune_member::format::mark::applied_mark;
+use triune_member::limits::LimitValues;
+use triune_member::store::{
+    self as member, Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
+};
+use triune_member::users::Account;
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_transport::Nanos;
+
+use crate::mvcc::{self, Budget};
+pub use error::KvError;
+pub use lease::{Request, Response};
+pub use messages::{Answer, CACHE_PREFIX, Limits, Op, QUEUE_PREFIX, Query, RangeRest};
+use reads::Reads;
+use watch::Watches;
+pub use watch::{Event, Input, StreamId, WATCH_CREDIT_BYTES, WatchRequest};
+use writes::{Sliced, SlicedWrite};
+
+/// The tables of the key-value store in group 0's file.
+pub const TABLES: mvcc::Tables = mvcc::Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+
+/// The store's part of a member's status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Keys at the current revision.
+    pub keys: u64,
+    /// Watches on all streams of this member.
+    pub watchers: u64,
+    /// Leases that are granted and not yet revoked.
+    pub leases: u64,
+}
+
+/// Runs a transaction: as a write if any branch writes, and otherwise as a read.
+pub fn txn(op: mvcc::TxnOp, linearizable: bool) -> Call {
+    if op.is_read_only() { Call::read::<KvStore>(Query::Txn(op), linearizable) } else { Call::write(Op::Txn(op)) }
+}
+
+/// Makes a message about a watch stream.
+pub fn watch(stream: StreamId, request: WatchRequest) -> triune_member::api::Request {
+    let input = member::Input::new::<KvStore>(Input { stream, request });
+    triune_member::api::Request::Store { group: FIRST_GROUP, input }
+}
+
+/// The key-value store as a store of a member. Add it with [`Limits`].
+#[derive(Debug)]
+pub struct KvStore {
+    /// The replicated state. Everything else is local.
+    pub store: mvcc::Store,
+    watches: Watches,
+    reads: Reads,
+    /// Runs only at the leader.
+    lease_clock: mvcc::LeaseClock,
+    paused: Option<SlicedWrite>,
+    /// What entries may still do in this turn.
+    write_budget: Budget,
+    /// Physical compactions that wait until the compacted rows are removed.
+    removals: Vec<Ticket>,
+    flush_in_flight: Option<mvcc::FlushMark>,
+    slice_work: usize,
+    work_max: usize,
+    /// The estimate of the longest transaction since `peak_since`.
+    peak_work: Cell<usize>,
+    peak_since: Nanos,
+    election_min: Nanos,
+    followed: Vec<Bytes>,
+    reported_revision: mvcc::Revision,
+}
+
+impl Engine for KvStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Input;
+    type Event = Event;
+    type Settings = Limits;
+    type Stored = mvcc::Store;
+
+    const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.mark];
+    const IN_EVERY_GROUP: bool = false;
+    const IS_MULTIPLEXED: bool = true;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<mvcc::Store, StateError> {
+        let store =
+            mvcc::Store::open(Arc::clone(rows), TABLES, mvcc::StoreLimits::default()).map_err(StateError::invalid)?;
+        let index = applied_mark(&*rows.view()?)?.map(|mark| mark.position.index).unwrap_or_default();
+        if store.applied() != index {
+            let (own, group) = (store.applied().0, index.0);
+            let reason = format!("the key-value store is at index {own}, but its group is at index {group}");
+            return Err(StateError::Invalid(reason));
+        }
+        Ok(store)
+    }
+
+    fn new(store: mvcc::Store, limits: &Limits, setup: &Setup) -> Self {
+        Self {
+            watches: Watches::new(&store, limits, setup),
+            followed: limits.followed.clone(),
+            reported_revision: store.revision(),
+            store,
+            reads: Reads::new(limits.clone()),
+            lease_clock: mvcc::LeaseClock::new(),
+            paused: None,
+            write_budget: write_budget(limits.slice_work),
+            removals: Vec::new(),
+            flush_in_flight: None,
+            slice_work: limits.slice_work,
+            work_max: usize::MAX,
+            peak_work: Cell::new(0),
+            peak_since: setup.now,
+            election_min: setup.election_min,
+        }
+    }
+
+    fn install(&mut self, cx: &mut Context<Self>, store: mvcc::Store) {
+        self.store = store;
+        self.flush_in_flight = None;
+        self.watches.hub.resync(&self.store);
+        self.reads.on_installed();
+        self.report_installed(cx);
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.work_max = limits.len(limits::WORK);
+    }
+
+    fn admit(op: &mut Op, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
+        op.admit(limits, rng)
+    }
+
+    fn admit_query(query: &Query, limits: &Limits, corrupt: bool) -> Result<(), Refusal> {
+        query.admit(limits, corrupt)
+    }
+
+    fn is_continuation(query: &Query) -> bool {
+        matches!(query, Query::RangeRest(_))
+    }
+
+    fn may_apply(&self, account: &Account, op: &Op) -> bool {
+        rights::Checker { account, store: &self.store }.may_apply(op)
+    }
+
+    fn may_read(&self, account: &Account, query: &Query) -> bool {
+        rights::Checker { account, store: &self.store }.may_read(query)
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+        self.check_work(&op)?;
+        let (index, store) = (origin.index, &mut self.store);
+        self.watches.on_write(cx.now);
+        let sliced = match op {
+            Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(store, index, op)),
+            Op::Txn(op) | Op::UnlimitedTxn(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
+            Op::LeaseRevoke(op) => SlicedWrite::Revoke(mvcc::RevokeWrite::new(store, index, op), op.id),
+            Op::Put(op) => {
+                let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
+                self.watches.hub.notify(store, &events)?;
+                self.report_followed_changes(cx);
+                return Ok(Step::Done(Answer::Put(result)));
+            }
+            Op::LeaseGrant(op) => {
+                let lease = store.apply_lease_grant(index, &op)?.result;
+                self.lease_clock.granted(cx.now, op.id, op.ttl_s);
+                return Ok(Step::Done(Answer::LeaseGrant { id: lease.id, ttl: lease.ttl_s }));
+            }
+            Op::LeaseCheckpoint(op) => {
+                store.apply_lease_checkpoint(index, &op)?;
+                return Ok(Step::Done(Answer::LeaseCheckpoint));
+            }
+            Op::Compact(op) => return self.compact(origin, op),
+        };
+        self.write_slice(cx, sliced)
+    }
+
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        self.check_work(op)?;
+        Ok(self.store.compares_hold(&op.as_txn()?.compares)?)
+    }
+
+    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        let txn = op.as_txn()?;
+        Ok(self.store.check_branch(if held { &txn.success } else { &txn.failure })?)
+    }
+
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+        let (Op::Txn(txn) | Op::UnlimitedTxn(txn)) = op else { unreachable!("`check` accepts only transactions") };
+        self.watches.on_write(cx.now);
+        self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
+    }
+
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
+        self.write_budget = write_budget(self.slice_work);
+        self.watches.on_write(cx.now);
+        let write = self.paused.take().expect("only a paused write is resumed");
+        self.write_slice(cx, write)
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+        self.reads.read(&self.store, ticket, query)
+    }
+
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.removals.retain(|ticket| !tickets.contains(ticket));
+        self.reads.cancel(tickets);
+    }
+
+    fn input(&mut self, cx: &mut Context<Self>, input: Input) {
+        self.watches.input(cx, &self.store, input);
+    }
+
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
+        match notice {
+            Notice::Leader(leader) => self.watches.set_leader(cx.now, leader.is_some()),
+            Notice::Stalled(time) => self.lease_clock.extend_all(time),
+            Notice::Stopping => self.watches.stop(cx),
+            _ => {}
+        }
+    }
+
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        self.write_budget = write_budget(self.slice_work);
+        if cx.now.since(self.peak_since) > PEAK_KEPT {
+            (self.peak_work, self.peak_since) = (Cell::new(0), cx.now);
+        }
+        self.watches.turn(cx, &self.store)?;
+        self.reads.turn(&self.store, |ticket, result| cx.answer(ticket, result))
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        if self.reads.has_work() { Some(Nanos::ZERO) } else { self.watches.next_turn() }
+    }
+
+    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
+        self.store.skip(upto);
+        if let Some(mut flush) = self.store.take_flush() {
+            batch.ops.append(&mut flush.batch.ops);
+            self.flush_in_flight = Some(flush.mark);
+        }
+    }
+
+    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
+        match self.flush_in_flight.take() {
+            Some(mark) if durable => self.store.flushed(mark),
+            Some(mark) => self.store.flush_refused(mark),
+            None => {}
+        }
+        if self.store.compaction_done() {
+            self.removals.drain(..).for_each(|ticket| cx.answer(ticket, Ok(Answer::Compact)));
+        } else {
+            // Each flush removes a slice of the compacted rows.
+            cx.request_flush(!self.removals.is_empty());
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.store.digest()
+    }
+
+    fn report(&self, status: &mut Status) {
+        status.db_bytes_in_use += self.store.approx_bytes();
+        status.usage.record(limits::WORK.setting, self.peak_work.get() as u64, self.work_max as u64);
+        *status.reports.entry() = Report {
+            keys: self.store.keys_len() as u64,
+            watchers: self.watches.hub.watch_counts().0 as u64,
+            leases: self.store.leases().len() as u64,
+        };
+    }
+
+    fn revision(&self) -> i64 {
+        self.store.revision()
+    }
+
+    fn quota_bytes(&self) -> u64 {
+        self.store.approx_bytes()
+    }
+
+    fn is_removing_rows(&self) -> bool {
+        !self.store.compaction_done()
+    }
+}
+
+impl KvStore {
+    /// A transaction that writes holds up the log while it reads.
+    fn check_work(&self, op: &Op) -> Result<(), Refusal> {
+        let Op::Txn(txn) = op else { return Ok(()) };
+        let work =
+            self.store.reading_work(txn, self.work_max.saturating_mul(UNITS_PER_LIMIT)).div_ceil(UNITS_PER_LIMIT);
+        self.peak_work.update(|peak| peak.max(work));
+        if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
+    }
+
+    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<Answer> {
+        match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
+            Sliced::Done(result) => {
+                self.report_followed_changes(cx);
+                Ok(Step::Done(result?))
+            }
+            Sliced::Paused(write) => {
+                self.paused = Some(write);
+                Ok(Step::Paused)
+            }
+        }
+    }
+
+    fn compact(&mut self, origin: &Origin, op: mvcc::CompactOp) -> Outcome<Answer> {
+        self.reads.before_compaction(&self.store, op.revision);
+        self.store.apply_compact(origin.index, &op)?;
+        if !op.physical || self.store.compaction_done() {
+            return Ok(Step::Done(Answer::Compact));
+        }
+        self.removals.extend(origin.ticket);
+        Ok(Step::Deferred)
+    }
+}
+
+impl<E: std::error::Error + Into<KvError>> From<mvcc::ApplyError<E>> for Failure {
+    fn from(error: mvcc::ApplyError<E>) -> Self {
+        match error {
+            mvcc::ApplyError::Refused(error) => Self::Refused(Into::<KvError>::into(error).into()),
+            mvcc::ApplyError::Store(error) => Self::Store(error),
+        }
+    }
+}
+
+/// Entries get more of a turn than reads, because every later write waits for them.
+const fn write_budget(slice_work: usize) -> Budget {
+    Budget::new(slice_work.saturating_mul(8))
+}
+
+/// The setting counts in microseconds, and a [`Budget`] in steps of about 20 ns.
+const UNITS_PER_LIMIT: usize = 50;
+const PEAK_KEPT: Nanos = Nanos::from_secs(60);
+const TOO_MUCH_WORK: &str =
+    "the transaction writes and reads too many keys; read them in a separate request, or raise --etcd-work-max";
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use triune_member::store::conformance;
+
+    use super::*;
+
+    fn draw(rng: &mut Rng) -> Op {
+        let mut below = |bound: u64| (rng.draw() % bound).cast_signed();
+        let key = |n: i64| Bytes::from(format!("k{n}"));
+        let put = mvcc::PutOp { key: key(below(6)), value: key(below(99)), lease: below(3), ..Default::default() };
+        let delete = mvcc::DeleteRangeOp { key: key(below(6)), range_end: key(below(6)), prev_kv: true };
+        let absent = mvcc::Compare { key: key(below(6)), ..Default::default() };
+        match below(8) {
+            0 | 1 => Op::Put(put),
+            2 => Op::DeleteRange(delete),
+            3 => Op::LeaseGrant(mvcc::LeaseGrantOp { id: 1 + below(2), ttl_s: 5 }),
+            4 => Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: 1 + below(2), granted: 0 }),
+            5 => Op::Compact(mvcc::CompactOp { revision: below(40), physical: false }),
+            _ => Op::Txn(mvcc::TxnOp {
+                compares: vec![absent],
+                success: vec![mvcc::Request::Put(put).into()],
+                failure: vec![mvcc::Request::DeleteRange(delete).into()],
+            }),
+        }
+    }
+
+    #[test]
+    fn the_key_value_store_conforms() {
+        let all = mvcc::RangeOp { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        conformance::run::<KvStore>(draw, &[Query::Range(all), Query::Leases]);
+    }
+}

@@ -1,0 +1,199 @@
+//! Reads of the key-value store. A short read is answered at once; a long one runs in slices between other work.
+//!
+//! ```text
+//! read ─ first slice ─▶ answer
+//!             └─▶ queue ─▶ turn: the next slice, round robin ─▶ answer, under the same ticket
+//! ```
+//!
+//! 1. A read sees the revision at which it began, whatever is applied or compacted meanwhile.
+//! 2. A turn does a bounded amount of work, however many reads are queued.
+//! 3. A large range is answered in chunks. The rest of the read travels with each chunk and comes back when the API
+//!    wants the next one, so a slow client holds nothing here.
+//!
+//! A read that has begun has no deadline. It ends with its answer or when its client cancels it.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use triune_member::api::Refusal;
+use triune_member::store::{Deferrable, Failure, Ticket};
+use triune_storage::StoreError;
+
+use super::KvError;
+use super::messages::{Answer, Limits, Query, RangeRest};
+use crate::mvcc::{self, Budget, HistoryPin, Store};
+
+/// The reads in progress.
+#[derive(Debug)]
+pub(super) struct Reads {
+    limits: Limits,
+    queue: VecDeque<(Ticket, Scan, Option<HistoryPin>)>,
+    /// The hashes of the latest compactions, oldest first. As in etcd, they are lost at a restart.
+    compactions: VecDeque<(mvcc::Revision, CompactionHash)>,
+}
+
+#[derive(Debug)]
+enum Scan {
+    Range(mvcc::RangeScan),
+    Txn(mvcc::TxnScan),
+    Hash(mvcc::HashWalk),
+}
+
+/// What `HashKV` answered for a revision before that revision was compacted.
+#[derive(Debug)]
+enum CompactionHash {
+    Running(mvcc::HashWalk, HistoryPin),
+    Done(mvcc::HashKv),
+}
+
+impl Reads {
+    pub(super) const fn new(limits: Limits) -> Self {
+        Self { limits, queue: VecDeque::new(), compactions: VecDeque::new() }
+    }
+
+    pub(super) fn read(&mut self, store: &Store, id: Ticket, query: Query) -> Deferrable<Answer> {
+        let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
+        let (scan, pin) = match query {
+            Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
+            Query::RangeRest(rest) => (Scan::Range(rest.scan), rest.pin),
+            Query::Txn(op) => {
+                let scan =
+                    mvcc::TxnScan::new(store, op).ok_or_else(|| Refusal::Invalid("a read cannot write".into()))?;
+                (Scan::Txn(scan), Some(store.pin()))
+            }
+            Query::Leases => return Ok(Some(Answer::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
+            Query::CheckLease(..) => return Ok(Some(Answer::CheckLease)),
+            Query::HashKv(revision) => match self.compactions.iter().find(|(at, _)| *at == revision) {
+                Some((_, CompactionHash::Done(hash))) => return Ok(Some(hash_reply(*hash))),
+                Some((_, CompactionHash::Running(walk, pin))) => (Scan::Hash(walk.clone()), Some(pin.clone())),
+                None => (Scan::Hash(store.hash_begin(revision)?), Some(store.pin())),
+            },
+        };
+        let mut budget = Budget::new(self.limits.slice_work.div_ceil(FIRST_SLICE_DIVISOR));
+        let reply = self.step(store, (id, scan, pin), &mut budget)?;
+        if reply.is_none() && !may_queue {
+            self.queue.pop_back();
+            return Err(Failure::Refused(Refusal::Busy));
+        }
+        Ok(reply)
+    }
+
+    /// Does one slice of work and passes on the answers that are ready.
+    pub(super) fn turn(
+        &mut self,
+        store: &Store,
+        mut answer: impl FnMut(Ticket, Result<Answer, Refusal>),
+    ) -> Result<(), StoreError> {
+        let mut budget = Budget::new(self.limits.slice_work);
+        while !budget.is_spent()
+            && let Some(read @ (id, ..)) = self.queue.pop_front()
+        {
+            match self.step(store, read, &mut budget) {
+                Ok(None) => {}
+                Ok(Some(reply)) => answer(id, Ok(reply)),
+                Err(Failure::Refused(refusal)) => answer(id, Err(refusal)),
+                Err(Failure::Store(error)) => return Err(error),
+            }
+        }
+        self.hash_compaction(store)
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.queue.is_empty() || matches!(self.compactions.back(), Some((_, CompactionHash::Running(..))))
+    }
+
+    pub(super) fn cancel(&mut self, ids: &BTreeSet<Ticket>) {
+        self.queue.retain(|(queued, ..)| !ids.contains(queued));
+    }
+
+    /// Call this before a compaction is applied, so that the hash at its revision stays the same afterwards.
+    pub(super) fn before_compaction(&mut self, store: &Store, revision: mvcc::Revision) {
+        if revision > store.compacted().max(0)
+            && let Ok(walk) = store.hash_begin(revision)
+        {
+            if self.compactions.len() == COMPACTION_HASHES_MAX {
+                self.compactions.pop_front();
+            }
+            self.compactions.push_back((revision, CompactionHash::Running(walk, store.pin())));
+        }
+    }
+
+    /// A snapshot has replaced the store. The new one may lack the rows that unfinished hashes need.
+    pub(super) fn on_installed(&mut self) {
+        self.compactions.retain(|(_, hash)| matches!(hash, CompactionHash::Done(_)));
+    }
+
+    /// Runs one slice of a read, and queues the read if that gives no answer.
+    fn step(
+        &mut self,
+        store: &Store,
+        read: (Ticket, Scan, Option<HistoryPin>),
+        budget: &mut Budget,
+    ) -> Deferrable<Answer> {
+        let (id, mut scan, pin) = read;
+        if let Scan::Range(scan) = &mut scan {
+            let share = READ_AHEAD_BYTES / (self.queue.len() + 1);
+            scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
+        }
+        if pin.as_ref().is_some_and(|pin| !store.retains(pin)) {
+            // Only after a snapshot. The client did nothing wrong, so it gets an error that makes it retry.
+            return Err(Failure::Refused(Refusal::Unknown));
+        }
+        let paused = match scan {
+            Scan::Range(mut scan) => match scan.step(store, budget)? {
+                mvcc::RangeStep::Done(result) => return Ok(Some(Answer::Range(result))),
+                mvcc::RangeStep::Chunk(kvs) => {
+                    return Ok(Some(Answer::RangeChunk { kvs, rest: Box::new(RangeRest { scan, pin }) }));
+                }
+                mvcc::RangeStep::Paused => Scan::Range(scan),
+            },
+            Scan::Txn(mut scan) => match scan.step(store, budget)? {
+                Some(result) => return Ok(Some(Answer::Txn(result))),
+                None => Scan::Txn(scan),
+            },
+            Scan::Hash(mut walk) => match store.hash_on(&mut walk, budget)? {
+                Some(hash) => return Ok(Some(hash_reply(hash))),
+                None => Scan::Hash(walk),
+            },
+        };
+        self.queue.push_back((id, paused, pin));
+        Ok(None)
+    }
+
+    /// Has a budget of its own, because the removal of compacted rows waits for it.
+    fn hash_compaction(&mut self, store: &Store) -> Result<(), StoreError> {
+        for (_, hash) in &mut self.compactions {
+            let CompactionHash::Running(walk, _) = hash else { continue };
+            match store.hash_on(walk, &mut Budget::new(self.limits.slice_work)) {
+                Ok(Some(done)) => *hash = CompactionHash::Done(done),
+                Ok(None) => {}
+                Err(mvcc::RangeError::Store(error)) => return Err(error),
+                Err(error) => unreachable!("the history is pinned: {error}"),
+            }
+            break;
+        }
+        Ok(())
+    }
+}
+
+impl From<mvcc::RangeError> for Failure {
+    fn from(error: mvcc::RangeError) -> Self {
+        Self::Refused(Refusal::from(match error {
+            mvcc::RangeError::Store(error) => return Self::Store(error),
+            mvcc::RangeError::Compacted { compacted } => KvError::Compacted { compacted },
+            mvcc::RangeError::FutureRev { current } => KvError::FutureRev { current },
+        }))
+    }
+}
+
+const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: mvcc::HashKv) -> Answer {
+    Answer::Hash { hash, compact_revision, hash_revision }
+}
+
+/// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.
+const FIRST_SLICE_DIVISOR: usize = 8;
+/// Shared by the ranges in progress.
+const READ_AHEAD_BYTES: usize = 256 << 20;
+/// For a range without a pin: its client may stop reading at any time.
+const STREAM_READ_AHEAD_BYTES: usize = 4 << 20;
+/// As in etcd.
+const COMPACTION_HASHES_MAX: usize = 10;

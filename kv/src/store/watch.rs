@@ -1,0 +1,270 @@
+//! Watch streams. They are local to a member and flow against a credit.
+//!
+//! A stream gets at most [`WATCH_CREDIT_BYTES`] that its API has not written yet. The rest is read from the history
+//! when the credit returns, so a slow client costs no memory.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_member::api::Refusal;
+use triune_member::store::{Context, Setup};
+use triune_storage::StoreError;
+use triune_transport::Nanos;
+
+use super::KvStore;
+use super::messages::{Limits, check_key};
+use crate::mvcc::{self, Budget, Store, StreamKey};
+
+/// Bytes of responses that may be on their way to one stream's API.
+pub const WATCH_CREDIT_BYTES: usize = 1 << 20;
+
+/// Names a watch stream at this member. Its owner chooses it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamId(pub u64);
+
+/// An API's message about one of its watch streams.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct Input {
+    pub stream: StreamId,
+    pub request: WatchRequest,
+}
+
+/// What an API can do with a watch stream.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum WatchRequest {
+    /// Opens the stream. With `needs_leader`, it ends when there has been no leader for an election timeout.
+    Open { needs_leader: bool },
+    /// Adds a watch to the stream.
+    Create(mvcc::WatchCreate),
+    /// Removes a watch from the stream.
+    Cancel { watch_id: i64 },
+    /// Asks for the revision up to which the stream is complete.
+    Progress,
+    /// Returns the credit of an [`Event::Responses`].
+    Taken { bytes: usize },
+    /// Removes the stream with all its watches.
+    Close,
+}
+
+/// A message to an API.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Event {
+    /// Write the responses in order, then return `bytes` with [`WatchRequest::Taken`].
+    Responses { stream: StreamId, responses: Vec<mvcc::WatchResponse>, bytes: usize },
+    /// The stream has ended with this error.
+    End { stream: StreamId, refusal: Refusal },
+    /// This revision has set or deleted these keys of [`Limits::followed`].
+    Changed { revision: mvcc::Revision, changes: Vec<(Bytes, Option<Bytes>)> },
+    /// Any followed key may have changed.
+    AnyChanged,
+}
+
+#[derive(Debug)]
+pub(super) struct Watches {
+    pub(super) hub: mvcc::WatcherHub,
+    streams: BTreeMap<StreamId, Stream>,
+    by_key: BTreeMap<StreamKey, StreamId>,
+    /// Scratch space for `feed`.
+    ready: Vec<StreamKey>,
+    /// The first stream that the last turn had no time for.
+    feed_from: StreamKey,
+    has_backlog: bool,
+    last_write_at: Nanos,
+    /// Watches that are behind get their next slice no earlier than this.
+    catch_up_at: Nanos,
+    progress_at: Nanos,
+    has_leader: bool,
+    /// When the streams that need a leader end, unless one is elected first.
+    leader_deadline: Option<Nanos>,
+    stopped: bool,
+    limits: Limits,
+    election_max: Nanos,
+}
+
+#[derive(Debug)]
+struct Stream {
+    key: StreamKey,
+    needs_leader: bool,
+    bytes_in_flight: usize,
+}
+
+impl Watches {
+    pub(super) fn new(store: &Store, limits: &Limits, setup: &Setup) -> Self {
+        let mut hub = mvcc::WatcherHub::new(mvcc::WatchLimits::default());
+        hub.resync(store);
+        Self {
+            hub,
+            streams: BTreeMap::new(),
+            by_key: BTreeMap::new(),
+            ready: Vec::new(),
+            feed_from: StreamKey(0),
+            has_backlog: false,
+            last_write_at: Nanos::ZERO,
+            catch_up_at: Nanos::ZERO,
+            progress_at: setup.now.after(limits.progress_every),
+            has_leader: false,
+            leader_deadline: None,
+            stopped: false,
+            limits: limits.clone(),
+            election_max: setup.election_max,
+        }
+    }
+
+    pub(super) fn input(&mut self, cx: &mut Context<KvStore>, store: &Store, Input { stream: id, request }: Input) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            // Any other request may have crossed the stream's end on its way here.
+            if let WatchRequest::Open { needs_leader } = request {
+                self.open(cx, id, needs_leader);
+            }
+            return;
+        };
+        let key = stream.key;
+        match request {
+            WatchRequest::Open { .. } => {}
+            WatchRequest::Create(create) => match check_key(&create.key) {
+                Ok(()) => self.hub.create(key, store, &create),
+                Err(refusal) => return self.end(cx, id, refusal),
+            },
+            WatchRequest::Cancel { watch_id } => self.hub.cancel(key, store, watch_id),
+            WatchRequest::Progress => self.hub.request_progress(key),
+            WatchRequest::Taken { bytes } => stream.bytes_in_flight = stream.bytes_in_flight.saturating_sub(bytes),
+            WatchRequest::Close => return self.close(id),
+        }
+        if self.hub.control_len(key) > CONTROL_MAX {
+            self.end(cx, id, Refusal::Busy);
+        }
+    }
+
+    pub(super) const fn on_write(&mut self, now: Nanos) {
+        self.last_write_at = now;
+    }
+
+    pub(super) fn set_leader(&mut self, now: Nanos, has_leader: bool) {
+        if std::mem::replace(&mut self.has_leader, has_leader) != has_leader {
+            let at_risk = !has_leader && self.streams.values().any(|stream| stream.needs_leader);
+            self.leader_deadline = at_risk.then(|| now.after(self.election_max));
+        }
+    }
+
+    pub(super) fn stop(&mut self, cx: &mut Context<KvStore>) {
+        self.stopped = true;
+        self.end_all(cx, |_| true, &Refusal::Stopped);
+    }
+
+    /// Gives the watches that are behind a slice of history, and sends what all watches have.
+    pub(super) fn turn(&mut self, cx: &mut Context<KvStore>, store: &Store) -> Result<(), StoreError> {
+        let now = cx.now;
+        self.has_backlog = false;
+        if self.progress_at <= now {
+            self.progress_at = now.after(self.limits.progress_every);
+            self.hub.tick_progress(store);
+        }
+        if self.leader_deadline.take_if(|deadline| *deadline <= now).is_some() {
+            self.end_all(cx, |stream| stream.needs_leader, &Refusal::NoLeader);
+        }
+        let is_due = now >= self.catch_up_at;
+        if is_due {
+            self.hub.catch_up(store, &mut Budget::new(self.limits.slice_work.div_ceil(CATCH_UP_DIVISOR)))?;
+        }
+        let fed_bytes = self.feed(cx, store);
+        if now.since(self.last_write_at) >= WRITERS_GONE {
+            self.catch_up_at = now;
+            self.has_backlog |= self.hub.is_catching_up();
+        } else if is_due {
+            // Returned credit causes a turn, whose slice causes more responses. Unpaced, that loop crowds out writers.
+            self.catch_up_at = now.after(Nanos(fed_bytes as u64 * CATCH_UP_PAUSE_PER_BYTE.0).min(WRITERS_GONE));
+        }
+        Ok(())
+    }
+
+    pub(super) fn next_turn(&self) -> Option<Nanos> {
+        let deadlines = [
+            self.has_backlog.then_some(Nanos::ZERO),
+            self.hub.is_catching_up().then_some(self.catch_up_at),
+            (!self.streams.is_empty()).then_some(self.progress_at),
+            self.leader_deadline,
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    fn open(&mut self, cx: &mut Context<KvStore>, id: StreamId, needs_leader: bool) {
+        if self.stopped {
+            self.end(cx, id, Refusal::Stopped);
+        } else if self.streams.len() >= self.limits.streams_max {
+            self.end(cx, id, Refusal::Busy);
+        } else if needs_leader && !self.has_leader {
+            self.end(cx, id, Refusal::NoLeader);
+        } else {
+            let key = self.hub.open_stream();
+            self.streams.insert(id, Stream { key, needs_leader, bytes_in_flight: 0 });
+            self.by_key.insert(key, id);
+        }
+    }
+
+    fn close(&mut self, id: StreamId) {
+        if let Some(stream) = self.streams.remove(&id) {
+            self.by_key.remove(&stream.key);
+            self.hub.close_stream(stream.key);
+        }
+    }
+
+    fn end(&mut self, cx: &mut Context<KvStore>, stream: StreamId, refusal: Refusal) {
+        self.close(stream);
+        cx.emit(Event::End { stream, refusal });
+    }
+
+    fn end_all(&mut self, cx: &mut Context<KvStore>, which: impl Fn(&Stream) -> bool, refusal: &Refusal) {
+        let ids: Vec<_> = self.streams.iter().filter(|(_, stream)| which(stream)).map(|(id, _)| *id).collect();
+        ids.into_iter().for_each(|id| self.end(cx, id, refusal.clone()));
+    }
+
+    /// Returns the bytes sent.
+    fn feed(&mut self, cx: &mut Context<KvStore>, store: &Store) -> usize {
+        self.ready.extend(self.hub.ready());
+        let first = self.ready.partition_point(|key| *key < self.feed_from);
+        self.ready.rotate_left(first);
+        let mut fed_bytes = 0;
+        for key in self.ready.drain(..) {
+            if fed_bytes >= FEED_BYTES_MAX {
+                (self.feed_from, self.has_backlog) = (key, true);
+                break;
+            }
+            let Some(id) = self.by_key.get(&key).copied() else { continue };
+            let has_credit = |stream: &&mut Stream| stream.bytes_in_flight < WATCH_CREDIT_BYTES;
+            let Some(stream) = self.streams.get_mut(&id).filter(has_credit) else { continue };
+            let responses = self.hub.poll(key, store, WATCH_CREDIT_BYTES - stream.bytes_in_flight);
+            let bytes = responses.iter().map(response_bytes).sum();
+            stream.bytes_in_flight += bytes;
+            fed_bytes += bytes;
+            self.has_backlog |= self.hub.is_ready(key) && has_credit(&stream);
+            if !responses.is_empty() {
+                cx.emit(Event::Responses { stream: id, responses, bytes });
+            }
+        }
+        fed_bytes
+    }
+}
+
+/// What a response costs its stream's credit.
+fn response_bytes(response: &mvcc::WatchResponse) -> usize {
+    RESPONSE_BYTES + response.events.iter().map(|event| EVENT_BYTES + event.bytes()).sum::<usize>()
+}
+
+/// What a response costs in addition to its events.
+const RESPONSE_BYTES: usize = 64;
+/// What an event costs in addition to its keys and values.
+const EVENT_BYTES: usize = 64;
+/// Unsent control responses at which a stream is ended. The API stops reading from a client that does not read, so
+/// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.
+const CONTROL_MAX: usize = 250_000;
+/// Watches that catch up get this much less of a turn than reads. A put takes several turns and pays for each slice.
+const CATCH_UP_DIVISOR: usize = 8;
+/// Beside writers, history is sent at about 50 MB/s.
+const CATCH_UP_PAUSE_PER_BYTE: Nanos = Nanos(20);
+/// After this long without an entry, watches catch up at full speed.
+const WRITERS_GONE: Nanos = Nanos::from_millis(3);
+/// Responses to watches in one turn, over all streams.
+const FEED_BYTES_MAX: usize = 8 << 20;

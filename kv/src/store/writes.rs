@@ -1,0 +1,70 @@
+//! A log entry that can change any number of keys, applied in slices.
+//!
+//! ```text
+//! change the keys ─▶ hand the events to the watches ─▶ answer
+//! ```
+//!
+//! While such an entry is half applied, the state machine takes nothing from its inbox, so no client sees a part of it.
+//! The other two machines continue: heartbeats, votes and replication do not wait.
+
+use triune_member::api::Refusal;
+use triune_storage::StoreError;
+
+use super::KvError;
+use super::messages::Answer;
+use crate::mvcc::{self, Budget, Store, WatcherHub};
+
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
+pub(super) enum SlicedWrite {
+    Delete(mvcc::DeleteWrite),
+    Txn(mvcc::TxnWrite),
+    Revoke(mvcc::RevokeWrite, mvcc::LeaseId),
+    /// The store is up to date and the watches are not.
+    Publishing(Result<Answer, Refusal>),
+}
+
+/// The outcome of one slice.
+#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
+pub(super) enum Sliced {
+    Done(Result<Answer, Refusal>),
+    Paused(SlicedWrite),
+}
+
+impl SlicedWrite {
+    pub(super) fn step(
+        mut self,
+        store: &mut Store,
+        hub: &mut WatcherHub,
+        leases: &mut mvcc::LeaseClock,
+        budget: &mut Budget,
+    ) -> Result<Sliced, StoreError> {
+        let result = match self {
+            Self::Delete(ref mut write) => result_of(write.step(store, budget), Answer::DeleteRange)?,
+            Self::Txn(ref mut write) => result_of(write.step(store, budget), Answer::Txn)?,
+            Self::Revoke(ref mut write, id) => result_of(write.step(store, budget), |_| {
+                leases.revoked(id);
+                Answer::LeaseRevoke
+            })?,
+            Self::Publishing(result) => {
+                let done = hub.publish(store, budget)?;
+                return Ok(if done { Sliced::Done(result) } else { Sliced::Paused(Self::Publishing(result)) });
+            }
+        };
+        match result {
+            Some(result) => Self::Publishing(result).step(store, hub, leases, budget),
+            None => Ok(Sliced::Paused(self)),
+        }
+    }
+}
+
+fn result_of<T, E: std::error::Error + Into<KvError>>(
+    step: mvcc::WriteStep<T, E>,
+    answer: impl FnOnce(T) -> Answer,
+) -> Result<Option<Result<Answer, Refusal>>, StoreError> {
+    match step {
+        Ok(result) => Ok(result.map(answer).map(Ok)),
+        Err(mvcc::ApplyError::Refused(error)) => Ok(Some(Err(Refusal::own(Into::<KvError>::into(error))))),
+        Err(mvcc::ApplyError::Store(error)) => Err(error),
+    }
+}

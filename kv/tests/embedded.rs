@@ -1,0 +1,46 @@
+//! The store on members that have no other.
+
+#![cfg(feature = "server")]
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
+
+use triune_kv::member::Handle;
+use triune_kv::member::api::Refusal;
+use triune_kv::member::host::{Host, LocalCluster, Settings};
+use triune_kv::member::transport::mem::MemNetwork;
+use triune_kv::mvcc::{PutOp, RangeOp};
+use triune_kv::store::{Answer, KvStore, Limits, Op, Query, Request};
+
+#[tokio::test]
+async fn a_put_survives_its_leader() {
+    let mut cluster = LocalCluster::start(async |host| Ok(host.add_store::<KvStore>(Limits::default()))).await.unwrap();
+    let (leader, kv) = cluster.members.remove(cluster.leader().unwrap_or(0));
+    kv.write(Op::Put(PutOp { key: "k".into(), value: "v".into(), ..PutOp::default() })).await.unwrap();
+    leader.stop().await;
+    let answer = cluster.members[0].1.read(Query::Range(RangeOp { key: "k".into(), ..RangeOp::default() })).await;
+    assert!(matches!(&answer, Ok(Answer::Range(range)) if range.kvs[0].value == "v"), "{answer:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_member_without_the_store_refuses_its_calls() {
+    let cluster = LocalCluster::start(async |host| Ok(Handle::<KvStore>::new(host.bridge().clone()))).await.unwrap();
+    let kv = &cluster.members[0].1;
+    for result in
+        [kv.write(Op::Put(PutOp::default())).await, kv.read(Query::Leases).await, kv.ask(Request::keep_alive(1)).await]
+    {
+        assert!(matches!(result, Err(Refusal::Invalid(_))), "{result:?}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_directory_does_not_start_without_its_store() {
+    let dir = format!("{}/stores-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let open = async || Host::open(Settings::new("a", &dir, &[("a", "a")])).await.unwrap();
+    let mut host = open().await;
+    host.add_store::<KvStore>(Limits::default());
+    host.start(MemNetwork::default()).ready().await.unwrap().stop().await;
+    let end = open().await.start(MemNetwork::default()).ready().await.unwrap_err();
+    assert!(end.to_string().contains("first started with the stores"), "{end}");
+    std::fs::remove_dir_all(&dir).unwrap();
+}

@@ -1,0 +1,29 @@
+//! Who is at the other end of a connection. Commands see this instead of the socket.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use crate::connections::Place;
+
+/// The identity and addresses of one client connection.
+#[derive(Debug, Clone)]
+pub struct Client {
+    /// Every command of the connection runs as this user.
+    pub user: User,
+    /// The address that the client connected from.
+    pub remote: SocketAddr,
+    /// The address that the client connected to.
+    pub local: SocketAddr,
+    /// The port reports the login here.
+    pub place: Place,
+}
+
+/// The identity that a connection acts as.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum User {
+    /// A client that has not logged in: Redis's `default` and Kafka's `ANONYMOUS`.
+    #[default]
+    Anonymous,
+    /// The common name of a verified client certificate.
+    Certificate(Arc<str>),
+}

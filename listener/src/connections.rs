@@ -1,0 +1,231 @@
+//! Decides which client connections a member keeps. All its client ports share one table, because they share the open
+//! files of the process.
+//!
+//! A connection is *anonymous* until it has logged in or, without authentication, until it has sent a request.
+//!
+//! 1. All ports together stay within the open files that the member does not need for storage and peers.
+//! 2. A port, and an address on a port, may hold at most [`SHARE`] times what is still free.
+//! 3. Without room, a new connection replaces the oldest anonymous one of the address that has most of them.
+//! 4. A connection that has logged in is never replaced.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::{AbortHandle, AbortRegistration};
+use parking_lot::Mutex;
+use triune_member::limits::SHARE;
+
+use crate::login::network;
+
+/// The connections of one member.
+#[derive(Debug, Clone)]
+pub struct Connections(Arc<Mutex<Table>>);
+
+/// A maximum number of open connections. Clones share the count, so one limit can cover several ports.
+#[derive(Debug, Clone)]
+pub struct ConnectionLimit {
+    connections: Connections,
+    port: usize,
+    pub(crate) rejection: &'static [u8],
+}
+
+/// A connection's entry in the table, which ends with the last clone. The default has no entry.
+#[derive(Debug, Clone, Default)]
+pub struct Place(Option<Arc<Entry>>);
+
+#[derive(Debug)]
+struct Entry {
+    connections: Connections,
+    taker: Taker,
+    number: u64,
+    has_logged_in: AtomicBool,
+}
+
+/// A port and the network address of a client.
+type Taker = (usize, u128);
+
+#[derive(Debug, Default)]
+struct Table {
+    files_max: usize,
+    /// The open connections of each port, and their maximum.
+    ports: Vec<(usize, usize)>,
+    open: HashMap<Taker, usize>,
+    /// By their number, which is their age. No inner map is empty.
+    anonymous: HashMap<Taker, BTreeMap<u64, AbortHandle>>,
+    /// Connections that were replaced, and whose tasks have not closed them yet.
+    closing: usize,
+    last_number: u64,
+}
+
+impl Connections {
+    /// Allows this many connections on all ports together.
+    pub fn new(files_max: usize) -> Self {
+        Self(Arc::new(Mutex::new(Table { files_max, ..Table::default() })))
+    }
+
+    /// Adds a limit of `connections_max`. Further clients of a plain port are sent `rejection`.
+    pub fn limit(&self, connections_max: usize, rejection: &'static [u8]) -> ConnectionLimit {
+        let ports = &mut self.0.lock().ports;
+        ports.push((0, connections_max));
+        ConnectionLimit { connections: self.clone(), port: ports.len() - 1, rejection }
+    }
+
+    /// Counts the connections of all ports.
+    pub fn open(&self) -> u64 {
+        self.0.lock().total() as u64
+    }
+}
+
+impl ConnectionLimit {
+    /// Counts the connections under this limit.
+    pub fn open(&self) -> u64 {
+        self.connections.0.lock().port(self.port).0 as u64
+    }
+
+    /// Returns the connection's place and the signal that it is replaced, or `None` if it must be refused.
+    pub(crate) fn admit(&self, from: IpAddr) -> Option<(Place, AbortRegistration)> {
+        let (taker, table) = ((self.port, network(from)), &mut *self.connections.0.lock());
+        table.make_room(taker)?;
+        let (handle, replaced) = AbortHandle::new_pair();
+        table.last_number += 1;
+        table.port(self.port).0 += 1;
+        *table.open.entry(taker).or_default() += 1;
+        table.anonymous.entry(taker).or_default().insert(table.last_number, handle);
+        let (connections, number) = (self.connections.clone(), table.last_number);
+        Some((Place(Some(Arc::new(Entry { connections, taker, number, has_logged_in: false.into() }))), replaced))
+    }
+}
+
+impl Place {
+    /// Whether [`Self::log_in`] was called.
+    pub fn has_logged_in(&self) -> bool {
+        self.0.as_ref().is_none_or(|entry| entry.has_logged_in.load(Ordering::Relaxed))
+    }
+
+    /// Keeps the connection from being replaced. Further calls cost nothing.
+    pub fn log_in(&self) {
+        if let Some(entry) = self.0.as_ref().filter(|_| !self.has_logged_in()) {
+            let mut table = entry.connections.0.lock();
+            if table.take_anonymous(entry.taker, entry.number).is_some() {
+                entry.has_logged_in.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        let mut table = self.connections.0.lock();
+        if *self.has_logged_in.get_mut() || table.take_anonymous(self.taker, self.number).is_some() {
+            table.uncount(self.taker);
+        } else {
+            table.closing -= 1;
+        }
+    }
+}
+
+impl Table {
+    fn make_room(&mut self, taker @ (port, _): Taker) -> Option<()> {
+        let (open, max) = *self.port(port);
+        let (free_here, free_files) = (max - open, self.files_max.saturating_sub(self.total() + open / SHARE));
+        let (own, free) = (self.open.get(&taker).copied().unwrap_or(0), free_here.min(free_files));
+        if own / SHARE < free {
+            return Some(());
+        }
+        // A connection to another port frees a file, but no place under this port's limit.
+        let helps = |other: &Taker| other.0 == port || free_files < free_here;
+        let candidates = self.anonymous.iter().filter(|(other, _)| helps(other));
+        let (victim, theirs) = candidates.max_by_key(|(_, theirs)| theirs.len())?;
+        let logged_in = own - self.anonymous.get(&taker).map_or(0, BTreeMap::len);
+        // Otherwise a client could exceed its share by replacing others while they log in.
+        if logged_in / SHARE >= free + theirs.len() || self.closing >= CLOSING_MAX {
+            return None;
+        }
+        let (victim, oldest) = (*victim, *theirs.first_key_value()?.0);
+        self.take_anonymous(victim, oldest)?.abort();
+        self.uncount(victim);
+        self.closing += 1;
+        Some(())
+    }
+
+    fn take_anonymous(&mut self, taker: Taker, number: u64) -> Option<AbortHandle> {
+        let theirs = self.anonymous.get_mut(&taker)?;
+        let handle = theirs.remove(&number);
+        if theirs.is_empty() {
+            self.anonymous.remove(&taker);
+        }
+        handle
+    }
+
+    fn uncount(&mut self, taker: Taker) {
+        self.port(taker.0).0 -= 1;
+        if let Some(own @ 2..) = self.open.remove(&taker) {
+            self.open.insert(taker, own - 1);
+        }
+    }
+
+    fn port(&mut self, port: usize) -> &mut (usize, usize) {
+        self.ports.get_mut(port).expect("`Connections::limit` has added it")
+    }
+
+    fn total(&self) -> usize {
+        self.ports.iter().map(|(open, _)| open).sum()
+    }
+}
+
+/// These still hold their files.
+const CLOSING_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(n: u8) -> IpAddr {
+        [127, 0, 0, n].into()
+    }
+
+    /// Logs in until a connection is refused.
+    fn fill(limit: &ConnectionLimit, from: IpAddr) -> Vec<Place> {
+        std::iter::from_fn(|| limit.admit(from)).map(|(place, _)| place).inspect(Place::log_in).collect()
+    }
+
+    #[test]
+    fn the_address_that_takes_most_is_refused_first() {
+        let limit = Connections::new(usize::MAX).limit(1_100, b"");
+        let held = [1, 2, 3].map(|n| fill(&limit, host(n)));
+        assert_eq!(held.each_ref().map(Vec::len), [1_000, 91, 9]);
+        drop(held);
+        assert_eq!(limit.open(), 0);
+    }
+
+    #[test]
+    fn the_clients_of_one_port_leave_files_for_the_others() {
+        let connections = Connections::new(110);
+        let [first, second] = [(); 2].map(|()| connections.limit(10_000, b""));
+        let _held: Vec<_> = (0..=255).map(|n| fill(&first, host(n))).collect();
+        assert_eq!((first.open(), fill(&second, host(1)).len()), (100, 10));
+    }
+
+    #[test]
+    fn a_flood_replaces_its_own_connections_and_not_one_that_logs_in_slowly() {
+        let connections = Connections::new(100);
+        let [flooded, other] = [(); 2].map(|()| connections.limit(10_000, b""));
+        let (_slow, slow_replaced) = flooded.admit(host(1)).unwrap();
+        let mut flood = Vec::new();
+        for _ in 0..1_000 {
+            flood.push(flooded.admit(host(2)).unwrap());
+            flood.retain(|(_, replaced)| !replaced.handle().is_aborted());
+        }
+        assert!(!slow_replaced.handle().is_aborted() && connections.open() <= 100);
+
+        let mut served = Vec::new();
+        while let Some((place, _)) = other.admit(host(3)) {
+            place.log_in();
+            served.push(place);
+            flood.retain(|(_, replaced)| !replaced.handle().is_aborted());
+        }
+        assert!(served.len() >= 80 && connections.open() <= 100, "{}", served.len());
+    }
+}

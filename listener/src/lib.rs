@@ -1,0 +1,34 @@
+//! What the client ports of a member share: accepting connections within limits, TLS, logins and protected pages.
+//!
+//! A store's crate supplies the protocol. It binds its port through [`Listeners`], and gets each connection together
+//! with its [`Client`].
+//!
+//! ```text
+//! socket ─ limits of the port and the member ─ TLS handshake ─ your protocol ─ login ─ calls to the member
+//! ```
+//! 1. No client can take the connections, or the time for checking passwords, that others need.
+//! 2. A connection that has not logged in gives way to a new one. One that has is never closed to make room.
+//! 3. Users and roles are the same on all ports, because the member replicates them.
+
+mod accept;
+mod client;
+mod connections;
+mod host_port;
+pub mod http;
+pub mod limits;
+mod listeners;
+pub mod login;
+pub mod metrics;
+mod protocol;
+pub mod tls;
+
+pub use accept::{Acceptor, Connection};
+pub use client::{Client, User};
+pub use connections::{ConnectionLimit, Connections, Place};
+pub use host_port::HostPort;
+pub use listeners::{Listeners, Settings};
+pub use protocol::Protocol;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

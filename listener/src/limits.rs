@@ -1,0 +1,5 @@
+//! The limits that all ports share. They have no numbers.
+
+triune_member::limits! {
+    AUTH_TOKENS [] "auth.tokens_max" "auth-tokens-max" 100_000, "Maximum number of login tokens that a member remembers";
+}

@@ -1,0 +1,107 @@
+//! The client ports of one member, and what they share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use tokio::net::TcpListener;
+use triune_member::host::Host;
+use triune_member::limits::Limit;
+use triune_transport::tcp::Security;
+
+use crate::accept::Acceptor;
+use crate::connections::{ConnectionLimit, Connections};
+use crate::login::{AuthSettings, Logins};
+use crate::protocol::Protocol;
+use crate::tls::Certificates;
+
+/// The settings of all client ports. The default has no TLS, and requires no login.
+#[derive(Debug)]
+pub struct Settings {
+    /// How clients log in.
+    pub auth: AuthSettings,
+    /// They are reloaded when their files change.
+    pub certificates: Arc<Certificates>,
+    /// The most connections on all ports together. Keep it well below the limit on open files. Default 500.
+    pub connections_max: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { auth: AuthSettings::default(), certificates: Arc::default(), connections_max: 500 }
+    }
+}
+
+/// Opens the client ports of one member. They share its logins, its certificates and its open files.
+#[derive(Debug)]
+pub struct Listeners {
+    logins: Logins,
+    connections: Connections,
+    certificates: Arc<Certificates>,
+}
+
+impl Listeners {
+    /// Adds the logins and the reloading of certificates to `host`.
+    pub fn new(host: &mut Host, Settings { auth, certificates, connections_max }: Settings) -> Self {
+        let (logins, connections) = (Logins::new(Arc::clone(host.bridge()), auth), Connections::new(connections_max));
+        let measured = connections.clone();
+        host.bridge().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
+        host.spawn(logins.clone().run());
+        // Not only while the member runs: a certificate may have to be replaced before it can join its cluster.
+        let (watched, mut closing) = (Arc::clone(&certificates), host.closing());
+        host.serve(async move {
+            tokio::select! {
+                () = watched.watch() => {}
+                _ = closing.wait_for(|closing| *closing) => {}
+            }
+        });
+        // A handover needs the peer's certificate for minutes after the ports have closed.
+        let (watched, mut closing) = (Arc::clone(&certificates), host.closing());
+        host.spawn(async move {
+            let _ended = closing.wait_for(|closing| *closing).await.is_err();
+            watched.watch().await;
+        });
+        Self { logins, connections, certificates }
+    }
+
+    /// Returns the way to check passwords and rights.
+    pub const fn logins(&self) -> &Logins {
+        &self.logins
+    }
+
+    /// Returns `https` if the ports use TLS, and otherwise `http`.
+    pub fn scheme(&self) -> &'static str {
+        if self.certificates.covers_clients() { "https" } else { "http" }
+    }
+
+    /// The same for the port between members.
+    pub fn peer_scheme(&self) -> &'static str {
+        if matches!(self.certificates.for_peers(), Security::Plain) { "http" } else { "https" }
+    }
+
+    /// Makes a limit on the connections of one or more ports, and reports its use under the name of `setting`.
+    pub fn limit(&self, setting: Limit, protocol: Protocol) -> ConnectionLimit {
+        let gauges = self.logins.bridge().gauges();
+        let limit = self.fixed_limit(gauges.max(setting), protocol);
+        let measured = limit.clone();
+        gauges.measure(setting, move || measured.open());
+        limit
+    }
+
+    /// The same without a setting and a metric.
+    pub fn fixed_limit(&self, connections_max: usize, protocol: Protocol) -> ConnectionLimit {
+        self.connections.limit(connections_max, protocol.rejection)
+    }
+
+    /// Binds a port.
+    ///
+    /// # Errors
+    /// If the address is in use, or is not one of this machine's.
+    pub async fn bind(&self, addr: SocketAddr, protocol: Protocol, limit: ConnectionLimit) -> anyhow::Result<Acceptor> {
+        let Protocol { name, .. } = protocol;
+        let socket = TcpListener::bind(addr).await.with_context(|| {
+            format!("{name} listener: cannot listen on {addr}: stop the process that uses it, or choose another --{name}-addr")
+        })?;
+        Ok(Acceptor::new(socket, limit, self.certificates.for_port(protocol)))
+    }
+}

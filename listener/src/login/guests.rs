@@ -1,0 +1,51 @@
+//! Limits the open HTTP calls of clients that have not logged in. One HTTP/2 connection can have 131,072 calls.
+//!
+//! An address may always have [`GUARANTEED`] of them, and up to [`PER_ADDRESS_MAX`] while all addresses together have
+//! fewer than [`TOTAL_MAX`].
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::throttle::network;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Guests(Arc<Mutex<Counts>>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    total: usize,
+    by_network: HashMap<u128, usize>,
+}
+
+/// Counts one call until it is dropped.
+#[derive(Debug)]
+pub struct Guest(Guests, u128);
+
+impl Guests {
+    pub(super) fn admit(&self, from: IpAddr) -> Option<Guest> {
+        let Counts { total, by_network } = &mut *self.0.lock();
+        let own = by_network.entry(network(from)).or_default();
+        (*own < if *total < TOTAL_MAX { PER_ADDRESS_MAX } else { GUARANTEED }).then(|| {
+            (*own, *total) = (*own + 1, *total + 1);
+            Guest(self.clone(), network(from))
+        })
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        let mut counts = self.0.0.lock();
+        counts.total -= 1;
+        if let Some(own @ 2..) = counts.by_network.remove(&self.1) {
+            counts.by_network.insert(self.1, own - 1);
+        }
+    }
+}
+
+const GUARANTEED: usize = 4;
+const PER_ADDRESS_MAX: usize = 1_000;
+/// A health check waits in the member, which has 20,000 places by default.
+const TOTAL_MAX: usize = 4_000;

@@ -1,0 +1,368 @@
+//! Logins for all ports: passwords, tokens, and this member's copy of the user table.
+//!
+//! ```text
+//! password or certificate ─ login ─▶ Principal ─ Accounts::resolve ─▶ Account ─ allows ─▶ yes or no
+//!                   token ─ lookup ─┘            again after each change of the table
+//! ```
+//! 1. The copy follows this member's log, so it may lag. A login and a refusal first wait for it to catch up.
+//! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks rights only against the
+//!    copy must not pass requests on before then.
+//! 3. If authentication is required but still off, the ports see an enabled table without users.
+
+mod guests;
+mod jwt;
+mod passwords;
+mod throttle;
+mod tokens;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use tokio::sync::{Mutex, Semaphore, watch};
+use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply};
+use triune_member::clock::boot_time;
+use triune_member::users::{Accounts, Answer, Event, Op, Password, Principal, Query, ROOT, Token, User, UserStore};
+use triune_member::{Bridge, Observer};
+use triune_transport::Nanos;
+
+use crate::limits;
+pub use guests::Guest;
+pub use jwt::JwtKey;
+pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, Verifiers, random};
+use throttle::Throttle;
+pub(crate) use throttle::network;
+use tokens::Tokens;
+
+/// How a member authenticates its clients.
+#[derive(Debug)]
+pub struct AuthSettings {
+    /// If set, authentication is required, and this is the password that `root` gets when it is turned on.
+    pub root_password: Option<Password>,
+    /// Default 5 minutes, as in etcd.
+    pub token_ttl: Duration,
+    /// If set, logins on the etcd port yield JWTs instead of simple tokens.
+    pub jwt: Option<JwtKey>,
+}
+
+impl Default for AuthSettings {
+    fn default() -> Self {
+        Self { root_password: None, token_ttl: Duration::from_secs(300), jwt: None }
+    }
+}
+
+/// The copy of the table, and the limits on logins.
+struct State {
+    accounts: watch::Sender<Arc<Accounts>>,
+    ready: watch::Sender<bool>,
+    root_password: Option<Password>,
+    tokens: Tokens,
+    throttle: Throttle,
+    guests: guests::Guests,
+    /// Limits the cores that clients can occupy without credentials.
+    hashers: Arc<Semaphore>,
+    /// When the last completed attempt to catch up began. The lock admits one attempt at a time.
+    caught_up: Mutex<Option<Instant>>,
+    failures: AtomicU64,
+    warned_s: AtomicU64,
+}
+
+impl State {
+    fn new(settings: AuthSettings, tokens_max: usize) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let state = Self {
+            accounts: watch::Sender::default(),
+            ready: watch::Sender::default(),
+            root_password: settings.root_password,
+            tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt, tokens_max),
+            throttle: Throttle::default(),
+            guests: guests::Guests::default(),
+            hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
+            caught_up: Mutex::default(),
+            failures: AtomicU64::new(0),
+            warned_s: AtomicU64::new(0),
+        };
+        state.deliver(Event::Accounts(Arc::default()));
+        state
+    }
+
+    fn deliver(&self, event: Event) {
+        match event {
+            Event::Token(token, stamp_ms) => self.tokens.add(token, stamp_ms),
+            Event::Accounts(accounts) if self.root_password.is_some() && !accounts.is_enabled() => {
+                self.accounts.send_replace(Arc::new(Accounts::new(true, accounts.revision(), Vec::new(), Vec::new())));
+            }
+            Event::Accounts(accounts) => _ = self.accounts.send_replace(accounts),
+        }
+    }
+}
+
+impl Observer for State {
+    fn observe(&self, output: Output) -> Option<Output> {
+        // It is passed on, because other logins of this member would otherwise believe that authentication is off.
+        if let Output::Store { event, .. } = &output
+            && let Some(event) = event.get::<UserStore>()
+        {
+            self.deliver(event.clone());
+        }
+        Some(output)
+    }
+
+    fn is_ready(&self) -> bool {
+        *self.ready.borrow()
+    }
+}
+
+/// A member's logins. A clone shares them.
+#[derive(Clone)]
+pub struct Logins {
+    bridge: Arc<Bridge>,
+    state: Arc<State>,
+}
+
+impl std::fmt::Debug for Logins {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Logins").finish_non_exhaustive()
+    }
+}
+
+impl Logins {
+    /// Follows the users of the member behind `bridge`. [`Listeners`](crate::Listeners) calls this, and keeps it ready.
+    pub fn new(bridge: Arc<Bridge>, settings: AuthSettings) -> Self {
+        let state = Arc::new(State::new(settings, bridge.gauges().max(limits::AUTH_TOKENS)));
+        let (measured, clock) = (Arc::clone(&state), Arc::clone(&bridge.clock));
+        bridge.gauges().measure(limits::AUTH_TOKENS, move || measured.tokens.count(clock.now().log_ms) as u64);
+        bridge.observe(state.clone());
+        Self { bridge, state }
+    }
+
+    /// Returns the member that these logins belong to.
+    pub const fn bridge(&self) -> &Arc<Bridge> {
+        &self.bridge
+    }
+
+    /// Subscribes to the users and roles.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Accounts>> {
+        self.state.accounts.subscribe()
+    }
+
+    /// Returns this member's copy of the table. To learn of changes, use [`Self::subscribe`].
+    pub fn accounts(&self) -> Arc<Accounts> {
+        Arc::clone(&self.state.accounts.borrow())
+    }
+
+    /// Whether the copy has been current at some time since this member started.
+    pub fn is_ready(&self) -> bool {
+        *self.state.ready.borrow()
+    }
+
+    /// Waits until [`Self::is_ready`].
+    pub async fn ready(&self) {
+        let _sender_lives = self.state.ready.subscribe().wait_for(|ready| *ready).await.is_ok();
+    }
+
+    /// Whether the settings forbid turning authentication off.
+    pub fn is_required(&self) -> bool {
+        self.state.root_password.is_some()
+    }
+
+    /// The number of failed logins on all ports.
+    pub fn failures(&self) -> u64 {
+        self.state.failures.load(Ordering::Relaxed)
+    }
+
+    /// Returns the table with every change that was acknowledged before this call.
+    ///
+    /// Without a quorum it returns the copy after at most two seconds, so that operators can still log in. Concurrent
+    /// callers share one request, so clients without credentials cannot fill the member's queue.
+    pub async fn catch_up(&self) -> Arc<Accounts> {
+        let called = Instant::now();
+        let mut last = self.state.caught_up.lock().await;
+        if last.is_none_or(|began| began <= called) {
+            let began = Instant::now();
+            let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
+            *last = Some(began);
+        }
+        self.accounts()
+    }
+
+    /// Checks a password, whether authentication is enabled or not. Repeated failures are delayed.
+    ///
+    /// # Errors
+    /// [`AuthError::Failed`], which does not tell whether the user exists, or [`AuthError::NotReady`].
+    pub async fn login(&self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
+        if self.catch_up().await.users().next().is_none() && !self.is_ready() {
+            return Err(AuthError::NotReady);
+        }
+        let check = async {
+            let accounts = self.accounts();
+            let user = accounts.user(name).map(|account| &account.user);
+            let user = user.filter(|user| !user.disabled && !user.passwords.is_empty());
+            let verifiers = user.map_or_else(|| vec![Password::default()], |user| user.passwords.clone());
+            let password = password.to_vec();
+            // One place in the queue for each address, so that a flood delays only its sender.
+            let _turn = self.state.throttle.attempt(from, None).await;
+            let matches = self.blocking(move || verifiers.iter().any(|verifier| verifier.matches(&password))).await;
+            matches.then(|| Principal { name: Bytes::copy_from_slice(name), login_revision: accounts.revision() })
+        };
+        self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
+    }
+
+    /// Clients take a refusal as final, so a member that may have missed a change sends them elsewhere instead.
+    pub fn if_ready(&self, refusal: AuthError) -> AuthError {
+        if self.is_ready() { refusal } else { AuthError::NotReady }
+    }
+
+    /// Reserves a place for a call from a client that has not logged in.
+    pub fn admit_guest(&self, from: IpAddr) -> Option<Guest> {
+        self.state.guests.admit(from)
+    }
+
+    /// Runs the `check` of a password or a SCRAM proof when it is the client's turn. Counts and logs a failure.
+    ///
+    /// # Errors
+    /// [`AuthError::Failed`] if `check` yields `None`.
+    pub async fn attempt<T>(
+        &self,
+        from: IpAddr,
+        name: &[u8],
+        check: impl Future<Output = Option<T>>,
+    ) -> Result<T, AuthError> {
+        let state = &self.state;
+        let attempt = state.throttle.attempt(from, Some(name)).await;
+        let result = check.await;
+        attempt.end(result.is_some());
+        result.ok_or_else(|| {
+            let (total, now_s) = (state.failures.fetch_add(1, Ordering::Relaxed) + 1, boot_time().as_millis() / 1_000);
+            if state.warned_s.swap(now_s, Ordering::Relaxed) != now_s {
+                // An unknown name may be a password that was typed into the wrong field.
+                let user = self.accounts().user(name).map_or("(unknown)".into(), |account| account.user.name.clone());
+                tracing::warn!(%from, user, total, "login failed");
+            }
+            AuthError::Failed
+        })
+    }
+
+    /// Runs work on passwords, such as [`Verifiers::hash`], without blocking the runtime.
+    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let permit = Arc::clone(&self.state.hashers).acquire_owned().await;
+        match tokio::task::spawn_blocking(move || (work(), permit).0).await.map_err(|error| error.try_into_panic()) {
+            Ok(result) => result,
+            Err(Ok(panic)) => std::panic::resume_unwind(panic),
+            // The runtime is shutting down and will drop this task.
+            Err(Err(_)) => std::future::pending().await,
+        }
+    }
+
+    /// Changes the table on behalf of `by`, who needs the role `root` if authentication is enabled.
+    ///
+    /// # Errors
+    /// [`Refusal::Auth`] if the change is not allowed, and the refusals of any write.
+    pub async fn change(&self, by: &Principal, op: Op) -> Result<Header, Refusal> {
+        Ok(self.call(Call::write(op).by(by.clone())).await?.0)
+    }
+
+    /// Creates or changes a user. `edit` gets revision 0 for a new user, and runs again after a concurrent change.
+    ///
+    /// # Errors
+    /// Those of `edit` and of [`Self::change`].
+    pub async fn edit_user<E: From<Refusal>>(
+        &self,
+        by: &Principal,
+        name: &str,
+        mut edit: impl FnMut(&mut User) -> Result<(), E>,
+    ) -> Result<Header, E> {
+        // Each repetition means that another change has succeeded.
+        loop {
+            let accounts = self.read().await?.1;
+            accounts.authorize(by, |_| false).map_err(Refusal::from)?;
+            let new = || User { name: name.into(), ..User::default() };
+            let mut user = accounts.user(name).map_or_else(new, |account| account.user.clone());
+            edit(&mut user)?;
+            match self.change(by, Op::PutUser(user.into())).await {
+                Err(Refusal::Auth(AuthError::Conflict)) => {}
+                result => return Ok(result?),
+            }
+        }
+    }
+
+    /// Reads the table linearizably. The caller must check what its client may see.
+    ///
+    /// # Errors
+    /// The refusals of any read.
+    pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
+        let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts, true)).await?;
+        let Some(Answer::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
+        Ok((header, accounts))
+    }
+
+    /// Makes a token that stands for a login on every member.
+    ///
+    /// # Errors
+    /// If the member cannot sign a JWT, or does not answer.
+    pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), Refusal> {
+        let tokens = &self.state.tokens;
+        let header = self.call(Call::read::<UserStore>(Query::Accounts, false)).await?.0;
+        if let Some(jwt) = &tokens.jwt {
+            if !jwt.can_sign() {
+                return Err(Refusal::Invalid("the JWT key is verify-only; get a token from its issuer".into()));
+            }
+            return Ok((
+                header,
+                jwt.sign(&principal, self.bridge.clock.now().day_ms() + tokens.ttl_ms).ok_or(Refusal::Busy)?,
+            ));
+        }
+        let text = BASE64_URL_SAFE_NO_PAD.encode(random::<18>());
+        let token = Token { digest: passwords::sha256(text.as_bytes()).as_ref().into(), principal };
+        // Without a quorum or disk space, the token works only here. An operator needs it to repair the cluster.
+        let _only_here =
+            self.bridge.call(Call::write(Op::IssueToken(token.clone())), Some(CATCH_UP_TIMEOUT), true).await;
+        tokens.add(token, self.bridge.clock.now().log_ms);
+        Ok((header, text))
+    }
+
+    /// Returns the login that a token stands for, unless the token is unknown here or has expired.
+    pub fn find_token(&self, token: &[u8]) -> Option<Principal> {
+        self.state.tokens.find(token, self.bridge.clock.now())
+    }
+
+    /// Makes the copy ready. If authentication is required, turns it on, and again if another member turns it off.
+    pub(crate) async fn run(self) {
+        let mut accounts = self.subscribe();
+        loop {
+            while self.enable_if_required().await.is_err() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            if self.accounts().is_enabled() && !self.is_required() {
+                tracing::warn!(
+                    "authentication was enabled earlier, so clients must log in; pass --root-password-file too"
+                );
+            }
+            self.state.ready.send_replace(true);
+            let _sender_lives = accounts.wait_for(|table| table.is_enabled() && table.users().next().is_none()).await;
+        }
+    }
+
+    async fn enable_if_required(&self) -> Result<(), Refusal> {
+        if let (false, Some(password)) = (self.read().await?.1.is_enabled(), &self.state.root_password) {
+            self.call(Call::write(Op::Bootstrap(password.clone().into()))).await?;
+            tracing::info!("enabled authentication; root has the password from auth.root_password_file");
+            for account in self.accounts().users().filter(|account| account.user.name != ROOT) {
+                let User { name, roles, .. } = &account.user;
+                tracing::warn!(name, ?roles, "any client may have created this user while authentication was off");
+            }
+        }
+        Ok(())
+    }
+
+    async fn call(&self, call: Call) -> Result<(Header, Reply), Refusal> {
+        self.bridge.call(call, None, false).await.map_err(|error| error.refusal)
+    }
+}
+
+const CATCH_UP_TIMEOUT: Nanos = Nanos::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(20);

@@ -1,0 +1,150 @@
+//! Makes and checks the verifiers of passwords. A check takes milliseconds and a new password about 70, so call these
+//! functions on a blocking thread.
+
+use std::num::NonZeroU32;
+
+use ring::rand::{SecureRandom as _, SystemRandom};
+use ring::{digest, hmac, pbkdf2};
+use triune_member::users::{Password, Scram};
+
+/// A SCRAM mechanism (RFC 5802 and RFC 7677).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the hash function")]
+pub enum Mechanism {
+    Sha256,
+    Sha512,
+}
+
+impl Mechanism {
+    /// The RFC's `HMAC`. Its digest algorithm is the RFC's `H`.
+    pub fn hmac(self) -> hmac::Algorithm {
+        match self {
+            Self::Sha256 => hmac::HMAC_SHA256,
+            Self::Sha512 => hmac::HMAC_SHA512,
+        }
+    }
+
+    /// Computes the RFC's `SaltedPassword`. Like Kafka, it does not normalise the password.
+    pub fn salted_password(self, password: &[u8], salt: &[u8], iterations: u32) -> Vec<u8> {
+        let algorithm = match self {
+            Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
+            Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
+        };
+        let mut salted = vec![0; self.hmac().digest_algorithm().output_len()];
+        pbkdf2::derive(algorithm, NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN), salt, password, &mut salted);
+        salted
+    }
+
+    /// Derives what the server stores from a `SaltedPassword`.
+    pub fn verifier(self, salted: &[u8], salt: &[u8], iterations: u32) -> Scram {
+        let key = hmac::Key::new(self.hmac(), salted);
+        let stored_key = digest::digest(self.hmac().digest_algorithm(), hmac::sign(&key, b"Client Key").as_ref());
+        let server_key = hmac::sign(&key, b"Server Key").as_ref().into();
+        Scram { salt: salt.into(), iterations, stored_key: stored_key.as_ref().into(), server_key }
+    }
+
+    fn hash(self, password: &[u8]) -> Scram {
+        let salt = random::<SALT_BYTES>();
+        self.verifier(&self.salted_password(password, &salt, ITERATIONS), &salt, ITERATIONS)
+    }
+
+    fn matches(self, Scram { salt, iterations, server_key, .. }: &Scram, password: &[u8]) -> bool {
+        let key = hmac::Key::new(self.hmac(), &self.salted_password(password, salt, *iterations));
+        hmac::verify(&key, b"Server Key", server_key).is_ok()
+    }
+}
+
+/// Makes and checks a [`Password`], which the member only stores.
+pub trait Verifiers: Sized {
+    /// Makes the verifiers for all protocols, with fresh salts.
+    fn hash(password: &[u8]) -> Self;
+    /// Salts the SHA-256 digest of a password. The result works with every login except SCRAM.
+    fn from_sha256(digest: &[u8]) -> Self;
+    /// Accepts a bcrypt hash whose cost is at most 16. The result works with every login except SCRAM.
+    fn from_bcrypt(hash: &[u8]) -> Option<Self>;
+    /// Checks a password. Without any verifier it fails in the usual time, which hides whether a user exists.
+    fn matches(&self, password: &[u8]) -> bool;
+    /// Whether this is the password with this SHA-256 digest. Never use it for a login: the digest is not a secret.
+    fn matches_sha256(&self, digest: &[u8]) -> bool;
+}
+
+impl Verifiers for Password {
+    fn hash(password: &[u8]) -> Self {
+        // bcrypt ignores the rest of a longer password, so such a password gets no bcrypt verifier.
+        let bcrypt = (password.len() <= 72).then(|| bcrypt::hash_with_salt(password, BCRYPT_COST, random()).ok());
+        Self {
+            bcrypt: bcrypt.flatten().map(|parts| parts.format_for_version(bcrypt::Version::TwoA)).unwrap_or_default(),
+            scram_sha256: Some(Mechanism::Sha256.hash(password)),
+            scram_sha512: Some(Mechanism::Sha512.hash(password)),
+            ..Self::from_sha256(sha256(password).as_ref())
+        }
+    }
+
+    fn from_sha256(digest: &[u8]) -> Self {
+        Self { digest: Some(Mechanism::Sha256.hash(digest)), ..Self::default() }
+    }
+
+    fn from_bcrypt(hash: &[u8]) -> Option<Self> {
+        let hash = str::from_utf8(hash).ok().filter(|hash| hash.is_ascii())?;
+        let cost = hash.parse::<bcrypt::HashParts>().ok()?.get_cost();
+        (cost <= 16).then(|| Self { bcrypt: hash.into(), ..Self::default() })
+    }
+
+    fn matches(&self, password: &[u8]) -> bool {
+        match self {
+            // First, because HMAC pads a short key and hashes a long one, so SCRAM also accepts other spellings.
+            Self { digest: Some(_), .. } => self.matches_sha256(sha256(password).as_ref()),
+            Self { scram_sha256: Some(scram), .. } => Mechanism::Sha256.matches(scram, password),
+            Self { scram_sha512: Some(scram), .. } => Mechanism::Sha512.matches(scram, password),
+            Self { bcrypt, .. } if !bcrypt.is_empty() => bcrypt::verify(password, bcrypt).unwrap_or(false),
+            _ => Mechanism::Sha256.matches(&Scram { iterations: ITERATIONS, ..Scram::default() }, password),
+        }
+    }
+
+    fn matches_sha256(&self, digest: &[u8]) -> bool {
+        self.digest.as_ref().is_some_and(|scram| Mechanism::Sha256.matches(scram, digest))
+    }
+}
+
+/// Draws bytes from the operating system.
+///
+/// # Panics
+/// If the operating system has no source of randomness.
+pub fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).expect("the operating system supplies random bytes");
+    bytes
+}
+
+pub(super) fn sha256(bytes: &[u8]) -> digest::Digest {
+    digest::digest(&digest::SHA256, bytes)
+}
+
+/// The length of a new SCRAM salt.
+pub const SALT_BYTES: usize = 24;
+/// The iterations of a new SCRAM verifier: the default of Kafka and PostgreSQL.
+pub const ITERATIONS: u32 = 4_096;
+/// etcd's default.
+const BCRYPT_COST: u32 = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_verifier_alone_accepts_only_its_password() {
+        let Password { bcrypt, scram_sha256, scram_sha512, digest } = Password::hash(b"right");
+        assert_ne!(digest, Password::from_sha256(sha256(b"right").as_ref()).digest, "the salt is random");
+        for password in [
+            Password::from_bcrypt(bcrypt.as_bytes()).unwrap(),
+            Password { scram_sha256, ..Password::default() },
+            Password { scram_sha512, ..Password::default() },
+            Password { digest, ..Password::default() },
+        ] {
+            assert!(password.matches(b"right"));
+            assert!(!password.matches(sha256(b"right").as_ref()));
+        }
+        assert!(!Password::hash(b"right").matches(b"right\0"));
+        assert!(!Password::default().matches(b""));
+    }
+}

@@ -1,0 +1,72 @@
+//! The metrics of one scrape, collected in a `prometheus_client` registry.
+
+use std::fmt;
+
+use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, text};
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::Histogram;
+use prometheus_client::metrics::{MetricType, TypedMetric};
+use prometheus_client::registry::{Metric, Registry};
+
+/// The metrics of one scrape.
+#[derive(Debug, Default)]
+pub struct Page(Registry);
+
+impl Page {
+    /// Adds a gauge. An integer must fit an `i64`.
+    pub fn gauge<N>(&mut self, name: &str, help: &str, value: N)
+    where
+        ConstGauge<N>: Metric,
+    {
+        self.0.register(name, help, ConstGauge::new(value));
+    }
+
+    /// Adds a counter. The encoder appends `_total` to `name`.
+    pub fn counter<N>(&mut self, name: &str, help: &str, value: N)
+    where
+        ConstCounter<N>: Metric,
+    {
+        self.0.register(name, help, ConstCounter::new(value));
+    }
+
+    /// Adds a histogram that is kept elsewhere.
+    pub fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+        self.0.register(name, help, histogram.clone());
+    }
+
+    /// Adds a gauge that is always 1 and carries a text in its label.
+    pub fn constant(&mut self, name: &str, help: &str, label: &'static str, value: &str) {
+        self.family(name, help, [([(label, value.to_owned())], ConstGauge::new(1_i64))]);
+    }
+
+    /// Adds one series for each set of labels.
+    pub fn family<L, M>(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (L, M)>)
+    where
+        L: EncodeLabelSet + fmt::Debug + Send + Sync + 'static,
+        M: Metric + TypedMetric,
+    {
+        self.0.register(name, help, Series(series.into_iter().collect()));
+    }
+
+    /// Returns the page in the OpenMetrics text format.
+    pub fn encode(&self) -> String {
+        let mut page = String::new();
+        text::encode(&mut page, &self.0).expect("integer gauges fit an i64, and writing to a String cannot fail");
+        page
+    }
+}
+
+/// Unlike the library's `Family`, this holds metrics that are owned elsewhere and updated without a label lookup.
+#[derive(Debug)]
+struct Series<L, M>(Vec<(L, M)>);
+
+impl<L: EncodeLabelSet, M: EncodeMetric + TypedMetric> EncodeMetric for Series<L, M> {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        M::TYPE
+    }
+}

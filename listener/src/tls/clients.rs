@@ -1,0 +1,87 @@
+//! TLS on the client ports.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use rustls::ServerConfig;
+use rustls::server::WebPkiClientVerifier;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use triune_transport::tcp::Stream;
+
+use super::pem::{Files, provider, server_config};
+use super::reload::{Reloading, Source};
+use super::settings::{ClientAuth, ClientTls};
+use crate::protocol::Protocol;
+
+/// Performs the handshakes of one client port.
+#[derive(Debug)]
+pub struct PortTls {
+    config: Arc<Reloading<Settings>>,
+    protocol: Protocol,
+    failures: Counter,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl PortTls {
+    pub(super) fn new(config: Arc<Reloading<Settings>>, protocol: Protocol, failures: Counter) -> Self {
+        Self { config, protocol, failures, warned_at: Mutex::default() }
+    }
+
+    /// Returns `None` after a failure, which is counted and logged.
+    pub(crate) async fn accept(&self, socket: TcpStream, remote: SocketAddr) -> Option<Stream> {
+        let Protocol { alpn, plain_reply, .. } = self.protocol;
+        let mut config = self.config.current();
+        Arc::make_mut(&mut config).alpn_protocols = alpn.iter().map(|&name| name.into()).collect();
+        let accepted = timeout(HANDSHAKE_TIMEOUT, Stream::accept_tls(socket, config, plain_reply)).await;
+        accepted.unwrap_or_else(|elapsed| Err(elapsed.into())).inspect_err(|error| self.report(remote, error)).ok()
+    }
+
+    fn report(&self, remote: SocketAddr, error: &io::Error) {
+        // Load balancers check a port by connecting and hanging up.
+        let hung_up = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
+        self.failures.inc_by((!hung_up).into());
+        let (port, mut warned_at) = (self.protocol.name, self.warned_at.lock());
+        if !hung_up && warned_at.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!(port, %remote, %error, "TLS handshake failed");
+        } else {
+            tracing::debug!(port, %remote, %error, "TLS handshake failed");
+        }
+    }
+}
+
+pub(super) struct Settings(pub(super) ClientTls);
+
+impl Source for Settings {
+    type Config = ServerConfig;
+    const PORTS: &str = "client";
+
+    fn paths(&self) -> Vec<&Path> {
+        let ClientTls { cert, key, client_auth } = &self.0;
+        match client_auth {
+            ClientAuth::Off => vec![cert, key],
+            ClientAuth::Optional { ca } | ClientAuth::Required { ca } => vec![cert, key, ca],
+        }
+    }
+
+    fn build(&self, files: &Files) -> anyhow::Result<ServerConfig> {
+        let ClientTls { cert, key, client_auth } = &self.0;
+        let signed_by = |ca| anyhow::Ok(WebPkiClientVerifier::builder_with_provider(files.roots(ca)?, provider()));
+        let verifier = match client_auth {
+            ClientAuth::Off => WebPkiClientVerifier::no_client_auth(),
+            ClientAuth::Optional { ca } => signed_by(ca)?.allow_unauthenticated().build()?,
+            ClientAuth::Required { ca } => signed_by(ca)?.build()?,
+        };
+        Ok(server_config(files.identity(cert, key)?, verifier)?)
+    }
+}
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Keeps clients that reconnect in a loop from flooding the log.
+const WARN_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,0 +1,88 @@
+//! Certificates: reading, checking and reloading them. The connections are [`triune_transport::tcp::Stream`]s.
+//!
+//! 1. The client ports share one certificate. The peer port has its own settings and always verifies both ends.
+//! 2. A certificate belongs to a member only if the peer CA signed it and it contains `tls.peer_name`. One CA can
+//!    therefore sign for both members and clients.
+//! 3. Sessions are never resumed, so every new connection is checked against the current files and the current time.
+
+mod clients;
+mod peers;
+mod pem;
+mod reload;
+mod settings;
+mod subject;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use prometheus_client::metrics::counter::Counter;
+use triune_transport::tcp::Security;
+
+pub use self::clients::PortTls;
+pub use self::pem::{Files, client_config};
+use self::reload::Reloading;
+pub use self::settings::{ClientAuth, ClientTls, PeerTls};
+pub use self::subject::common_name;
+pub(crate) use self::subject::public_key;
+use crate::host_port::HostPort;
+use crate::protocol::Protocol;
+
+/// The certificates of one member. The default has none.
+#[derive(Debug, Default)]
+pub struct Certificates {
+    clients: Option<Arc<Reloading<clients::Settings>>>,
+    peers: Option<Arc<Reloading<peers::Settings>>>,
+    /// Of the client ports. The transport counts those of the peer port.
+    pub failed_handshakes: Counter,
+}
+
+impl Certificates {
+    /// Reads and checks the files. `peers` comes with the address that this member advertises to them.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or the other members would reject the certificate.
+    pub fn load(clients: Option<ClientTls>, peers: Option<(PeerTls, HostPort)>) -> anyhow::Result<Self> {
+        let clients = clients.map(|tls| Reloading::new(clients::Settings(tls)));
+        let peers = peers.map(|(tls, advertise)| Reloading::new(peers::Settings { tls, advertise }));
+        Ok(Self {
+            clients: clients.transpose().context("TLS for clients")?,
+            peers: peers.transpose().context("TLS between members")?,
+            failed_handshakes: Counter::default(),
+        })
+    }
+
+    pub(crate) const fn covers_clients(&self) -> bool {
+        self.clients.is_some()
+    }
+
+    pub(crate) fn for_port(&self, protocol: Protocol) -> Option<Arc<PortTls>> {
+        Some(Arc::new(PortTls::new(self.clients.clone()?, protocol, self.failed_handshakes.clone())))
+    }
+
+    /// Returns what the transport between members must use.
+    pub fn for_peers(&self) -> Security {
+        self.peers.clone().map_or(Security::Plain, |peers| Security::Tls(peers))
+    }
+
+    /// Whether files have changed but cannot be used.
+    pub fn is_stale(&self) -> bool {
+        self.clients.as_deref().is_some_and(Reloading::is_stale)
+            || self.peers.as_deref().is_some_and(Reloading::is_stale)
+    }
+
+    /// Reloads changed files until the future is dropped.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        while self.clients.is_some() || self.peers.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let this = Arc::clone(&self);
+            let polling = tokio::task::spawn_blocking(move || {
+                this.clients.iter().for_each(|clients| clients.poll());
+                this.peers.iter().for_each(|peers| peers.poll());
+            });
+            let _cancelled = polling.await;
+        }
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,0 +1,92 @@
+//! Mutual TLS between members.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, ensure};
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use triune_transport::tcp::{PeerTls, server_name};
+
+use super::pem::{Files, client_config, provider, server_config};
+use super::reload::{Reloading, Source};
+use super::settings;
+use crate::host_port::HostPort;
+
+pub(super) struct Settings {
+    pub(super) tls: settings::PeerTls,
+    pub(super) advertise: HostPort,
+}
+
+pub(super) struct Configs {
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+    name: Option<ServerName<'static>>,
+}
+
+impl Source for Settings {
+    type Config = Configs;
+    const PORTS: &str = "peer";
+
+    fn paths(&self) -> Vec<&Path> {
+        let settings::PeerTls { ca, cert, key, client_ca, .. } = &self.tls;
+        [ca, cert, key].into_iter().chain(client_ca).map(AsRef::as_ref).collect()
+    }
+
+    /// Checks this member's certificate as the others will, so that a wrong file cannot cut the member off.
+    fn build(&self, files: &Files) -> anyhow::Result<Configs> {
+        let settings::PeerTls { ca, cert, key, name, .. } = &self.tls;
+        let (roots, identity) = (files.roots(ca)?, files.identity(cert, key)?);
+        self.exclude_clients(files, &roots)?;
+        let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
+        let acceptors = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), provider()).build()?;
+
+        let (own, intermediates) = identity.cert.split_first().context("the certificate chain is empty")?;
+        let (host, now) = (server_name(self.advertise.as_str())?, UnixTime::now());
+        let rejected = || format!("members that trust {} would reject {}", ca.display(), cert.display());
+        dialers.verify_client_cert(own, intermediates, now).with_context(rejected)?;
+        acceptors.verify_server_cert(own, intermediates, &host, &[], now).with_context(rejected)?;
+        check_name(own, name.as_ref()).with_context(|| {
+            format!("{} lacks the DNS name that marks a member; add it, or change --tls-peer-name", cert.display())
+        })?;
+        Ok(Configs {
+            server: Arc::new(server_config(Arc::clone(&identity), dialers)?),
+            client: Arc::new(client_config(roots, Some(identity))?),
+            name: name.clone(),
+        })
+    }
+}
+
+impl Settings {
+    /// Without a name, only the CA distinguishes members from clients.
+    fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> anyhow::Result<()> {
+        let (None, Some(client_ca)) = (&self.tls.name, &self.tls.client_ca) else { return Ok(()) };
+        ensure!(
+            files.roots(client_ca)?.roots.iter().all(|root| !members.roots.contains(root)),
+            "clients and members share a CA, so any client could act as a member; set --tls-peer-name, or use a \
+             separate --tls-peer-ca"
+        );
+        Ok(())
+    }
+}
+
+impl PeerTls for Reloading<Settings> {
+    fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().server)
+    }
+
+    fn client_config(&self) -> Arc<ClientConfig> {
+        Arc::clone(&self.current().client)
+    }
+
+    fn authorize(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+        check_name(certificate, self.current().name.as_ref())
+    }
+}
+
+fn check_name(certificate: &CertificateDer<'_>, name: Option<&ServerName<'_>>) -> Result<(), rustls::Error> {
+    name.map_or(Ok(()), |name| verify_server_name(&ParsedCertificate::try_from(certificate)?, name))
+}

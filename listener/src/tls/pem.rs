@@ -1,0 +1,114 @@
+//! Turns PEM files into rustls configurations. Errors name the file and never quote it, because it may hold a key.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow, bail};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, ParsedCertificate};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig};
+
+/// The contents of some files at one moment.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
+
+impl Files {
+    /// An unreadable file is reported when it is used.
+    pub fn read(paths: Vec<&Path>) -> Self {
+        let read = |path: &Path| (path.to_owned(), std::fs::read(path).map_err(|error| error.to_string()));
+        Self(paths.into_iter().map(read).collect())
+    }
+
+    /// Returns the certificates in `ca`, which is one of these files.
+    ///
+    /// # Errors
+    /// If it is unreadable or holds no usable certificate.
+    pub fn roots(&self, ca: &Path) -> anyhow::Result<Arc<RootCertStore>> {
+        let mut roots = RootCertStore::empty();
+        for certificate in self.certificates(ca)? {
+            roots.add(certificate).with_context(|| format!("{} contains an invalid certificate", ca.display()))?;
+        }
+        Ok(Arc::new(roots))
+    }
+
+    /// A certificate chain that is valid now, with its private key.
+    pub fn identity(&self, cert: &Path, key: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
+        let chain = self.certificates(cert)?;
+        let secret = PrivateKeyDer::from_pem_slice(self.contents(key)?).ok();
+        let (cert, key) = (cert.display(), key.display());
+        let secret =
+            secret.with_context(|| format!("{key} does not contain an unencrypted private key in PEM format"))?;
+        let identity = match CertifiedKey::from_der(chain, secret, &provider()) {
+            Err(Error::InconsistentKeys(_)) => bail!("{key} is not the key of the certificate in {cert}"),
+            identity => identity.with_context(|| format!("cannot use {cert} with {key}"))?,
+        };
+        check_dates(identity.end_entity_cert()?).with_context(|| format!("cannot use {cert}"))?;
+        Ok(Arc::new(identity))
+    }
+
+    fn certificates(&self, path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+        match CertificateDer::pem_slice_iter(self.contents(path)?).collect::<Result<Vec<_>, _>>() {
+            Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+            _ => bail!("{} is incomplete or does not contain certificates in PEM format", path.display()),
+        }
+    }
+
+    fn contents(&self, path: &Path) -> anyhow::Result<&[u8]> {
+        let contents = self.0.get(path).expect("the caller lists every path that it uses");
+        contents.as_deref().map_err(|error| anyhow!("cannot read {}: {error}", path.display()))
+    }
+}
+
+pub(super) fn server_config(
+    identity: Arc<CertifiedKey>,
+    clients: Arc<dyn ClientCertVerifier>,
+) -> Result<ServerConfig, Error> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_client_cert_verifier(clients)
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+    config.ignore_client_order = true;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(config)
+}
+
+/// Makes the settings of a client that trusts `roots`, and presents `identity`.
+///
+/// # Errors
+/// If rustls rejects them.
+pub fn client_config(roots: Arc<RootCertStore>, identity: Option<Arc<CertifiedKey>>) -> Result<ClientConfig, Error> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let builder = builder.with_root_certificates(roots);
+    let mut config = match identity {
+        Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = Resumption::disabled();
+    Ok(config)
+}
+
+/// The library's algorithms, with the fastest cipher first, as in Go.
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
+    let mut provider = rustls::crypto::ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
+}
+
+/// The issuer may be unknown here. Verification checks the dates before it looks for one.
+fn check_dates(certificate: &CertificateDer<'_>) -> anyhow::Result<()> {
+    let parsed = ParsedCertificate::try_from(certificate)?;
+    match verify_server_cert_signed_by_trust_anchor(&parsed, &RootCertStore::empty(), &[], UnixTime::now(), &[]) {
+        Err(Error::InvalidCertificate(
+            error @ (CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. }),
+        )) => bail!("{error}"),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,71 @@
+//! The table on disk: one row `s` with the switch and the revision, and a row `u<name>` or `r<name>` for each record.
+
+use std::ops::Bound::Unbounded;
+
+use bytes::Bytes;
+use prost::{DecodeError, Message};
+use triune_storage::{StoreBatch, StoreView, Table};
+
+use super::records::{Role, User};
+use super::table::{Accounts, RowKey};
+use crate::error::StateError;
+
+/// The table of users and roles in group 0's file.
+pub const TABLE: Table = Table(32);
+
+#[derive(Message)]
+struct Switch {
+    #[prost(bool, tag = "1")]
+    enabled: bool,
+    #[prost(uint64, tag = "2")]
+    revision: u64,
+    #[prost(fixed64, tag = "3")]
+    seed: u64,
+}
+
+impl Accounts {
+    /// Reads all rows.
+    ///
+    /// # Errors
+    /// The store failed, or a row is damaged.
+    pub fn read(view: &dyn StoreView) -> Result<Self, StateError> {
+        let (mut switch, mut users, mut roles) = (Switch::default(), Vec::new(), Vec::new());
+        let mut add = |key: &[u8], row: &[u8]| -> Result<bool, DecodeError> {
+            match key {
+                b"s" => switch = Switch::decode(row)?,
+                [b'u', ..] => users.push(User::decode(row)?),
+                [b'r', ..] => roles.push(Role::decode(row)?),
+                _ => return Ok(false),
+            }
+            Ok(true)
+        };
+        let mut damaged = None;
+        view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+            damaged = (add(key, row) != Ok(true)).then(|| key.to_vec());
+            damaged.is_none()
+        })?;
+        match damaged {
+            Some(key) => Err(StateError::Corrupt { key }),
+            None => Ok(Self::new(switch.enabled, switch.revision, users, roles).with_seed(switch.seed)),
+        }
+    }
+
+    /// Appends all rows, for a store that has none of them yet.
+    pub fn write(&self, batch: &mut StoreBatch) {
+        let users = self.users().map(|account| RowKey::User(account.user.name.clone()));
+        let roles = self.roles().map(|role| RowKey::Role(role.name.clone()));
+        batch.ops.extend(users.chain(roles).chain([RowKey::Switch]).map(|key| self.row(&key)));
+    }
+
+    pub(crate) fn row(&self, key: &RowKey) -> (Table, Bytes, Option<Bytes>) {
+        let (key, row) = match key {
+            RowKey::Switch => (
+                "s".into(),
+                Some(Switch { enabled: self.enabled, revision: self.revision, seed: self.seed }.encode_to_vec()),
+            ),
+            RowKey::User(name) => (format!("u{name}"), self.user(name).map(|account| account.user.encode_to_vec())),
+            RowKey::Role(name) => (format!("r{name}"), self.role(name).map(Message::encode_to_vec)),
+        };
+        (TABLE, key.into(), row.map(Bytes::from))
+    }
+}

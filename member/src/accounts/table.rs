@@ -1,0 +1,341 @@
+//! The table of users and roles, and the rules for changing it.
+//!
+//! 1. While authentication is enabled, the user [`ROOT`] exists, is not disabled and has the role [`ROOT`].
+//! 2. Every change raises the revision, so a login can be compared with the changes after it.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::records::{Op, Password, Permission, Principal, ROOT, Role, User};
+use super::rights::{self, Access, Namespace, Resource, Rights};
+use crate::error::{AuthError, Refusal};
+
+/// All users and roles at one revision. A clone shares them with the original.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Accounts {
+    pub(crate) enabled: bool,
+    pub(crate) revision: u64,
+    pub(crate) seed: u64,
+    users: BTreeMap<Arc<[u8]>, Arc<Account>>,
+    roles: BTreeMap<Arc<str>, Arc<Rights>>,
+}
+
+/// A user with the rights of its roles.
+#[derive(Debug)]
+pub struct Account {
+    /// The stored record.
+    pub user: User,
+    is_root: bool,
+    rights: Vec<Arc<Rights>>,
+    /// Built on first use, because a change of a role rebuilds the accounts of all its users.
+    derived: Derived,
+}
+
+/// A list that only grows, with one value of each type.
+#[derive(Debug, Default)]
+struct Derived(OnceLock<Box<(DerivedValue, Self)>>);
+
+type DerivedValue = Box<dyn Any + Send + Sync>;
+
+/// The rows that an operation has changed.
+pub(crate) type Changes = Vec<RowKey>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RowKey {
+    Switch,
+    User(String),
+    Role(String),
+}
+
+impl Account {
+    /// Whether the user has the role [`ROOT`].
+    pub const fn is_root(&self) -> bool {
+        self.is_root
+    }
+
+    /// Whether the user has been granted this role.
+    pub fn has_role(&self, role: &str) -> bool {
+        self.user.roles.iter().any(|name| name == role)
+    }
+
+    /// Checks a right. The cost is logarithmic in the key ranges of each role, and linear in its other permissions.
+    pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
+        let (namespace, name) = match resource {
+            _ if self.is_root => return true,
+            Resource::Keys(key, end) => return rights::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
+            Resource::Topic(name) => (Namespace::Topic, name.as_bytes()),
+            Resource::Group(name) => (Namespace::Group, name.as_bytes()),
+            Resource::TransactionalId(name) => (Namespace::TransactionalId, name.as_bytes()),
+        };
+        self.patterns(access, namespace).any(|pattern| rights::names(pattern, name))
+    }
+
+    /// Checks a right to each of these keys.
+    pub fn allows_each(&self, access: Access, keys: &BTreeSet<Bytes>) -> bool {
+        self.is_root || rights::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)
+    }
+
+    /// Returns a store's own form of this user's rights. `derive` runs once for each type and version of the account.
+    pub fn derived<T: Any + Send + Sync>(&self, derive: impl Fn(&Self) -> T) -> &T {
+        let mut slot = &self.derived;
+        loop {
+            let (value, next) = &**slot.0.get_or_init(|| Box::new((Box::new(derive(self)), Derived::default())));
+            match value.downcast_ref() {
+                Some(value) => return value,
+                None => slot = next,
+            }
+        }
+    }
+
+    /// Lists what the user's roles grant, as Redis patterns. The role [`ROOT`] needs none.
+    pub fn patterns(&self, access: Access, namespace: Namespace) -> impl Iterator<Item = &[u8]> {
+        let patterns = self.rights.iter().flat_map(move |rights| &rights.grants(access).patterns);
+        patterns.filter(move |(space, _)| *space == namespace).map(|(_, pattern)| &pattern[..])
+    }
+}
+
+impl PartialEq for Account {
+    fn eq(&self, other: &Self) -> bool {
+        self.user == other.user && self.rights == other.rights
+    }
+}
+
+impl Accounts {
+    /// Builds a table from stored records.
+    pub fn new(enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Self {
+        let roles = roles.into_iter().map(|role| (role.name.as_str().into(), Arc::new(Rights::new(role)))).collect();
+        let mut accounts = Self { enabled, revision, seed: 0, users: BTreeMap::new(), roles };
+        users.into_iter().for_each(|user| accounts.insert(user));
+        accounts
+    }
+
+    /// Whether clients must log in.
+    pub const fn is_enabled(&self) -> bool {
+        self.enabled
+    }
+
+    /// The number of changes so far.
+    pub const fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// A random number that is equal on all members and unknown to anonymous clients. The first change sets it.
+    pub const fn seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Finds a user, even a disabled one. To check rights, use [`Self::resolve`].
+    pub fn user(&self, name: impl AsRef<[u8]>) -> Option<&Arc<Account>> {
+        self.users.get(name.as_ref())
+    }
+
+    /// Lists the users by name.
+    pub fn users(&self) -> impl Iterator<Item = &Arc<Account>> {
+        self.users.values()
+    }
+
+    /// Finds a role.
+    pub fn role(&self, name: &str) -> Option<&Role> {
+        self.roles.get(name).map(|rights| &rights.role)
+    }
+
+    /// Lists the roles by name.
+    pub fn roles(&self) -> impl Iterator<Item = &Role> {
+        self.roles.values().map(|rights| &rights.role)
+    }
+
+    /// Returns the account of a login that is still valid.
+    ///
+    /// # Errors
+    /// The client is anonymous, its login is void, or its certificate names no active user.
+    pub fn resolve(&self, principal: &Principal) -> Result<&Arc<Account>, AuthError> {
+        let account = self.user(&principal.name).filter(|account| !account.user.disabled);
+        match principal.login_revision {
+            _ if principal.name.is_empty() => Err(AuthError::UserEmpty),
+            0 => account.ok_or(AuthError::PermissionDenied),
+            // A login from a later revision needs a newer table, or belongs to the cluster that this one was restored from.
+            login => account
+                .filter(|account| (account.user.logins_since..=self.revision).contains(&login))
+                .ok_or(AuthError::InvalidToken),
+        }
+    }
+
+    /// Succeeds if authentication is off, if the principal has the role [`ROOT`], or if `allowed` accepts its account.
+    ///
+    /// # Errors
+    /// Those of [`Self::resolve`], and [`AuthError::PermissionDenied`].
+    pub fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), AuthError> {
+        if !self.enabled {
+            return Ok(());
+        }
+        let account = self.resolve(principal)?;
+        require(account.is_root || allowed(account), AuthError::PermissionDenied)
+    }
+
+    /// Sets the seed unless there is one.
+    pub(crate) const fn with_seed(mut self, seed: u64) -> Self {
+        if self.seed == 0 {
+            self.seed = seed;
+        }
+        self
+    }
+
+    /// Returns the table after `op`. The cost is linear in the number of users and roles.
+    pub(crate) fn after(&self, op: Op) -> Result<(Self, Changes), Refusal> {
+        let mut next = Self { revision: self.revision + 1, ..self.clone() };
+        let mut changes = match op {
+            Op::Enable(enabled) => next.enable(enabled)?,
+            Op::Bootstrap(password) => next.bootstrap(*password)?,
+            Op::PutUser(user) => next.put_user(*user)?,
+            Op::DeleteUser(name) => next.delete_user(name)?,
+            Op::AddRole(name) => next.add_role(name)?,
+            Op::DeleteRole(name) => next.delete_role(name)?,
+            Op::Grant(role) => next.grant(role)?,
+            Op::Revoke(role) => next.revoke(&role)?,
+            Op::IssueToken(_) => unreachable!("tokens are not in the table"),
+        };
+        require(!next.enabled || next.check_root().is_ok(), AuthError::InvalidChange)?;
+        changes.push(RowKey::Switch);
+        Ok((next, changes))
+    }
+
+    fn enable(&mut self, enabled: bool) -> Result<Changes, AuthError> {
+        if enabled {
+            self.check_root()?;
+        }
+        self.enabled = enabled;
+        Ok(Changes::new())
+    }
+
+    fn check_root(&self) -> Result<(), AuthError> {
+        let root = self.user(ROOT).filter(|root| !root.user.disabled).ok_or(AuthError::NoRootUser)?;
+        require(root.is_root, AuthError::NoRootRole)
+    }
+
+    fn bootstrap(&mut self, password: Password) -> Result<Changes, Refusal> {
+        require(!std::mem::replace(&mut self.enabled, true), AuthError::Conflict)?;
+        let revision = self.user(ROOT).map_or(0, |root| root.user.revision);
+        let (passwords, roles) = (vec![password], vec![ROOT.into()]);
+        self.put_user(User { name: ROOT.into(), passwords, roles, revision, ..User::default() })
+    }
+
+    fn put_user(&mut self, mut user: User) -> Result<Changes, Refusal> {
+        require(!user.name.is_empty(), AuthError::UserEmpty)?;
+        let old = self.user(&user.name).map(|old| &old.user);
+        require(old.map(|old| old.revision) == Some(user.revision).filter(|r| *r > 0), AuthError::Conflict)?;
+        require(user.roles.iter().all(|role| role == ROOT || self.role(role).is_some()), AuthError::RoleNotFound)?;
+        let loses_last_password = user.passwords.is_empty() && old.is_some_and(|old| !old.passwords.is_empty());
+        require(!(self.enabled && user.name == ROOT && loses_last_password), AuthError::InvalidChange)?;
+        at_most("bytes in a name", user.name.len(), NAME_BYTES_MAX)?;
+        at_most("passwords of a user", user.passwords.len(), PASSWORDS_MAX)?;
+        at_most("bytes in a user's record", user.encoded_len(), USER_BYTES_MAX)?;
+        let keeps_logins = |old: &&User| !user.disabled && old.passwords.iter().all(|p| user.passwords.contains(p));
+        user.logins_since = old.filter(keeps_logins).map_or(self.revision, |old| old.logins_since);
+        user.revision = self.revision;
+        user.roles.sort_unstable();
+        user.roles.dedup();
+        let changes = vec![RowKey::User(user.name.clone())];
+        self.insert(user);
+        Ok(changes)
+    }
+
+    fn delete_user(&mut self, name: String) -> Result<Changes, AuthError> {
+        self.users.remove(name.as_bytes()).ok_or(AuthError::UserNotFound)?;
+        Ok(vec![RowKey::User(name)])
+    }
+
+    /// The number of users other than root, who can always be added, and of roles.
+    pub(crate) fn counts(&self) -> [usize; 2] {
+        [self.users.len() - usize::from(self.user(ROOT).is_some()), self.roles.len()]
+    }
+
+    /// Refuses this table if it has more users or roles than `before` and than the limit.
+    pub(crate) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), Refusal> {
+        let ([users, roles], [old_users, old_roles]) = (self.counts(), before.counts());
+        at_most("users", users, records_max.max(old_users))?;
+        at_most("roles", roles, records_max.max(old_roles))
+    }
+
+    fn add_role(&mut self, name: String) -> Result<Changes, Refusal> {
+        require(!name.is_empty(), AuthError::RoleEmpty)?;
+        require(self.role(&name).is_none(), AuthError::RoleExists)?;
+        at_most("bytes in a name", name.len(), NAME_BYTES_MAX)?;
+        Ok(self.put_role(Role { name, permissions: Vec::new() }))
+    }
+
+    fn delete_role(&mut self, name: String) -> Result<Changes, AuthError> {
+        require(!self.enabled || name != ROOT, AuthError::InvalidChange)?;
+        self.roles.remove(&*name).ok_or(AuthError::RoleNotFound)?;
+        let mut changes = Changes::new();
+        for mut user in self.holders(&name) {
+            user.roles.retain(|role| *role != name);
+            user.revision = self.revision;
+            changes.push(RowKey::User(user.name.clone()));
+            self.insert(user);
+        }
+        changes.push(RowKey::Role(name));
+        Ok(changes)
+    }
+
+    fn grant(&mut self, added: Role) -> Result<Changes, Refusal> {
+        added.permissions.iter().try_for_each(|permission| rights::pattern_of(permission).map(drop))?;
+        let mut role = self.role(&added.name).ok_or(AuthError::RoleNotFound)?.clone();
+        for permission in added.permissions {
+            role.permissions.retain(|old| !is_same_range(old, &permission));
+            role.permissions.insert(role.permissions.partition_point(|old| old.key <= permission.key), permission);
+        }
+        at_most("bytes in a role's permissions", role.encoded_len(), ROLE_BYTES_MAX)?;
+        Ok(self.put_role(role))
+    }
+
+    fn revoke(&mut self, removed: &Role) -> Result<Changes, AuthError> {
+        let mut role = self.role(&removed.name).ok_or(AuthError::RoleNotFound)?.clone();
+        for permission in &removed.permissions {
+            let found = role.permissions.extract_if(.., |old| is_same_range(old, permission)).count();
+            require(found > 0, AuthError::PermissionNotGranted)?;
+        }
+        Ok(self.put_role(role))
+    }
+
+    fn put_role(&mut self, role: Role) -> Changes {
+        let name = role.name.clone();
+        self.roles.insert(name.as_str().into(), Arc::new(Rights::new(role)));
+        self.holders(&name).into_iter().for_each(|user| self.insert(user));
+        vec![RowKey::Role(name)]
+    }
+
+    fn holders(&self, role: &str) -> Vec<User> {
+        self.users().filter(|account| account.has_role(role)).map(|account| account.user.clone()).collect()
+    }
+
+    fn insert(&mut self, user: User) {
+        let rights = user.roles.iter().filter_map(|role| self.roles.get(role.as_str())).cloned().collect();
+        let is_root = user.roles.iter().any(|role| role == ROOT);
+        self.users.insert(
+            user.name.as_bytes().into(),
+            Arc::new(Account { user, is_root, rights, derived: Derived::default() }),
+        );
+    }
+}
+
+fn is_same_range(a: &Permission, b: &Permission) -> bool {
+    a.key == b.key && a.range_end == b.range_end
+}
+
+const fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
+    if condition { Ok(()) } else { Err(error) }
+}
+
+fn at_most(what: &str, count: usize, max: usize) -> Result<(), Refusal> {
+    if count > max { Err(Refusal::Exhausted(format!("too many {what}; the limit is {max}").into())) } else { Ok(()) }
+}
+
+// These limits decide the result of an entry, so they are part of the log's format.
+const NAME_BYTES_MAX: usize = 1 << 10;
+const PASSWORDS_MAX: usize = 8;
+const USER_BYTES_MAX: usize = 32 << 10;
+const ROLE_BYTES_MAX: usize = 256 << 10;

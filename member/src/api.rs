@@ -1,0 +1,233 @@
+//! The interface between the pure member and the code that runs it.
+//!
+//! The member holds no channels. A call carries an id chosen by its API, and the reply carries the id back.
+
+use triune_consensus::{Role, SnapshotEvent, SnapshotOp};
+use triune_storage::{DiskSpace, Epoch, StoreBatch};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::accounts::Principal;
+pub use crate::error::{AuthError, Fatal, OwnError, Refusal};
+pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
+use crate::list::StoredState;
+pub use crate::status::{AlarmKind, DiskLevel, GroupStatus, Header, Reports, Room, Status};
+pub use crate::store::Reply;
+use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
+use crate::system::MemberRecord;
+pub use crate::time::{ClusterClock, Time};
+
+/// A message to the member from its own process.
+#[derive(Debug)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Request {
+    /// Answered once by [`Output::Reply`]. `within` shortens the member's own time limit. With `needs_leader`, the call
+    /// is refused instead of held while there is no leader.
+    Call { id: RequestId, within: Option<Nanos>, needs_leader: bool, call: Call },
+    /// The client no longer waits for this call. A write may still take effect.
+    Cancel(RequestId),
+    /// Answers [`Output::Resend`] with the writes whose clients still wait.
+    Resend(Resend),
+    /// A one-way message to a store.
+    Store { group: GroupId, input: Input },
+    /// Like `Store`, for the result of an [`Output::Offload`]. It overtakes the messages behind a paused entry.
+    Resume { group: GroupId, input: Input },
+    /// The last [`Output::Flush`] of this file is durable.
+    Flushed(StoreFile),
+    /// The disk had no room for this flush, and each group's part was written whole or not at all.
+    FlushRefused(Flush),
+    /// The size and the free space of the disk. Send it when they change.
+    DiskSpace(DiskSpace),
+    /// Whether the disk lacks the room for a snapshot that this member needs. Send it when that changes.
+    SnapshotRefused(bool),
+    /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
+    StoreFailed { group: GroupId, corrupt: bool },
+    /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
+    Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
+    /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
+    WallClock { ms: u64, at: Nanos },
+    /// Transfers the leadership of the group to any other voter, if this member has it.
+    Resign(GroupId),
+    /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
+    HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
+    /// Begins a shutdown: the member transfers its leaderships and refuses new calls.
+    Drain,
+}
+
+/// Something that a client wants from a store or from the cluster. `member` is always an etcd member id.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Call {
+    /// One log entry. It is applied at most once, and answered when this member applies it.
+    Write { group: GroupId, ops: Ops },
+    /// Answered from this member's state. If `linearizable`, that state includes every write acknowledged before.
+    Read { group: GroupId, query: Query, linearizable: bool },
+    /// Answered by the group's leader.
+    Ask { group: GroupId, request: LeaderRequest },
+    /// Like `call`, but a write or read is refused unless `principal` has the rights. Outside group 0, the rights are
+    /// those that this member knows when the call arrives. For any other call, the API must check them.
+    By { principal: Principal, call: Box<Self> },
+    /// Raises, clears or lists alarms. Member 0 selects all members, and `None` all kinds.
+    Alarm { action: AlarmAction, member: u64, alarm: Option<AlarmKind> },
+    /// Answered locally, even during a shutdown.
+    Status,
+    /// Returns the digest of group 0 on this member.
+    Digest,
+    /// Transfers the leadership of group 0 to this member. Only the leader accepts it.
+    MoveLeader(u64),
+    /// Returns the member table.
+    MemberList { linearizable: bool },
+    /// A linearizable read of nothing. It succeeds if the cluster serves.
+    Health,
+    /// The same in any group. It succeeds once this replica has applied all that was committed before.
+    CatchUp(GroupId),
+    /// Answered at once. It succeeds if a long entry is being applied, which other calls must wait for.
+    IsApplying,
+    /// Returns the free space in group 0's store file to the file system. See [`Output::Defragment`].
+    Defragment,
+    /// Lists every group as this member's replicas see it.
+    Groups,
+    /// Sends a command without effect through a group's log.
+    Probe { group: u32 },
+    /// Registers a blank disk in place of a member's lost one. The leader then adds it as a learner, and swaps it for
+    /// the old voter when it has caught up.
+    Replace { name: String, disk: NodeId, peer_addr: String },
+    /// Adds a member that has not started. It is promoted when it has caught up, unless it is to stay a `learner`. If
+    /// `name` is empty, the process that joins supplies it.
+    MemberAdd { peer_addr: String, name: String, learner: bool },
+    /// Answered when the configuration without the member is applied.
+    MemberRemove { member: u64 },
+    /// Answered when the learner votes. Refused while it lags.
+    MemberPromote { member: u64 },
+    /// Changes a member's peer address until its next start.
+    MemberUpdate { member: u64, peer_addr: String },
+    /// Binds a process to the added member with this peer address, or else with this name. It may be repeated.
+    Join { name: String, disk: NodeId, peer_addr: String },
+}
+
+/// Shorthands for calls to group 0.
+impl Call {
+    /// Writes to one store.
+    pub fn write(op: impl Into<Op>) -> Self {
+        Self::Write { group: FIRST_GROUP, ops: Ops::One(op.into()) }
+    }
+
+    /// Writes to several stores atomically. See [`Ops::All`].
+    pub const fn commit(ops: Vec<Op>) -> Self {
+        Self::Write { group: FIRST_GROUP, ops: Ops::All(ops) }
+    }
+
+    /// Reads from one store.
+    pub fn read<E: Engine>(query: E::Query, linearizable: bool) -> Self {
+        Self::Read { group: FIRST_GROUP, query: Query::new::<E>(query), linearizable }
+    }
+
+    /// Asks the leader.
+    pub fn ask<E: LeaderState>(request: &E::Request) -> Self {
+        Self::Ask { group: FIRST_GROUP, request: LeaderRequest::new::<E>(request) }
+    }
+
+    /// Directs a write, a read or a question to another group.
+    #[must_use]
+    pub const fn in_group(mut self, other: GroupId) -> Self {
+        if let Self::Write { group, .. } | Self::Read { group, .. } | Self::Ask { group, .. } = &mut self {
+            *group = other;
+        }
+        self
+    }
+
+    /// Makes the member check the rights of `principal`. See [`Call::By`].
+    #[must_use]
+    pub fn by(self, principal: Principal) -> Self {
+        Self::By { principal, call: Box::new(self) }
+    }
+}
+
+/// The actions of etcd's `AlarmRequest`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "etcd's names")]
+pub enum AlarmAction {
+    Get,
+    Activate,
+    Deactivate,
+}
+
+/// A message from the member to its own process.
+#[derive(Debug)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Output {
+    /// Answers a [`Request::Call`].
+    Reply { id: RequestId, header: Header, result: Result<Reply, Refusal> },
+    /// Remove the writes whose clients have gone, and send the rest back as [`Request::Resend`].
+    Resend(Resend),
+    /// A one-way message from a store.
+    Store { group: GroupId, header: Header, event: Event },
+    /// Run this on another thread, then send its result as [`Request::Resume`].
+    Offload { group: GroupId, job: Job<Input> },
+    /// Commit this on another thread, then send [`Request::Flushed`] or [`Request::FlushRefused`].
+    Flush(Flush),
+    /// Execute this after all earlier flushes, then send [`Request::Snapshot`].
+    Snapshot { group: GroupId, op: SnapshotOp },
+    /// The role of the local replica, the leader or the epoch has changed.
+    Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
+    /// The new member table. The transport must reach all of [`MemberRecord::peers`].
+    Members(Vec<MemberRecord>),
+    /// The members that drop behind because their disks are full, possibly this one. Send no clients to them.
+    Stuck(Vec<NodeId>),
+    /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
+    Farewell { node: NodeId, addr: String },
+    /// The member has stopped for this reason.
+    Fatal(Fatal),
+    /// The rows of compacted revisions are removed. Defragment the file, then answer this [`Call::Defragment`].
+    Defragment { id: RequestId, header: Header },
+    /// This member's lease on the group in term `epoch` lasts `until` this time, or has ended. An early end must take
+    /// effect before any later frame is sent, because that frame may start an election.
+    Lease { group: GroupId, epoch: u64, until: Option<Nanos> },
+    /// A transfer of the leadership waits until the data outside the log is copied to one of the `candidates`.
+    HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
+    /// The cluster's time is known, or has changed. It precedes every entry that this member stamps with it.
+    Clock(ClusterClock),
+    /// Follows [`Request::Drain`] when this member no longer leads any group.
+    Drained,
+}
+
+/// Writes that have waited, and could go to the leader now. Their clients may have given up meanwhile, and gone on at
+/// another member. Such a write must not overtake what its client did next.
+#[derive(Clone, Debug)]
+pub struct Resend {
+    pub(crate) group: GroupId,
+    /// The answer is void in any other epoch.
+    pub(crate) epoch: Epoch,
+    /// Each call with the sequence number of its command.
+    pub(crate) calls: Vec<(RequestId, u64)>,
+}
+
+impl Resend {
+    /// Keeps the calls for which `waits` holds.
+    pub fn retain(&mut self, mut waits: impl FnMut(RequestId) -> bool) {
+        self.calls.retain(|(id, _)| waits(*id));
+    }
+}
+
+/// Rows to commit, atomically for each group. Each file has at most one flush in flight.
+#[derive(Debug)]
+pub struct Flush {
+    /// The file that all of `batches` belong to.
+    pub file: StoreFile,
+    /// What each group has changed since its last durable flush.
+    pub batches: Vec<(GroupId, StoreBatch)>,
+}
+
+/// A file that holds the rows of groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreFile {
+    /// Group 0's own file.
+    First,
+    /// The file of all other groups. See [`crate::format::shared`].
+    Shared,
+}
+
+/// Calls that may wait for one defragmentation. Further ones get [`Refusal::Busy`].
+pub const DEFRAGMENT_CALLS_MAX: usize = 64;

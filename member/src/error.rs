@@ -1,0 +1,266 @@
+//! The member's errors: why a call is refused, why a state cannot be read, and why the member stops.
+
+use triune_consensus::session::SessionRowError;
+use triune_storage::StoreError;
+use triune_transport::GroupId;
+
+use crate::value::{Message, Value};
+
+/// Why a group's state cannot be read. Unless a variant says otherwise, the member's disk must be replaced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum StateError {
+    /// Restart the member if the cause is not corruption.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A store cannot make sense of its rows, for this reason.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("a session row is damaged: {0}")]
+    Sessions(#[from] SessionRowError),
+    #[error("cannot decode the row with key \"{}\"", key.escape_ascii())]
+    Corrupt { key: Vec<u8> },
+    /// Start the newer version that wrote the state.
+    #[error("the state has format {found}, but this version reads formats up to {known}; upgrade this member")]
+    Newer { found: u32, known: u32 },
+}
+
+impl StateError {
+    /// Makes [`Self::Invalid`] from a store's own error and its causes.
+    pub fn invalid(error: impl std::error::Error) -> Self {
+        Self::Invalid(with_causes(&error))
+    }
+}
+
+/// Formats an error as `error: cause: cause`.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |error| error.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+/// Why a member must stop.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Fatal {
+    /// The log or the store failed. Start again from disk.
+    #[error("storage failed")]
+    Storage,
+    /// The state file is corrupt. Move the data aside and rejoin with a new disk ID.
+    #[error("the state of group {0} is damaged")]
+    Corrupt(GroupId),
+    /// The log is damaged, and the others have no quorum to repair it or to replace the disk. Keep the data.
+    #[error("the log of group {0} is damaged")]
+    Faulty(GroupId),
+    /// Restart with the cluster's number of groups.
+    #[error("this cluster has {cluster} groups, not {mine}: start this member with --groups {cluster}")]
+    Groups { mine: u32, cluster: u32 },
+    /// Restart with the cluster's protocols.
+    #[error("this cluster uses {cluster}, not {mine}; start this member with --protocol {cluster}")]
+    Protocols { mine: String, cluster: String },
+    /// The log holds an operation this version does not know.
+    #[error("entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member")]
+    UnknownOperation { group: GroupId, index: u64, op: u32 },
+    /// Another disk took this member's place.
+    #[error("this member's disk was replaced; its directory cannot be reused")]
+    Replaced,
+    /// This member was removed, and its directory must never start again. Waiting and later calls get
+    /// [`Refusal::Stopped`] or [`Refusal::Ended`].
+    #[error("this member was removed from the cluster; its directory cannot be reused")]
+    Removed,
+}
+
+impl Fatal {
+    pub(crate) const fn of_store(error: &StoreError, group: GroupId) -> Self {
+        if matches!(error, StoreError::Corrupt { .. }) { Self::Corrupt(group) } else { Self::Storage }
+    }
+
+    /// Logs the reason. A removal is not an error.
+    pub(crate) fn log(&self) {
+        match self {
+            Self::Removed => tracing::info!(fatal = %self, "the member is stopping"),
+            _ => tracing::error!(fatal = %self, "the member is stopping"),
+        }
+    }
+}
+
+/// Why a call failed. Each API maps it to the error of its protocol.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Refusal {
+    /// The request breaks a rule of its store. See [`Refusal::as_own`].
+    #[error(transparent)]
+    Own(Box<OwnError>),
+    /// The caller lacks a right, or a change of users or roles is not possible.
+    #[error(transparent)]
+    Auth(#[from] AuthError),
+    /// There is no leader, and the client does not want to wait.
+    #[error("no leader")]
+    NoLeader,
+    /// Only the leader serves this call. Retry there.
+    #[error("not leader")]
+    NotLeader,
+    /// A later request of the same client may have been applied first, so this one was not. Retry if it still matters.
+    #[error("the request was delayed, and a later one may have overtaken it")]
+    Late,
+    /// Too many requests wait here; this one was never proposed. Try again later.
+    #[error("too many requests")]
+    Busy,
+    /// The store was not defragmented, for this reason. No data is lost; remove the cause and retry.
+    #[error("cannot defragment: {0}")]
+    Defragment(Box<str>),
+    /// A quota is reached, or too many disks are full.
+    #[error("no space")]
+    NoSpace,
+    /// The state is damaged; nothing is written until the alarm is cleared.
+    #[error("corrupt")]
+    Corrupt,
+    /// No answer came in time: the outcome is unknown.
+    #[error("timed out: outcome unknown")]
+    TimedOut,
+    /// The time ran out before the write could be sent to a leader. It has no effect, so a retry is safe.
+    #[error("timed out waiting for a leader")]
+    NeverProposed,
+    /// The entry reached this member inside a snapshot, or the member ends: the outcome is unknown.
+    #[error("outcome unknown")]
+    Unknown,
+    /// Split the request, or raise the limit.
+    #[error("request is too large: {bytes} > {bytes_max} bytes")]
+    TooLarge { bytes: usize, bytes_max: usize },
+    /// The transfer's target is not a voter, or did not take over in time.
+    #[error("bad leader transferee")]
+    BadTransferee,
+    /// The transfer did not finish in time.
+    #[error("leader transfer timed out")]
+    TransferTimedOut,
+    /// No member has this ID or name.
+    #[error("member not found")]
+    MemberNotFound,
+    /// The member's current or incoming disk is still in use. Stop its process and retry.
+    #[error("member {name} still runs under another disk id: stop it before its disk is replaced")]
+    StillHere { name: String },
+    /// Another replacement was committed first, and nothing was changed. Retry if this disk is still in use.
+    #[error("the disk of member {name} was replaced concurrently; retry")]
+    Overtaken { name: String },
+    /// A member with this id, name or disk already exists.
+    #[error("the member already exists; choose another name, or remove it first")]
+    MemberExists,
+    /// Another member has this peer address.
+    #[error("another member has this peer address: give each member its own")]
+    PeerUrlExists,
+    /// The peer address is malformed.
+    #[error("the peer address must be one host:port")]
+    BadPeerUrl,
+    /// Promote or remove a learner first.
+    #[error("a cluster has at most {max} learners; promote or remove one first")]
+    TooManyLearners { max: usize },
+    /// The limit includes learners that will be promoted automatically.
+    #[error("a cluster has at most {max} voters: remove one first, or add this member as a learner")]
+    TooManyVoters { max: usize },
+    /// Only a learner can be promoted.
+    #[error("can only promote a learner member")]
+    NotLearner,
+    /// The learner has not started, or not caught up: ask again when it has.
+    #[error("can only promote a learner member which is in sync with leader")]
+    LearnerNotReady,
+    /// The change would leave a cluster that cannot serve: too few members have started.
+    #[error("too few started members would remain")]
+    NotEnoughStarted,
+    /// Too few reachable voters would remain for a quorum. Start or remove the stopped ones first.
+    #[error("unhealthy cluster: too few running voters would remain")]
+    Unhealthy,
+    /// A member must be added before it joins.
+    #[error("no member was added with this peer address: run `triune member add` first")]
+    NotAdded,
+    /// A disk ID that was removed or replaced is never accepted again.
+    #[error("this disk was removed from the cluster: start with an empty data directory")]
+    DiskIsGone,
+    /// The member is shutting down, or was removed; this call was not carried out.
+    #[error("stopped")]
+    Stopped,
+    /// The member was removed while the call was in progress: the outcome is unknown.
+    #[error("stopped: outcome unknown")]
+    Ended,
+    /// The cluster has fewer groups.
+    #[error("there is no group {group}: this cluster has {count}")]
+    NoSuchGroup { group: u32, count: u32 },
+    /// A store can never accept this request. Nothing was changed.
+    #[error("{0}")]
+    Invalid(Box<str>),
+    /// A store has reached one of its limits. Nothing was changed; retry when there is room.
+    #[error("{0}")]
+    Exhausted(Box<str>),
+    /// The key addresses another store, and the request cannot be passed on to it.
+    #[error("keys under {prefix} are reserved for {store}; watches and nested transactions cannot use them")]
+    Reserved { store: &'static str, prefix: &'static str },
+}
+
+/// Why a login, an access or a change of the user table failed. The messages are etcd's, and its clients compare them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum AuthError {
+    /// The client has not logged in, or a new user has no name.
+    #[error("user name is empty")]
+    UserEmpty,
+    #[error("authentication failed, invalid user ID or password")]
+    Failed,
+    /// The login has expired or is void. Log in again.
+    #[error("invalid auth token")]
+    InvalidToken,
+    #[error("permission denied")]
+    PermissionDenied,
+    #[error("authentication is not enabled")]
+    NotEnabled,
+    #[error("root user does not exist")]
+    NoRootUser,
+    #[error("root user does not have root role")]
+    NoRootRole,
+    #[error("user name already exists")]
+    UserExists,
+    #[error("user name not found")]
+    UserNotFound,
+    #[error("role name is empty")]
+    RoleEmpty,
+    #[error("role name already exists")]
+    RoleExists,
+    #[error("role name not found")]
+    RoleNotFound,
+    #[error("role is not granted to the user")]
+    RoleNotGranted,
+    #[error("permission is not granted to the role")]
+    PermissionNotGranted,
+    /// The change would lock `root` out, or a permission is malformed.
+    #[error("invalid auth management")]
+    InvalidChange,
+    /// The record was changed concurrently. Read it again and retry.
+    #[error("revision of auth store is old")]
+    Conflict,
+    /// The member has not heard from a leader since it started, so its table may be old. Try another member.
+    #[error("no leader")]
+    NotReady,
+}
+
+impl Refusal {
+    /// Refuses a call with an error of a store's own type.
+    pub fn own(error: impl Message + Eq + std::error::Error) -> Self {
+        Self::Own(Box::new(OwnError { text: error.to_string(), value: Value::new(error) }))
+    }
+
+    /// Returns the error that was passed to [`Self::own`], if it has this type.
+    pub fn as_own<E: Message>(&self) -> Option<&E> {
+        if let Self::Own(error) = self { error.value.get() } else { None }
+    }
+}
+
+/// An error of a type that one store defines. See [`Refusal::own`].
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("{text}")]
+pub struct OwnError {
+    text: String,
+    value: Value,
+}
+
+impl Eq for OwnError {}

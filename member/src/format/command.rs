@@ -1,0 +1,262 @@
+//! The format of a command in the log: an envelope, a head and payload sections.
+//!
+//! ```text
+//! 0    2     4       8         16    24            32         40     48           56
+//! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ day offset │ head …        little-endian
+//! ```
+//! The sender fills in everything up to the stamp, and the leader the rest. Version 1 has no day offset.
+//! The head is a list of protobuf fields.
+//! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
+//! first and names the principal whose rights the operations need.
+//!
+//! 1. A command keeps its `(session, seq)` when it is sent again.
+//! 2. An operation's number is never reused. A member that meets an unknown number stops instead of skipping it.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message;
+use prost::encoding::{WireType, decode_key, decode_varint, message};
+use triune_transport::GroupId;
+
+use crate::ids::CommandId;
+use crate::limits::LoggedLimits;
+
+/// A command on its way to the leader's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Command {
+    pub(crate) envelope: Envelope,
+    pub(crate) head: Bytes,
+    pub(crate) sections: Vec<Bytes>,
+}
+
+impl Command {
+    pub(crate) fn new(envelope: Envelope, body: Body) -> Self {
+        Self { envelope, head: body.head.into(), sections: body.sections }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        ENVELOPE_BYTES + self.head.len() + self.sections.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub(crate) struct Envelope {
+    /// Flag bit 0: the leader's stores must prepare the command. Never set in the log.
+    pub(crate) needs_prepare: bool,
+    pub(crate) group: GroupId,
+    pub(crate) id: CommandId,
+    /// The sender no longer waits for any command below this sequence number.
+    pub(crate) acked_below: u64,
+    /// The log time at which the leader proposed the command.
+    pub(crate) stamp_ms: u64,
+    /// The time of day minus `stamp_ms`. `None` until the command is stamped, and in entries of version 1.
+    pub(crate) day_offset_ms: Option<i64>,
+    /// The only source of randomness for the command's operations.
+    pub(crate) seed: u64,
+}
+
+impl Envelope {
+    pub(crate) fn put(&self, buf: &mut BytesMut) {
+        buf.put_u16_le(if self.day_offset_ms.is_some() { VERSION } else { 1 });
+        buf.put_u16_le(self.needs_prepare.into());
+        buf.put_u32_le(self.group.0);
+        for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
+            buf.put_u64_le(word);
+        }
+        self.day_offset_ms.into_iter().for_each(|offset_ms| buf.put_i64_le(offset_ms));
+    }
+
+    /// Removes the envelope from the front of `bytes`.
+    pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, CommandError> {
+        let version = bytes.try_get_u16_le().or(Err(CommandError::Malformed))?;
+        if version > VERSION {
+            return Err(CommandError::Unknown { op: 0 });
+        }
+        let has_offset = version == VERSION;
+        if bytes.len() + size_of::<u16>() < if has_offset { ENVELOPE_BYTES } else { VERSION_1_BYTES } {
+            return Err(CommandError::Malformed);
+        }
+        Ok(Self {
+            needs_prepare: bytes.get_u16_le() & 1 == 1,
+            group: GroupId(bytes.get_u32_le()),
+            id: CommandId { session: bytes.get_u64_le(), seq: bytes.get_u64_le() },
+            acked_below: bytes.get_u64_le(),
+            stamp_ms: bytes.get_u64_le(),
+            seed: bytes.get_u64_le(),
+            day_offset_ms: has_offset.then(|| bytes.get_i64_le()),
+        })
+    }
+}
+
+/// The head and the sections of a command that is being encoded.
+#[derive(Debug, Default)]
+pub struct Body {
+    head: Vec<u8>,
+    /// Large values. They reach the log and the other members without a copy.
+    pub sections: Vec<Bytes>,
+}
+
+impl Body {
+    /// Adds an operation under one of its store's numbers.
+    pub fn put_field(&mut self, number: u32, op: &impl Message) {
+        self.head.reserve_exact(message::encoded_len(number, op));
+        message::encode(number, op, &mut self.head);
+    }
+
+    /// Returns the fields that `encode` puts, instead of adding them to the head. Its sections are added.
+    pub fn nested(&mut self, encode: impl FnOnce(&mut Self)) -> Bytes {
+        let outer = std::mem::take(&mut self.head);
+        encode(self);
+        std::mem::replace(&mut self.head, outer).into()
+    }
+}
+
+/// Decodes the principal of a head. A command without one comes from the member itself, or was checked by its API.
+pub(crate) fn principal<P: Message + Default>(head: &Bytes) -> Result<Option<P>, CommandError> {
+    let mut rest = &head[..];
+    let is_present = decode_key(&mut rest)?.0 == PRINCIPAL;
+    Ok(is_present.then(|| P::decode_length_delimited(head.slice_ref(rest))).transpose()?)
+}
+
+/// The sections of an entry that no operation has taken yet.
+pub type Payload = std::vec::IntoIter<Bytes>;
+
+/// Removes the next operation from `head`, and returns its number and its encoding.
+///
+/// # Errors
+/// If `head` does not begin with a whole field.
+pub fn take_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
+    loop {
+        let (number, WireType::LengthDelimited) = decode_key(head)? else { return Err(CommandError::Malformed) };
+        let len = usize::try_from(decode_varint(head)?).ok().filter(|len| *len <= head.len());
+        let field = head.split_to(len.ok_or(CommandError::Malformed)?);
+        if number >= OP_NUMBER_MIN {
+            return Ok((number, field));
+        }
+    }
+}
+
+/// Why a command cannot be decoded. A member that finds one in its log stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the variants")]
+pub enum CommandError {
+    #[error("malformed command")]
+    Malformed,
+    /// A newer version wrote it. `op` is 0 if the envelope itself is newer.
+    #[error("unknown operation {op}")]
+    Unknown { op: u32 },
+}
+
+impl From<prost::DecodeError> for CommandError {
+    fn from(_: prost::DecodeError) -> Self {
+        Self::Malformed
+    }
+}
+
+/// An operation on the group itself. It is always alone in its entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ControlOp {
+    SetLimits(LoggedLimits),
+    OpenSession(OpenSession),
+    ConfigSettled(ConfigSettled),
+    Probe(Probe),
+}
+
+impl ControlOp {
+    pub(crate) fn encode(self) -> Body {
+        let mut body = Body::default();
+        match &self {
+            Self::SetLimits(op) => body.put_field(SET_LIMITS, op),
+            Self::OpenSession(op) => body.put_field(OPEN_SESSION, op),
+            Self::ConfigSettled(op) => body.put_field(CONFIG_SETTLED, op),
+            Self::Probe(op) => body.put_field(PROBE, op),
+        }
+        body
+    }
+
+    /// Returns `None` if the head holds operations of stores.
+    pub(crate) fn decode(mut head: &[u8]) -> Result<Option<Self>, CommandError> {
+        Ok(Some(match decode_key(&mut head)?.0 {
+            SET_LIMITS => Self::SetLimits(Message::decode_length_delimited(head)?),
+            OPEN_SESSION => Self::OpenSession(Message::decode_length_delimited(head)?),
+            CONFIG_SETTLED => Self::ConfigSettled(Message::decode_length_delimited(head)?),
+            PROBE => Self::Probe(Message::decode_length_delimited(head)?),
+            _ => return Ok(None),
+        }))
+    }
+}
+
+/// Opens the session of one run of a member, and closes that member's older sessions.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct OpenSession {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) node: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) boot: u64,
+}
+
+/// The leader has applied the configuration at this index. Once this entry is committed, a quorum of the new voters has
+/// that configuration on disk, and the disks that it left out are no longer needed.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct ConfigSettled {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) config_index: u64,
+}
+
+/// Shows its sender that the group commits, and in which configuration. Fields 1 and 2 are retired.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(crate) struct Probe {
+    /// From this entry on, a leader changes the group's configuration only if it has applied group 0 up to this index.
+    #[prost(fixed64, tag = "3")]
+    pub(crate) table_index_min: u64,
+}
+
+pub(crate) const ENVELOPE_BYTES: usize = 56;
+const VERSION_1_BYTES: usize = 48;
+const VERSION: u16 = 2;
+pub(crate) const PRINCIPAL: u32 = 15;
+const OP_NUMBER_MIN: u32 = 16;
+const OPEN_SESSION: u32 = 16;
+const CONFIG_SETTLED: u32 = 26;
+const SET_LIMITS: u32 = 27;
+const PROBE: u32 = 30;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_envelope_round_trips_and_leaves_the_head() {
+        let id = CommandId { session: 5, seq: 7 };
+        for (day_offset_ms, len) in [(Some(-17), ENVELOPE_BYTES), (None, VERSION_1_BYTES)] {
+            let (group, mut buf) = (GroupId(3), BytesMut::new());
+            let envelope =
+                Envelope { needs_prepare: true, group, id, acked_below: 6, stamp_ms: 11, day_offset_ms, seed: 13 };
+            envelope.put(&mut buf);
+            assert_eq!(buf.len(), len);
+            buf.extend_from_slice(b"head");
+            let mut bytes = buf.freeze();
+            assert_eq!(Envelope::take(&mut bytes), Ok(envelope));
+            assert_eq!(&bytes[..], b"head");
+        }
+    }
+
+    #[test]
+    fn a_truncated_or_newer_envelope_is_rejected() {
+        let mut buf = BytesMut::new();
+        Envelope { day_offset_ms: Some(0), ..Envelope::default() }.put(&mut buf);
+        for len in 0..ENVELOPE_BYTES {
+            assert_eq!(Envelope::take(&mut Bytes::copy_from_slice(&buf[..len])), Err(CommandError::Malformed));
+        }
+        buf[0] = 3;
+        assert_eq!(Envelope::take(&mut buf.freeze()), Err(CommandError::Unknown { op: 0 }));
+    }
+
+    #[test]
+    fn fields_below_16_are_skipped_and_a_truncated_head_is_rejected() {
+        let head = Bytes::from_static(b"\x0a\x01k\xfa\x03\x02op");
+        assert_eq!(take_field(&mut head.clone()), Ok((63, "op".into())));
+        for len in 0..head.len() {
+            assert_eq!(take_field(&mut head.slice(..len)), Err(CommandError::Malformed));
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! A group's mark: the last applied entry, and the replicated facts that belong to no store. Every flush includes it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_consensus::{Configuration, Quorums, SnapshotMark};
+use triune_storage::{Index, Position, StoreView, Table};
+use triune_transport::NodeId;
+
+use crate::error::StateError;
+use crate::limits::LoggedLimits;
+use crate::rng::mix;
+use crate::time::Time;
+
+/// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
+pub const MARK_TABLE: Table = Table(4);
+/// Holds one row for each open session.
+pub const SESSION_TABLE: Table = Table(5);
+
+/// Returns the position and configuration of the state in `view`, or `None` if it is blank.
+///
+/// # Errors
+/// If the mark cannot be read.
+pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateError> {
+    Ok(Mark::read(view)?.as_ref().map(Mark::snapshot_mark))
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub(crate) position: Position,
+    pub(crate) config: Arc<Configuration>,
+    pub(crate) config_index: Index,
+    /// The index of the newest configuration that a quorum of its voters is known to have on disk.
+    pub(crate) settled_index: Index,
+    /// See `Probe::table_index_min`.
+    pub(crate) table_index_min: Index,
+    pub(crate) limits: LoggedLimits,
+    /// The highest stamp applied.
+    pub(crate) stamp_ms: u64,
+    /// That of the last command, if it had one. See `Envelope::day_offset_ms`.
+    pub(crate) day_offset_ms: Option<i64>,
+    /// A hash chain over the results that no store's digest covers.
+    pub(crate) chain: u64,
+}
+
+impl Mark {
+    pub(crate) fn read(view: &dyn StoreView) -> Result<Option<Self>, StateError> {
+        view.get(MARK_TABLE, MARK_KEY)?.map(|row| MarkRow::decode(row).map_err(|_| corrupt())?.try_into()).transpose()
+    }
+
+    /// Reads the single row in which format 1 kept a group other than 0. Its digest is dropped.
+    pub(crate) fn from_format_1(row: &[u8]) -> Result<Self, StateError> {
+        let Format1Row { epoch, index, voters, outgoing, learners, config_index, stamp_ms, quorums, table_index_min } =
+            Format1Row::decode(row).map_err(|_| corrupt())?;
+        let config = MarkRow { voters, outgoing, learners, config_index, quorums, ..MarkRow::default() };
+        MarkRow { epoch, index, stamp_ms, table_index_min, ..config }.try_into()
+    }
+
+    pub(crate) fn row(&self) -> (Table, Bytes, Option<Bytes>) {
+        let ids = |set: &BTreeSet<NodeId>| set.iter().map(|node| node.0).collect();
+        let row = MarkRow {
+            format: FORMAT,
+            epoch: self.position.epoch.0,
+            index: self.position.index.0,
+            voters: ids(&self.config.voters),
+            outgoing: ids(&self.config.outgoing),
+            learners: ids(&self.config.learners),
+            config_index: self.config_index.0,
+            stamp_ms: self.stamp_ms,
+            day_offset_ms: self.day_offset_ms,
+            chain: self.chain,
+            quorums: self.config.quorums.encode(),
+            settled_index: self.settled_index.0,
+            table_index_min: self.table_index_min.0,
+            limits: Some(self.limits.clone()),
+        };
+        (MARK_TABLE, Bytes::from_static(MARK_KEY), Some(row.encode_to_vec().into()))
+    }
+
+    pub(crate) fn time(&self) -> Time {
+        Time { log_ms: self.stamp_ms, day_offset_ms: self.day_offset_ms.unwrap_or(0) }
+    }
+
+    pub(crate) fn snapshot_mark(&self) -> SnapshotMark {
+        SnapshotMark { position: self.position, config: (*self.config).clone(), config_index: self.config_index }
+    }
+
+    /// Records a result of the entry that is being applied, which is the one after `position`.
+    pub(crate) const fn extend_chain(&mut self, result: u64) {
+        self.chain = mix(mix(self.chain.wrapping_add(self.position.index.0 + 1)).wrapping_add(result));
+    }
+
+    /// Until this is true, members may fall back to the previous configuration and need a disk that this one left out.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled_index >= self.config_index
+    }
+}
+
+impl TryFrom<MarkRow> for Mark {
+    type Error = StateError;
+
+    fn try_from(row: MarkRow) -> Result<Self, StateError> {
+        if row.format > FORMAT {
+            return Err(StateError::Newer { found: row.format, known: FORMAT });
+        }
+        let set = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
+        Ok(Self {
+            position: Position::new(row.epoch, row.index),
+            config: Arc::new(Configuration {
+                voters: set(row.voters),
+                outgoing: set(row.outgoing),
+                learners: set(row.learners),
+                quorums: Quorums::decode(row.quorums).map_err(|_| corrupt())?,
+            }),
+            config_index: Index(row.config_index),
+            settled_index: Index(row.settled_index),
+            table_index_min: Index(row.table_index_min),
+            limits: row.limits.unwrap_or_default(),
+            stamp_ms: row.stamp_ms,
+            day_offset_ms: row.day_offset_ms,
+            chain: row.chain,
+        })
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct MarkRow {
+    #[prost(uint32, tag = "1")]
+    format: u32,
+    #[prost(fixed64, tag = "2")]
+    epoch: u64,
+    #[prost(fixed64, tag = "3")]
+    index: u64,
+    #[prost(fixed64, repeated, tag = "4")]
+    voters: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "5")]
+    outgoing: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "6")]
+    learners: Vec<u64>,
+    #[prost(fixed64, tag = "7")]
+    config_index: u64,
+    #[prost(fixed64, tag = "8")]
+    stamp_ms: u64,
+    #[prost(fixed64, tag = "9")]
+    chain: u64,
+    #[prost(bytes = "bytes", tag = "10")]
+    quorums: Bytes,
+    #[prost(fixed64, tag = "11")]
+    settled_index: u64,
+    #[prost(fixed64, tag = "12")]
+    table_index_min: u64,
+    #[prost(message, optional, tag = "13")]
+    limits: Option<LoggedLimits>,
+    #[prost(sint64, optional, tag = "14")]
+    day_offset_ms: Option<i64>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Format1Row {
+    #[prost(fixed64, tag = "2")]
+    epoch: u64,
+    #[prost(fixed64, tag = "3")]
+    index: u64,
+    #[prost(fixed64, repeated, tag = "4")]
+    voters: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "5")]
+    outgoing: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "6")]
+    learners: Vec<u64>,
+    #[prost(fixed64, tag = "7")]
+    config_index: u64,
+    #[prost(fixed64, tag = "8")]
+    stamp_ms: u64,
+    #[prost(bytes = "bytes", tag = "11")]
+    quorums: Bytes,
+    #[prost(fixed64, tag = "12")]
+    table_index_min: u64,
+}
+
+fn corrupt() -> StateError {
+    StateError::Corrupt { key: MARK_KEY.to_vec() }
+}
+
+pub(crate) const MARK_KEY: &[u8] = b"mark";
+/// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
+/// 5 spread the queue and the cache over the groups. 6 added replicated limits.
+const FORMAT: u32 = 6;
+
+#[cfg(test)]
+mod tests {
+    use triune_storage::{MemStore, OrderedStore, StoreBatch};
+
+    use super::*;
+
+    fn read(row: Option<Bytes>) -> Result<Option<Mark>, StateError> {
+        let store = MemStore::new();
+        store.commit(StoreBatch { ops: vec![(MARK_TABLE, MARK_KEY.into(), row)] }).unwrap();
+        Mark::read(&*store.view().unwrap())
+    }
+
+    #[test]
+    fn a_mark_round_trips() {
+        let mark = Mark {
+            position: Position::new(3, 9),
+            config: Arc::new(Configuration::of([NodeId(10), NodeId(20)])),
+            config_index: Index(4),
+            settled_index: Index(2),
+            table_index_min: Index(7),
+            limits: LoggedLimits::default(),
+            stamp_ms: 77,
+            day_offset_ms: Some(-8),
+            chain: 5,
+        };
+        assert_eq!(read(mark.row().2), Ok(Some(mark)));
+        assert_eq!(read(None), Ok(None));
+    }
+
+    #[test]
+    fn a_newer_or_damaged_mark_is_rejected() {
+        let newer = MarkRow { format: FORMAT + 1, ..MarkRow::default() }.encode_to_vec();
+        assert_eq!(read(Some(newer.into())), Err(StateError::Newer { found: FORMAT + 1, known: FORMAT }));
+        assert_eq!(read(Some(Bytes::from_static(b"\xff"))), Err(corrupt()));
+    }
+}

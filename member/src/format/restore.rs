@@ -1,0 +1,54 @@
+//! Turns the rows of a backup into the first state of a new cluster.
+//!
+//! ```text
+//! imported rows ── detach ──► data without a cluster ── formation, attach ──► the state at (epoch 0, index of the backup)
+//! ```
+//! Every founding member starts with these rows and an empty log, as if it had just installed a snapshot. The first
+//! leader then writes the member table, as in any new cluster.
+//!
+//! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
+//! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
+
+use std::ops::Bound::Unbounded;
+
+use bytes::Bytes;
+use triune_consensus::Configuration;
+use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
+
+use super::mark::{MARK_KEY, MARK_TABLE, Mark, SESSION_TABLE};
+use crate::error::StateError;
+
+/// Records the founding voters in detached rows. It can be repeated until the member first runs.
+///
+/// # Errors
+/// If the store fails, or the rows have no mark.
+pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
+    let mark = Mark::read(&*store.view()?)?.ok_or_else(missing_mark)?;
+    Ok(store.commit(StoreBatch { ops: vec![Mark { config: voters.into(), ..mark }.row()] })?)
+}
+
+/// Returns the changes that remove the old cluster's members, alarms, sessions and configuration from a group's rows.
+///
+/// `index` is the log index of the rows. By default it is read from their mark. A store that has handed out ids since
+/// the backup must add its own changes, as the queue does with `Queue::skip_producer_ids`.
+///
+/// # Errors
+/// If the rows cannot be read, or their index is unknown or 0.
+pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, StateError> {
+    let Mark { position, stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
+    let index = Some(index.unwrap_or(position.index.0)).filter(|index| *index > 0).ok_or_else(missing_mark)?;
+    let mut batch = StoreBatch::default();
+    for table in [MARK_TABLE, SESSION_TABLE] {
+        view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {
+            batch.ops.push((table, Bytes::copy_from_slice(key), None));
+            true
+        })?;
+    }
+    // Deadlines are in log time, so it goes on as if the cluster had been down since the backup.
+    batch.ops.push(Mark { position: Position::new(0, index), stamp_ms, day_offset_ms, ..Mark::default() }.row());
+    Ok(batch)
+}
+
+fn missing_mark() -> StateError {
+    StateError::Corrupt { key: MARK_KEY.to_vec() }
+}

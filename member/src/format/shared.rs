@@ -1,0 +1,239 @@
+//! The store file that all groups but group 0 share, so that one sync flushes any number of them.
+//!
+//! ```text
+//! a group's row:   its table │ group u32 │ generation u32 │ its key       big-endian
+//! table 7:         group u32 → current generation u32; absent: 0
+//! ```
+//! A snapshot is imported under the next generation, and one row then makes it the group's state. Functions that
+//! commit are for the shell's store thread, never for the member's turn.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_storage::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_transport::GroupId;
+
+use super::mark::Mark;
+use crate::error::StateError;
+
+/// One generation of one group's rows, presented as a store of its own.
+#[derive(Clone, Debug)]
+pub struct GroupRows {
+    file: Arc<dyn OrderedStore>,
+    prefix: Prefix,
+    tables: BTreeSet<Table>,
+}
+
+impl GroupRows {
+    /// Opens the group's current generation. Removing a generation empties these `tables`.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn open(file: &Arc<dyn OrderedStore>, group: GroupId, tables: BTreeSet<Table>) -> Result<Self, StoreError> {
+        Ok(Self { file: Arc::clone(file), prefix: Prefix::current(&*file.view()?, group)?, tables })
+    }
+
+    /// Returns an empty generation to import a snapshot into. Removes what an interrupted import left behind.
+    ///
+    /// # Errors
+    /// If the file cannot be read or written.
+    pub fn next_generation(&self) -> Result<Self, StoreError> {
+        // Two generations alternate, so there is only one place for leftovers.
+        let prefix = Prefix { generation: self.prefix.generation ^ 1, ..self.prefix };
+        let next = Self { prefix, ..self.clone() };
+        next.clear()?;
+        Ok(next)
+    }
+
+    /// Makes this generation the group's state, and removes the previous one.
+    ///
+    /// # Errors
+    /// If the switch cannot be written. The previous generation then remains the state.
+    pub fn activate(&self) -> Result<(), StoreError> {
+        let row = self.prefix.key(&[]);
+        self.file.commit(StoreBatch { ops: vec![(GENERATION_TABLE, row.slice(..4), Some(row.slice(4..)))] })?;
+        if let Err(error) = self.next_generation() {
+            tracing::warn!(%error, "cannot remove the rows that a snapshot replaced; the next snapshot removes them");
+        }
+        Ok(())
+    }
+
+    /// Removes all rows of this generation.
+    pub(crate) fn clear(&self) -> Result<(), StoreError> {
+        loop {
+            let (view, mut ops) = (self.view()?, Vec::new());
+            for &table in &self.tables {
+                view.scan(table, (Unbounded, Unbounded), false, &mut |key, _| {
+                    ops.push((table, Bytes::copy_from_slice(key), None));
+                    ops.len() < CLEAR_ROWS_MAX
+                })?;
+            }
+            if ops.is_empty() {
+                return Ok(());
+            }
+            drop(view);
+            self.commit(StoreBatch { ops })?;
+        }
+    }
+}
+
+impl OrderedStore for GroupRows {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        Ok(Box::new(GroupView { file: self.file.view()?, prefix: self.prefix }))
+    }
+
+    fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+        self.file.commit(StoreBatch { ops: self.prefix.rows(&batch).collect() })
+    }
+}
+
+/// Commits the rows of several groups atomically.
+///
+/// # Errors
+/// If the file cannot be read or written. Nothing is committed then.
+pub fn commit(file: &dyn OrderedStore, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+    let (view, mut ops) = (file.view()?, Vec::new());
+    for (group, batch) in batches {
+        ops.extend(Prefix::current(&*view, *group)?.rows(batch));
+    }
+    drop(view);
+    file.commit(StoreBatch { ops })
+}
+
+/// Converts a file of format 1, which had one row for each group. Call it after opening the file.
+///
+/// # Errors
+/// If a row is damaged, or the file cannot be read or written. The file is unchanged then.
+pub fn upgrade(file: &dyn OrderedStore) -> Result<(), StateError> {
+    let mut found = Vec::new();
+    file.view()?.scan(FORMAT_1_TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+        found.push((key.to_vec(), Mark::from_format_1(row)));
+        true
+    })?;
+    let mut ops = Vec::new();
+    for (key, mark) in found {
+        let Some(group) = key.strip_prefix(b"group/").and_then(be_u32) else { return Err(StateError::Corrupt { key }) };
+        ops.extend(Prefix { group, generation: 0 }.rows(&StoreBatch { ops: vec![mark?.row()] }));
+        ops.push((FORMAT_1_TABLE, key.into(), None));
+    }
+    if !ops.is_empty() {
+        file.commit(StoreBatch { ops })?;
+    }
+    Ok(())
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Prefix {
+    group: u32,
+    /// 0 or 1.
+    generation: u32,
+}
+
+impl Prefix {
+    fn current(file: &dyn StoreView, GroupId(group): GroupId) -> Result<Self, StoreError> {
+        match file.get(GENERATION_TABLE, &group.to_be_bytes())?.as_deref().map_or(Some(0), be_u32) {
+            Some(generation @ (0 | 1)) => Ok(Self { group, generation }),
+            _ => Err(StoreError::Corrupt { table: GENERATION_TABLE.0 }),
+        }
+    }
+
+    fn key(self, key: &[u8]) -> Bytes {
+        [&self.group.to_be_bytes(), &self.generation.to_be_bytes(), key].concat().into()
+    }
+
+    fn rows(self, batch: &StoreBatch) -> impl Iterator<Item = (Table, Bytes, Option<Bytes>)> {
+        batch.ops.iter().map(move |(table, key, value)| (*table, self.key(key), value.clone()))
+    }
+}
+
+struct GroupView {
+    file: Box<dyn StoreView>,
+    prefix: Prefix,
+}
+
+impl StoreView for GroupView {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.file.get(table, &self.prefix.key(key))
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        (low, high): KeyRange<'_>,
+        reverse: bool,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        let end = Prefix { generation: self.prefix.generation + 1, ..self.prefix };
+        let low = if low == Unbounded { Included(self.prefix.key(&[])) } else { low.map(|key| self.prefix.key(key)) };
+        let high = if high == Unbounded { Excluded(end.key(&[])) } else { high.map(|key| self.prefix.key(key)) };
+        let range = (low.as_ref().map(Bytes::as_ref), high.as_ref().map(Bytes::as_ref));
+        self.file.scan(table, range, reverse, &mut |key, row| visit(key.get(PREFIX_BYTES..).unwrap_or_default(), row))
+    }
+}
+
+fn be_u32(bytes: &[u8]) -> Option<u32> {
+    bytes.try_into().ok().map(u32::from_be_bytes)
+}
+
+/// The only table of format 1: `group/` and the group's number as a big-endian u32, then its whole state.
+pub const FORMAT_1_TABLE: Table = Table(6);
+const GENERATION_TABLE: Table = Table(7);
+const PREFIX_BYTES: usize = 8;
+const CLEAR_ROWS_MAX: usize = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use triune_storage::{Index, MemStore, Position};
+    use triune_transport::NodeId;
+
+    use super::*;
+    use crate::format::mark::SESSION_TABLE;
+
+    fn row(key: &'static str) -> StoreBatch {
+        StoreBatch { ops: vec![(SESSION_TABLE, key.into(), Some("v".into()))] }
+    }
+
+    fn keys(store: &dyn OrderedStore) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        let mut visit = |key: &[u8], _: &[u8]| {
+            keys.push(Bytes::copy_from_slice(key));
+            true
+        };
+        store.view().unwrap().scan(SESSION_TABLE, (Unbounded, Unbounded), false, &mut visit).unwrap();
+        keys
+    }
+
+    #[test]
+    fn an_import_replaces_one_group_at_activation_and_leaves_no_rows_behind() {
+        let file: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let open = |group| GroupRows::open(&file, GroupId(group), [SESSION_TABLE].into()).unwrap();
+        commit(&*file, &[(GroupId(1), row("old")), (GroupId(2), row("other"))]).unwrap();
+        open(1).next_generation().unwrap().commit(row("interrupted")).unwrap();
+        let next = open(1).next_generation().unwrap();
+        next.commit(row("imported")).unwrap();
+        assert_eq!(keys(&open(1)), ["old"]);
+        next.activate().unwrap();
+        commit(&*file, &[(GroupId(1), row("later"))]).unwrap();
+        assert_eq!(keys(&open(1)), ["imported", "later"]);
+        assert_eq!(keys(&open(2)), ["other"]);
+        assert_eq!(keys(&*file).len(), 3);
+    }
+
+    #[test]
+    fn a_file_of_format_1_keeps_position_voters_and_fence() {
+        let fixed64 = |key: &[u8], value: u64| [key, &value.to_le_bytes()].concat();
+        let row = [vec![8, 1], fixed64(&[0x11], 2), fixed64(&[0x19], 9), fixed64(&[0x22, 8], 7), fixed64(&[0x61], 5)];
+        let file: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let key = Bytes::from("group/\0\0\0\x03");
+        file.commit(StoreBatch { ops: vec![(FORMAT_1_TABLE, key.clone(), Some(row.concat().into()))] }).unwrap();
+        upgrade(&*file).unwrap();
+        let mark = Mark::read(&*GroupRows::open(&file, GroupId(3), BTreeSet::new()).unwrap().view().unwrap())
+            .unwrap()
+            .unwrap();
+        assert_eq!((mark.position, mark.table_index_min), (Position::new(2, 9), Index(5)));
+        assert_eq!(mark.config.voters, [NodeId(7)].into());
+        assert_eq!(file.get(FORMAT_1_TABLE, &key), Ok(None));
+    }
+}

@@ -1,0 +1,406 @@
+//! The format of a snapshot: all rows of a group's state, independent of the storage engine.
+//!
+//! ```text
+//! │ "TRIUNES1" │ row … │ end │        row: table u8 │ key len u32 │ value len u32 │ key │ value
+//!                                     end: 0 u8 │ rows u64 │ crc32c u32 of all before it
+//! ```
+//! Numbers are little-endian. Rows are ordered by table and key. One row is the mark, which gives the snapshot's log
+//! position. Both the writer and the reader work in pieces and never hold the whole snapshot. A backup holds it
+//! as it is. For a lagging member, `transfer` wraps it and sends the chunks separately.
+//!
+//! 1. A snapshot with a flipped, lost or added byte is refused as a whole.
+//! 2. Memory is allocated only for bytes that have arrived, and a length above [`ROW_BYTES_MAX`] is rejected.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound::{Excluded, Unbounded};
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use triune_consensus::{SnapshotMark, SnapshotMeta};
+use triune_storage::{StateView, StoreBatch, StoreError, StoreView, Table};
+
+use super::mark::applied_mark;
+use crate::error::StateError;
+
+/// A longer key or value means that the snapshot is corrupt: no request can create one.
+pub const ROW_BYTES_MAX: usize = crate::sizes::MESSAGE_BYTES_MAX;
+
+/// A piece ends with the row that brings it to this size.
+const PIECE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+/// The pieces that a [`Stream`] keeps. They cover the chunks in flight to several receivers.
+const RECENT_PIECES: usize = 8;
+/// About the most that a [`Stream`] encodes again to reach an earlier offset.
+const RESTART_BYTES: u64 = 32 * PIECE_BYTES as u64;
+
+/// Why a snapshot was not written.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError<E: std::error::Error + 'static> {
+    /// The store could not be read.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// The store holds nothing yet.
+    #[error("there is no state yet")]
+    Blank,
+    /// The sink failed.
+    #[error("snapshot: {0}")]
+    Sink(#[source] E),
+}
+
+/// Why a snapshot was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReadError {
+    /// The magic number or version is unknown.
+    #[error("not a snapshot of a known version")]
+    Header,
+    /// A row has an unknown table or is too long.
+    #[error("malformed row")]
+    Row,
+    /// The end is missing, or not where it should be.
+    #[error("the snapshot is truncated or has trailing bytes")]
+    End,
+    /// The checksum does not match.
+    #[error("the checksum does not match")]
+    Checksum,
+}
+
+/// Writes these `tables` of `view` to `sink` in pieces. Returns the snapshot's mark, length and checksum.
+///
+/// # Errors
+/// When the store or the sink fails, or there is no state yet.
+pub fn write<E: std::error::Error + 'static>(
+    view: &dyn StoreView,
+    tables: &BTreeSet<Table>,
+    mut sink: impl FnMut(Bytes) -> Result<(), E>,
+) -> Result<SnapshotMeta, WriteError<E>> {
+    let mark = applied_mark(view)?.ok_or(WriteError::Blank)?;
+    let mut cursor = Cursor::default();
+    while !cursor.ended {
+        sink(cursor.next_piece(view, tables).map_err(StateError::from)?).map_err(WriteError::Sink)?;
+    }
+    Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
+}
+
+/// Returns how many bytes [`write()`] produces. It visits every row, but reads no chunk.
+///
+/// # Errors
+/// When the store fails.
+pub fn length(view: &dyn StateView, tables: &BTreeSet<Table>) -> Result<u64, StoreError> {
+    let mut bytes = length_of(view, tables.iter().copied().filter(|table| Some(*table) != view.chunk_table()))?;
+    view.scan_summaries(Unbounded, &mut |key, chunk| {
+        bytes += (ROW_HEADER_BYTES + key.len()) as u64 + chunk.len;
+        true
+    })?;
+    Ok(bytes)
+}
+
+fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> Result<u64, StoreError> {
+    let mut bytes = (MAGIC.len() + END_BYTES) as u64;
+    for table in tables {
+        view.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+            bytes += (ROW_HEADER_BYTES + key.len() + value.len()) as u64;
+            true
+        })?;
+    }
+    Ok(bytes)
+}
+
+/// Reads a snapshot at any offset, by encoding it from a view on demand. Each call must pass the same view.
+pub(crate) struct Stream {
+    tables: BTreeSet<Table>,
+    /// The newest pieces, each with the cursor at its end.
+    recent: VecDeque<(Bytes, Cursor)>,
+    /// One cursor for each multiple of `RESTART_BYTES` that was passed.
+    restarts: BTreeMap<u64, Cursor>,
+}
+
+impl Stream {
+    pub(crate) const fn new(tables: BTreeSet<Table>) -> Self {
+        Self { tables, recent: VecDeque::new(), restarts: BTreeMap::new() }
+    }
+
+    /// Returns up to `len_max` bytes. The result is empty only at the end.
+    pub(crate) fn read(&mut self, view: &dyn StoreView, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
+        loop {
+            for (piece, end) in &self.recent {
+                let start = end.offset - piece.len() as u64;
+                if (start..end.offset).contains(&offset) {
+                    let rest = piece.slice((offset - start) as usize..);
+                    return Ok(rest.slice(..rest.len().min(len_max)));
+                }
+            }
+            let mut cursor = self.cursor_before(offset);
+            if cursor.ended {
+                return Ok(Bytes::new());
+            }
+            let piece = cursor.next_piece(view, &self.tables)?;
+            self.restarts.entry(cursor.offset / RESTART_BYTES).or_insert_with(|| cursor.clone());
+            self.recent.truncate(RECENT_PIECES - 1);
+            self.recent.push_front((piece, cursor));
+        }
+    }
+
+    fn cursor_before(&self, offset: u64) -> Cursor {
+        let restarts = self.restarts.range(..=offset / RESTART_BYTES).rev().take(2).map(|(_, cursor)| cursor);
+        let known = restarts.chain(self.recent.iter().map(|(_, cursor)| cursor));
+        known.filter(|cursor| cursor.offset <= offset).max_by_key(|cursor| cursor.offset).cloned().unwrap_or_default()
+    }
+}
+
+/// The writer's state between two pieces.
+#[derive(Clone, Default)]
+struct Cursor {
+    offset: u64,
+    crc: u32,
+    rows: u64,
+    last_row: Option<(Table, Vec<u8>)>,
+    ended: bool,
+}
+
+impl Cursor {
+    fn next_piece(&mut self, view: &dyn StoreView, tables: &BTreeSet<Table>) -> Result<Bytes, StoreError> {
+        let mut piece = if self.offset == 0 { MAGIC.to_vec() } else { Vec::new() };
+        self.put_rows(view, tables, &mut piece)?;
+        if self.last_row.is_none() {
+            piece.put_u8(END);
+            piece.put_u64_le(self.rows);
+            piece.put_u32_le(crc32c::crc32c_append(self.crc, &piece));
+            self.ended = true;
+        }
+        self.offset += piece.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, &piece);
+        Ok(piece.into())
+    }
+
+    /// Leaves `last_row` empty if the rows end before the piece is full.
+    fn put_rows(
+        &mut self,
+        view: &dyn StoreView,
+        tables: &BTreeSet<Table>,
+        piece: &mut Vec<u8>,
+    ) -> Result<(), StoreError> {
+        let (first, after) = self.last_row.take().unwrap_or((Table(END), Vec::new()));
+        for &table in tables.range(first..) {
+            let from = if table == first { Excluded(after.as_slice()) } else { Unbounded };
+            view.scan(table, (from, Unbounded), false, &mut |key, value| {
+                piece.put_u8(table.0);
+                piece.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
+                piece.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));
+                piece.put_slice(key);
+                piece.put_slice(value);
+                self.rows += 1;
+                self.last_row = (piece.len() >= PIECE_BYTES).then(|| (table, key.to_vec()));
+                self.last_row.is_none()
+            })?;
+            if self.last_row.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads a snapshot in pieces of any size.
+#[derive(Debug)]
+pub struct Reader {
+    tables: BTreeSet<Table>,
+    /// The bytes of an incomplete row.
+    buf: BytesMut,
+    begun: bool,
+    ended: bool,
+    crc: u32,
+    rows: u64,
+}
+
+impl Reader {
+    /// Creates a reader that expects the magic number next, and accepts rows of these `tables`.
+    pub fn new(tables: BTreeSet<Table>) -> Self {
+        Self { tables, buf: BytesMut::new(), begun: false, ended: false, crc: 0, rows: 0 }
+    }
+
+    /// Takes the next piece; appends its whole rows to `batch`, to be imported into a blank store.
+    ///
+    /// # Errors
+    /// The snapshot is damaged: throw away what was imported.
+    pub fn push(&mut self, piece: &[u8], batch: &mut StoreBatch) -> Result<(), ReadError> {
+        self.buf.extend_from_slice(piece);
+        if !self.begun {
+            if self.buf.len() < MAGIC.len() {
+                return Ok(());
+            }
+            if !self.buf.starts_with(MAGIC) {
+                return Err(ReadError::Header);
+            }
+            self.take(MAGIC.len());
+            self.begun = true;
+        }
+        while !self.ended {
+            let Some(first) = self.buf.first().copied() else { return Ok(()) };
+            if first == END {
+                return self.end();
+            }
+            let Some(mut lens) = self.buf.get(1..ROW_HEADER_BYTES) else { return Ok(()) };
+            let (key, value) = (lens.get_u32_le() as usize, lens.get_u32_le() as usize);
+            if !self.tables.contains(&Table(first)) || key > ROW_BYTES_MAX || value > ROW_BYTES_MAX {
+                return Err(ReadError::Row);
+            }
+            if self.buf.len() < ROW_HEADER_BYTES + key + value {
+                return Ok(());
+            }
+            let mut row = self.take(ROW_HEADER_BYTES + key + value);
+            row.advance(ROW_HEADER_BYTES);
+            let key = row.split_to(key);
+            batch.ops.push((Table(first), key, Some(row)));
+            self.rows += 1;
+        }
+        if self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
+    }
+
+    /// Ends the snapshot.
+    ///
+    /// # Errors
+    /// [`ReadError::End`] if the snapshot is incomplete.
+    pub fn finish(&self) -> Result<(), ReadError> {
+        if self.ended && self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
+    }
+
+    fn end(&mut self) -> Result<(), ReadError> {
+        if self.buf.len() < END_BYTES {
+            return Ok(());
+        }
+        let mut end = self.take(END_BYTES - 4);
+        end.advance(1);
+        if end.get_u64_le() != self.rows {
+            return Err(ReadError::End);
+        }
+        if self.buf.get_u32_le() != self.crc {
+            return Err(ReadError::Checksum);
+        }
+        self.ended = true;
+        if self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
+    }
+
+    fn take(&mut self, len: usize) -> Bytes {
+        let taken = self.buf.split_to(len).freeze();
+        self.crc = crc32c::crc32c_append(self.crc, &taken);
+        taken
+    }
+}
+
+/// Checks that an imported snapshot has the expected mark.
+///
+/// # Errors
+/// When the mark row cannot be read.
+pub fn is_whole(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
+    Ok(applied_mark(view)?.as_ref() == Some(mark))
+}
+
+const MAGIC: &[u8] = b"TRIUNES1";
+/// No table has this number: storage keeps it for its own marks.
+const END: u8 = 0;
+const ROW_HEADER_BYTES: usize = 9;
+const END_BYTES: usize = 13;
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use triune_storage::{MemStore, OrderedStore};
+
+    use super::*;
+    use crate::format::mark::{MARK_TABLE, Mark};
+
+    fn tables() -> BTreeSet<Table> {
+        [Table(1), MARK_TABLE].into()
+    }
+
+    #[test]
+    fn a_row_may_hold_the_largest_request_and_its_revisions() {
+        let read_row_header = |value_bytes: usize| {
+            let mut piece = MAGIC.to_vec();
+            piece.put_u8(MARK_TABLE.0);
+            piece.put_u32_le(16);
+            piece.put_u32_le(u32::try_from(value_bytes).unwrap());
+            Reader::new(tables()).push(&piece, &mut StoreBatch::default())
+        };
+        assert!(read_row_header(crate::sizes::REQUEST_BYTES_CEILING + 64).is_ok());
+        assert!(matches!(read_row_header(ROW_BYTES_MAX + 1), Err(ReadError::Row)));
+    }
+
+    fn sample(rows: usize) -> MemStore {
+        let store = MemStore::new();
+        let mut batch = StoreBatch::default();
+        for n in 0..rows {
+            let key = Bytes::from(format!("key{n:05}"));
+            batch.ops.push((Table(1), key, Some(Bytes::from(vec![b'v'; n % 300]))));
+        }
+        batch.ops.push(Mark::default().row());
+        store.commit(batch).unwrap();
+        store
+    }
+
+    fn bytes_of(store: &MemStore) -> (SnapshotMeta, Vec<u8>) {
+        let mut all = Vec::new();
+        let meta = write(&*store.view().unwrap(), &tables(), |piece| {
+            all.extend_from_slice(&piece);
+            Ok::<_, Infallible>(())
+        });
+        (meta.unwrap(), all)
+    }
+
+    fn read(bytes: &[u8], piece: usize) -> Result<StoreBatch, ReadError> {
+        let (mut reader, mut batch) = (Reader::new(tables()), StoreBatch::default());
+        for chunk in bytes.chunks(piece) {
+            reader.push(chunk, &mut batch)?;
+        }
+        reader.finish()?;
+        Ok(batch)
+    }
+
+    #[test]
+    fn every_row_arrives_whatever_the_pieces() {
+        let store = sample(3_000);
+        let (meta, bytes) = bytes_of(&store);
+        assert_eq!((meta.bytes, meta.crc), (bytes.len() as u64, crc32c::crc32c(&bytes)));
+        for piece in [1, 7, 4096, bytes.len()] {
+            let copy = MemStore::new();
+            copy.commit(read(&bytes, piece).unwrap()).unwrap();
+            assert!(is_whole(&*copy.view().unwrap(), &meta.mark).unwrap());
+            assert_eq!(bytes_of(&copy), (meta.clone(), bytes.clone()));
+        }
+    }
+
+    #[test]
+    fn a_stream_gives_the_same_bytes_in_any_order() {
+        let store = sample(1_000);
+        let ((meta, bytes), view) = (bytes_of(&store), store.view().unwrap());
+        let mut stream = Stream::new(tables());
+        assert_eq!(length_of(&*view, tables()), Ok(meta.bytes));
+        for offset in (1..100).map(|n| n * n * 70_001 % bytes.len()).chain([0, bytes.len() - 1]) {
+            let read = stream.read(&*view, offset as u64, 700).unwrap();
+            assert!((1..=700).contains(&read.len()) && bytes[offset..].starts_with(&read), "at {offset}");
+        }
+        assert!(stream.read(&*view, meta.bytes, 700).unwrap().is_empty());
+    }
+
+    #[test]
+    fn any_flipped_bit_or_cut_is_refused() {
+        let (_, bytes) = bytes_of(&sample(5));
+        for at in 0..bytes.len() {
+            assert!(read(&bytes[..at], 64).is_err(), "cut at {at}");
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 0x10;
+            assert!(read(&flipped, 64).is_err(), "flipped at {at}");
+        }
+        let longer = [&bytes[..], b"x"].concat();
+        assert_eq!(read(&longer, 64), Err(ReadError::End));
+        assert_eq!(read(&longer, longer.len()), Err(ReadError::End));
+    }
+
+    #[test]
+    fn a_blank_store_gives_no_snapshot() {
+        let store = MemStore::new();
+        let written = write(&*store.view().unwrap(), &tables(), |_| Ok::<_, Infallible>(()));
+        assert!(matches!(written, Err(WriteError::Blank)));
+        assert!(store.get(MARK_TABLE, b"mark").unwrap().is_none());
+    }
+}

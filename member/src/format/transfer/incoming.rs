@@ -1,0 +1,254 @@
+//! The receiver's side: imports a stream into a successor store, and tells which offset it needs next.
+//!
+//! Its functions commit, so they are for the shell's store thread, never for the member's turn.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+
+use bytes::{Buf, Bytes, BytesMut};
+use triune_consensus::SnapshotMeta;
+use triune_storage::{ChunkSummary, KeptChunks, StateFile, StoreBatch, StoreError, Table};
+
+use super::{FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, frame_crc, frame_len};
+use crate::error::StateError;
+use crate::format::snapshot::{self, ROW_BYTES_MAX, ReadError, Reader};
+
+/// A snapshot that is being received. After an error, drop it and give up its successor.
+#[derive(Debug)]
+pub struct Incoming {
+    meta: SnapshotMeta,
+    /// The next offset that is needed.
+    upto: u64,
+    phase: Phase,
+    /// The bytes of an incomplete header or frame.
+    partial: BytesMut,
+    /// `None` if the state file has no chunks.
+    kept: Option<Box<dyn KeptChunks>>,
+    reader: Reader,
+    /// Where the frames lie that are still needed, in order.
+    missing: VecDeque<Range<u64>>,
+    /// The sum of the checksums of those frames.
+    missing_sum: u32,
+    batch: StoreBatch,
+    received_bytes: u64,
+    /// What `received_bytes` was at the last commit.
+    committed_bytes: u64,
+    commit_bytes: u64,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Header,
+    /// `next_frame` is where the frame of the next listed chunk lies.
+    Rows {
+        end: u64,
+        next_frame: u64,
+    },
+    Frames,
+}
+
+/// A group's store, and its [successor](StateFile::successor), which was blank when the snapshot began.
+#[derive(Clone, Copy, Debug)]
+pub struct StorePair<'a> {
+    /// It is only read, and may take commits between the calls.
+    pub old: &'a dyn StateFile,
+    /// It gets the snapshot's rows and chunks.
+    pub successor: &'a dyn StateFile,
+}
+
+/// What a complete snapshot consists of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// The rows and the chunks that came from the sender.
+    pub received_bytes: u64,
+    /// The chunks that stay in the old store's files.
+    pub kept_bytes: u64,
+}
+
+/// Why a snapshot was given up. The transfer must start again.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReceiveError {
+    /// The stream is damaged.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// A piece was lost, or the last one has not arrived.
+    #[error("a part of the snapshot is missing")]
+    Gap,
+    /// The rows have another mark than the offer had.
+    #[error("the snapshot's contents do not match its position")]
+    Mark,
+    /// The rows cannot be read back.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// A store failed, or the disk is full.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl Incoming {
+    /// Expects offset 0 of a snapshot of these `tables`, which is to replace `old`.
+    /// It commits to the successor each time that `commit_bytes` have arrived.
+    pub fn new(meta: SnapshotMeta, old: &dyn StateFile, tables: BTreeSet<Table>, commit_bytes: u64) -> Self {
+        Self {
+            meta,
+            upto: 0,
+            phase: Phase::Header,
+            partial: BytesMut::new(),
+            kept: old.kept_chunks(),
+            reader: Reader::new(tables),
+            missing: VecDeque::new(),
+            missing_sum: 0,
+            batch: StoreBatch::default(),
+            received_bytes: 0,
+            committed_bytes: 0,
+            commit_bytes,
+        }
+    }
+
+    /// Returns the offer that it was created for.
+    pub const fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
+    /// Returns the size of the chunks that are still to come, or `None` until their list has arrived.
+    pub fn missing_bytes(&self) -> Option<u64> {
+        let sizes = self.missing.iter().map(|range| range.end - range.start.max(self.upto));
+        matches!(self.phase, Phase::Frames).then(|| sizes.sum())
+    }
+
+    /// Takes the needed part of a piece. Returns the next offset that is needed, or the stream's length if none is.
+    ///
+    /// # Errors
+    /// If the piece is damaged or begins above the needed offset, or a store fails.
+    pub fn push(&mut self, stores: StorePair<'_>, offset: u64, piece: &[u8]) -> Result<u64, ReceiveError> {
+        let end = offset.saturating_add(piece.len() as u64);
+        if offset > self.upto {
+            return Err(ReceiveError::Gap);
+        } else if end > self.meta.bytes {
+            return Err(ReadError::End.into());
+        }
+        while self.upto < end {
+            let range = (self.upto - offset) as usize..(self.needed_end().min(end) - offset) as usize;
+            let part = piece.get(range).unwrap_or_default();
+            self.upto += part.len() as u64;
+            self.received_bytes += part.len() as u64;
+            match self.phase {
+                Phase::Header => self.take_header(part)?,
+                Phase::Rows { .. } => self.take_rows(stores.old, part)?,
+                Phase::Frames => self.take_frames(part)?,
+            }
+        }
+        if self.received_bytes - self.committed_bytes >= self.commit_bytes && !self.batch.ops.is_empty() {
+            stores.successor.commit(std::mem::take(&mut self.batch))?;
+            self.committed_bytes = self.received_bytes;
+        }
+        Ok(self.upto)
+    }
+
+    /// Makes the successor complete and durable. It must then replace the old store before that takes another commit.
+    ///
+    /// # Errors
+    /// If the snapshot is incomplete, or a store fails.
+    pub fn finish(self, stores: StorePair<'_>) -> Result<Received, ReceiveError> {
+        if !matches!(self.phase, Phase::Frames) || !self.missing.is_empty() {
+            return Err(ReceiveError::Gap);
+        } else if self.missing_sum != 0 {
+            return Err(ReadError::Checksum.into());
+        }
+        stores.successor.commit(self.batch)?;
+        if !snapshot::is_whole(&*stores.successor.view()?, &self.meta.mark)? {
+            return Err(ReceiveError::Mark);
+        }
+        let kept_bytes = self.kept.map_or(Ok(0), |kept| kept.hand_over(stores.old, stores.successor))?;
+        Ok(Received { received_bytes: self.received_bytes, kept_bytes })
+    }
+
+    /// Where the needed bytes that begin at `upto` end.
+    fn needed_end(&self) -> u64 {
+        match self.phase {
+            Phase::Header => HEADER_BYTES as u64,
+            Phase::Rows { end, .. } => end,
+            Phase::Frames => self.missing.front().map_or(self.meta.bytes, |range| range.end),
+        }
+    }
+
+    fn take_header(&mut self, part: &[u8]) -> Result<(), ReadError> {
+        self.partial.extend_from_slice(part);
+        if self.partial.len() == HEADER_BYTES {
+            let header = self.partial.split();
+            let rows_len = header.strip_prefix(MAGIC).ok_or(ReadError::Header)?.get_u64_le();
+            let end = self.upto.checked_add(rows_len).filter(|end| *end <= self.meta.bytes).ok_or(ReadError::End)?;
+            self.phase = Phase::Rows { end, next_frame: end };
+        }
+        Ok(())
+    }
+
+    fn take_rows(&mut self, old: &dyn StateFile, part: &[u8]) -> Result<(), ReceiveError> {
+        let Phase::Rows { end, next_frame } = &mut self.phase else { return Ok(()) };
+        let (mut rows, chunk_table) = (StoreBatch::default(), self.kept.as_ref().map(|kept| kept.table()));
+        self.reader.push(part, &mut rows)?;
+        let listed = rows.ops.extract_if(.., |(table, ..)| Some(*table) == chunk_table);
+        let chunks: Option<Vec<_>> = listed.map(|(_, key, row)| Some((key, decode(row?)?))).collect();
+        let chunks = chunks.ok_or(ReadError::Row)?;
+        let verdicts = self.kept.as_mut().map(|kept| kept.keep(old, &chunks)).transpose()?.unwrap_or_default();
+        for ((key, chunk), is_kept) in chunks.into_iter().zip(verdicts) {
+            let frame = *next_frame..next_frame.checked_add(frame_len(&key, chunk.len)).ok_or(ReadError::End)?;
+            *next_frame = frame.end;
+            if !is_kept {
+                self.missing_sum = self.missing_sum.wrapping_add(crc32c::crc32c_append(chunk.crc, &key));
+                let before = self.missing.pop_back_if(|before| before.end == frame.start);
+                self.missing.push_back(before.map_or(frame.start, |before| before.start)..frame.end);
+            }
+        }
+        self.batch.ops.append(&mut rows.ops);
+        if self.upto == *end {
+            self.reader.finish()?;
+            if *next_frame != self.meta.bytes {
+                return Err(ReadError::End.into());
+            }
+            self.phase = Phase::Frames;
+            self.skip_kept();
+        }
+        Ok(())
+    }
+
+    fn take_frames(&mut self, part: &[u8]) -> Result<(), ReadError> {
+        self.partial.extend_from_slice(part);
+        while let Some(mut header) = self.partial.get(..FRAME_HEADER_BYTES) {
+            let (key_len, len, crc) = (header.get_u32_le() as usize, header.get_u32_le() as usize, header.get_u32_le());
+            if key_len > ROW_BYTES_MAX || len > ROW_BYTES_MAX {
+                return Err(ReadError::Row);
+            } else if self.partial.len() < FRAME_HEADER_BYTES + key_len + len {
+                break;
+            }
+            self.partial.advance(FRAME_HEADER_BYTES);
+            let (key, chunk) = (self.partial.split_to(key_len).freeze(), self.partial.split_to(len).freeze());
+            if frame_crc(&key, &chunk) != crc {
+                return Err(ReadError::Checksum);
+            }
+            self.missing_sum = self.missing_sum.wrapping_sub(crc);
+            let kept = self.kept.as_ref().ok_or(ReadError::Row)?;
+            let chunk = kept.missing_part(&key, &chunk);
+            if chunk.is_empty() {
+                return Err(ReadError::Row);
+            }
+            self.batch.ops.push((kept.table(), key, Some(chunk)));
+        }
+        if self.missing.pop_front_if(|range| range.end == self.upto).is_some() {
+            if !self.partial.is_empty() {
+                return Err(ReadError::End);
+            }
+            self.skip_kept();
+        }
+        Ok(())
+    }
+
+    fn skip_kept(&mut self) {
+        self.upto = self.missing.front().map_or(self.meta.bytes, |range| range.start);
+    }
+}
+
+fn decode(mut row: Bytes) -> Option<ChunkSummary> {
+    (row.len() == 8).then(|| ChunkSummary { len: row.get_u32_le().into(), crc: row.get_u32_le() })
+}

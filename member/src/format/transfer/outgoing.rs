@@ -1,0 +1,176 @@
+//! The sender's side: a stream that can be read at any offset, like a file, but is encoded from a view on demand.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::ops::Bound::{Included, Unbounded};
+
+use bytes::{BufMut, Bytes};
+use triune_consensus::SnapshotMeta;
+use triune_storage::{ChunkSummary, KeyRange, StateView, StoreError, StoreView, Table};
+
+use super::{HEADER_BYTES, MAGIC, frame_crc, frame_len};
+use crate::error::StateError;
+use crate::format::snapshot::{self, Stream, WriteError};
+
+/// A snapshot that is ready to be sent.
+pub struct Outgoing {
+    listing: Listing,
+    meta: SnapshotMeta,
+    rows: Stream,
+    /// The offset of the first frame.
+    rows_end: u64,
+    /// The offset and the key of one in every [`INDEX_STRIDE`] frames.
+    index: Vec<(u64, Vec<u8>)>,
+    /// The frames that were encoded last. The next read usually begins in them.
+    recent: Frames,
+}
+
+/// Consecutive frames of one section.
+#[derive(Default)]
+struct Frames {
+    offset: u64,
+    bytes: Bytes,
+    ends_section: bool,
+}
+
+impl Outgoing {
+    /// Visits all rows to find the snapshot's length. It reads no chunk yet.
+    ///
+    /// # Errors
+    /// When the store fails, or there is no state yet.
+    pub fn new(view: Box<dyn StateView>, tables: BTreeSet<Table>) -> Result<Self, WriteError<Infallible>> {
+        let (listing, mut crc) = (Listing(view), 0);
+        // The rows end with their checksum, and they include that of each chunk. So it tells the streams of two members
+        // apart, which end their chunks differently.
+        let rows = snapshot::write(&listing, &tables, |piece| {
+            crc = piece.last_chunk().copied().map_or(0, u32::from_le_bytes);
+            Ok::<_, Infallible>(())
+        })?;
+        let rows_end = HEADER_BYTES as u64 + rows.bytes;
+        let (mut meta, mut index, mut count) = (SnapshotMeta { bytes: rows_end, crc, ..rows }, Vec::new(), 0_u64);
+        let mut visit = |key: &[u8], chunk: ChunkSummary| {
+            index.extend(count.is_multiple_of(INDEX_STRIDE).then(|| (meta.bytes, key.to_vec())));
+            count += 1;
+            meta.bytes += frame_len(key, chunk.len);
+            true
+        };
+        listing.0.scan_summaries(Unbounded, &mut visit).map_err(StateError::from)?;
+        Ok(Self { listing, meta, rows: Stream::new(tables), rows_end, index, recent: Frames::default() })
+    }
+
+    /// Returns what the protocol offers to a receiver.
+    pub const fn meta(&self) -> &SnapshotMeta {
+        &self.meta
+    }
+
+    /// Returns `len_max` bytes, or fewer if a section ends. The result is empty only at the end of the stream.
+    ///
+    /// # Errors
+    /// When the store fails, or a chunk is damaged.
+    pub fn read(&mut self, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
+        let (mut data, mut ends_section) = (Vec::new(), offset >= self.meta.bytes);
+        while data.len() < len_max && !ends_section {
+            let (at, wanted) = (offset + data.len() as u64, len_max - data.len());
+            let part;
+            (part, ends_section) =
+                if at < self.rows_end { self.read_rows(at, wanted)? } else { self.read_frames(at, wanted)? };
+            data.put_slice(&part.slice(..part.len().min(wanted)));
+            ends_section |= part.is_empty();
+        }
+        Ok(data.into())
+    }
+
+    /// Returns some bytes from `at` on, and whether they reach the end of the section.
+    fn read_rows(&mut self, at: u64, wanted: usize) -> Result<(Bytes, bool), StoreError> {
+        let part = match at.checked_sub(HEADER_BYTES as u64) {
+            Some(at) => self.rows.read(&self.listing, at, wanted)?,
+            None => {
+                let rows_len = self.rows_end - HEADER_BYTES as u64;
+                Bytes::from([MAGIC, &rows_len.to_le_bytes()].concat()).slice(at as usize..)
+            }
+        };
+        let ends_section = at + part.len() as u64 == self.rows_end;
+        Ok((part, ends_section))
+    }
+
+    /// As [`Self::read_rows`].
+    fn read_frames(&mut self, at: u64, wanted: usize) -> Result<(Bytes, bool), StoreError> {
+        let Frames { offset, bytes, .. } = &self.recent;
+        if !(*offset..offset + bytes.len() as u64).contains(&at) {
+            self.recent = self.encode_frames(at, wanted)?;
+        }
+        let Frames { offset, bytes, ends_section } = &self.recent;
+        Ok((bytes.slice((at - offset) as usize..), *ends_section))
+    }
+
+    /// Encodes the frames that hold the wanted bytes, up to the end of the first one's section.
+    fn encode_frames(&self, at: u64, wanted: usize) -> Result<Frames, StoreError> {
+        let nearest = self.index.partition_point(|(offset, _)| *offset <= at).saturating_sub(1);
+        let (mut next, from) = self.index.get(nearest).cloned().unwrap_or_default();
+        let (mut frames, mut keys) = (Frames { offset: at, ends_section: true, ..Frames::default() }, Vec::new());
+        self.listing.0.scan_summaries(Included(&from), &mut |key, chunk| {
+            if keys.first().is_some_and(|first: &Vec<u8>| section(first) != section(key)) {
+                return false;
+            }
+            if next >= at.saturating_add(wanted as u64) {
+                frames.ends_section = false;
+                return false;
+            }
+            let start = next;
+            next += frame_len(key, chunk.len);
+            if next > at {
+                frames.offset = frames.offset.min(start);
+                keys.truncate(1);
+                keys.push(key.to_vec());
+            }
+            true
+        })?;
+        let (Some(first), Some(last), Some(table)) = (keys.first(), keys.last(), self.listing.0.chunk_table()) else {
+            return Ok(frames);
+        };
+        let mut bytes = Vec::with_capacity((next - frames.offset) as usize);
+        self.listing.0.scan(table, (Included(first), Included(last)), false, &mut |key, chunk| {
+            [key.len() as u32, chunk.len() as u32, frame_crc(key, chunk)].into_iter().for_each(|n| bytes.put_u32_le(n));
+            bytes.put_slice(key);
+            bytes.put_slice(chunk);
+            true
+        })?;
+        Ok(Frames { bytes: bytes.into(), ..frames })
+    }
+}
+
+/// A view in which the value of each chunk is its summary.
+struct Listing(Box<dyn StateView>);
+
+impl StoreView for Listing {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        assert_ne!(Some(table), self.0.chunk_table(), "chunks are only scanned");
+        self.0.get(table, key)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        reverse: bool,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        if Some(table) != self.0.chunk_table() {
+            return self.0.scan(table, range, reverse, visit);
+        }
+        assert!(range.1 == Unbounded && !reverse, "a snapshot is written in order, to its end");
+        self.0.scan_summaries(range.0, &mut |key, chunk| visit(key, &encode(chunk)))
+    }
+}
+
+const fn encode(chunk: ChunkSummary) -> [u8; 8] {
+    (chunk.len | (chunk.crc as u64) << 32).to_le_bytes()
+}
+
+/// A chunk's key without its last eight bytes.
+fn section(key: &[u8]) -> &[u8] {
+    key.split_last_chunk::<8>().map_or(key, |(series, _)| series)
+}
+
+/// A read passes over up to this many rows to find its first frame.
+const INDEX_STRIDE: u64 = if cfg!(test) { 4 } else { 128 };

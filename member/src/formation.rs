@@ -1,0 +1,535 @@
+//! Formation: how n members with empty directories become one cluster without a coordinator, and how a member that
+//! lost its data discovers that its cluster already exists. The shell saves identities and carries the messages.
+//!
+//! ```text
+//! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
+//! listed    ── all n announce L ─────────────────────► saves "formed" ──► formed: may vote
+//! listed    ── one announces the cluster hash(L) ────► saves "formed" ──► formed
+//! gathering ── a formed cluster has this name ───────► rejoins with its new disk
+//! ```
+//!
+//! 1. A member announces only what it has saved.
+//! 2. The disk ID and a saved L never change. A member that sees a different L stops.
+//! 3. A member votes only after all members have saved the same L, so one list cannot become two clusters.
+//!
+//! This is an n-of-n atomic commit with cooperative termination: "all listed" is the decision, and "formed" spreads it.
+
+use std::collections::BTreeMap;
+
+use triune_storage::{Identity, ListedMember};
+
+/// A member's saved identity, as exchanged during formation.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Announcement {
+    /// The sender's `--name`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The ID of the sender's data directory.
+    #[prost(uint64, tag = "2")]
+    pub disk: u64,
+    /// Hash of the `--initial-cluster` it was started with, and of the backup it was restored from.
+    #[prost(uint64, tag = "3")]
+    pub initial_cluster: u64,
+    /// L, if the sender has saved it. A formed member sends the current members instead.
+    #[prost(message, repeated, tag = "4")]
+    pub listed: Vec<ListedMember>,
+    /// Whether the sender already belongs to a cluster.
+    #[prost(bool, tag = "5")]
+    pub formed: bool,
+    /// Its cluster, if formed: the hash of the L it was formed from.
+    #[prost(uint64, tag = "6")]
+    pub cluster: u64,
+    /// The sender's `--protocol`. Older versions leave it empty, which means Raft.
+    #[prost(string, tag = "7")]
+    pub protocols: String,
+    /// The sender's `--groups`, or 0 if unknown.
+    #[prost(uint32, tag = "8")]
+    pub groups: u32,
+    /// The ids of the sender's stores. Empty if unknown.
+    #[prost(uint32, repeated, tag = "9")]
+    pub stores: Vec<u32>,
+}
+
+impl Announcement {
+    /// Whether the sender is known to have other stores than this member.
+    pub fn has_other_stores(&self, identity: &Identity) -> bool {
+        !self.stores.is_empty() && !identity.stores.is_empty() && self.stores != identity.stores
+    }
+
+    /// The sender's `--protocol`, with the default for older versions.
+    pub fn protocols(&self) -> &str {
+        or_raft(&self.protocols)
+    }
+}
+
+/// The `--protocol` that this directory was created with.
+pub fn protocols(identity: &Identity) -> &str {
+    or_raft(&identity.protocols)
+}
+
+/// Versions that had only Raft stored an empty string.
+fn or_raft(protocols: &str) -> &str {
+    if protocols.is_empty() { "raft" } else { protocols }
+}
+
+/// Why formation cannot continue. The member exits, and the message tells the operator what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "each message shows what its fields mean")]
+pub enum FormationError {
+    /// Start all members with the same list.
+    #[error(
+        "member {peer} has a different --initial-cluster or different restored data; use the same list on all members, \
+         and restore the same backup on all of them or on none"
+    )]
+    ListsDiffer { peer: String },
+    /// Start all members with the same number of groups.
+    #[error("member {peer} has --groups {theirs}, but this member has {mine}; use the same value on all members")]
+    GroupsDiffer { peer: String, theirs: u32, mine: u32 },
+    /// Some member lost its disk while the cluster was formed.
+    #[error("member {peer} recorded different disk IDs; empty all data directories and start again")]
+    DisksDiffer { peer: String },
+    /// Start all members with the same protocol.
+    #[error("member {peer} has --protocol {theirs}, but this member has {mine}; use the same value on all members")]
+    ProtocolsDiffer { peer: String, theirs: String, mine: String },
+    /// Add the same stores to all members.
+    #[error("member {peer} has other stores than this member; all members need the same")]
+    StoresDiffer { peer: String },
+    /// The cluster does not know this member.
+    #[error("the cluster of {peer} has no member named {name}: check --name and --initial-cluster")]
+    NotAMember { peer: String, name: String },
+    /// Two processes run under this name.
+    #[error("another process (disk {disk:x}) is also named {name}; give each member its own --name")]
+    SameName { name: String, disk: u64 },
+}
+
+/// What the shell must do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant describes its field")]
+pub enum Step {
+    /// Save this identity durably, then call [`Formation::saved`].
+    Save(Identity),
+    /// Formed: the member may start.
+    Formed(Identity),
+    /// This cluster knows the member under another disk ID. Ask it to replace that disk.
+    Rejoin { cluster: u64 },
+    /// Keep polling: the members with these names have not reached the current phase.
+    Wait { missing: Vec<String> },
+}
+
+/// The formation of one member.
+#[derive(Clone, Debug)]
+pub struct Formation {
+    /// Invariant: durable.
+    identity: Identity,
+    /// Names of all members of the list, this one included.
+    names: Vec<String>,
+    /// The latest announcement of each other member.
+    received: BTreeMap<String, Announcement>,
+    /// An existing cluster that has a member with this name, found before L was saved here.
+    rejoin: Option<u64>,
+    /// Whether another member has formed the cluster from the L that is saved here.
+    adopted: bool,
+}
+
+impl Formation {
+    /// Starts from a saved identity. `names` lists all initial members.
+    ///
+    /// # Panics
+    /// If `names` does not include this member. The configuration rules that out.
+    pub fn new(identity: Identity, names: impl IntoIterator<Item = String>) -> Self {
+        let names: Vec<String> = names.into_iter().collect();
+        assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
+        assert!(identity.disk != 0, "the disk ID is generated before formation");
+        Self { identity, names, received: BTreeMap::new(), rejoin: None, adopted: false }
+    }
+
+    /// The message to send to the other members.
+    pub fn announcement(&self) -> Announcement {
+        announcement(&self.identity)
+    }
+
+    /// Processes another member's announcement.
+    ///
+    /// # Errors
+    /// If the two members cannot belong to one cluster.
+    pub fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
+        if remote.name == self.identity.name {
+            let same = remote.disk == self.identity.disk;
+            let (name, disk) = (remote.name, remote.disk);
+            return if same { Ok(()) } else { Err(FormationError::SameName { name, disk }) };
+        }
+        if remote.has_other_stores(&self.identity) {
+            return Err(FormationError::StoresDiffer { peer: remote.name });
+        }
+        if remote.protocols() != protocols(&self.identity) {
+            let (theirs, mine) = (remote.protocols().to_owned(), protocols(&self.identity).to_owned());
+            return Err(FormationError::ProtocolsDiffer { peer: remote.name, theirs, mine });
+        }
+        let (theirs, mine) = (remote.groups, self.identity.groups);
+        if theirs != mine && theirs != 0 && mine != 0 {
+            return Err(FormationError::GroupsDiffer { peer: remote.name, theirs, mine });
+        }
+        if remote.formed {
+            return self.receive_formed(&remote);
+        }
+        if !self.names.contains(&remote.name) || remote.initial_cluster != self.identity.initial_cluster {
+            return Err(FormationError::ListsDiffer { peer: remote.name });
+        }
+        if !self.identity.listed.is_empty() {
+            let ours = self.identity.listed.iter().any(|m| m.name == remote.name && m.disk == remote.disk);
+            let theirs = remote.listed.is_empty() || remote.listed == self.identity.listed;
+            if !ours || !theirs {
+                return Err(FormationError::DisksDiffer { peer: remote.name });
+            }
+        }
+        self.received.insert(remote.name.clone(), remote);
+        Ok(())
+    }
+
+    fn receive_formed(&mut self, remote: &Announcement) -> Result<(), FormationError> {
+        if !self.identity.listed.is_empty() {
+            if cluster_id(&self.identity.listed) != remote.cluster {
+                return Err(FormationError::DisksDiffer { peer: remote.name.clone() });
+            }
+            self.adopted = true;
+            return Ok(());
+        }
+        // This disk has not saved L, so the cluster was formed without it.
+        if remote.listed.iter().any(|m| m.name == self.identity.name) {
+            self.rejoin = Some(remote.cluster);
+            return Ok(());
+        }
+        Err(FormationError::NotAMember { peer: remote.name.clone(), name: self.identity.name.clone() })
+    }
+
+    /// Returns the next action. Call it again after each announcement or save.
+    pub fn step(&self) -> Step {
+        if self.identity.formed {
+            return Step::Formed(self.identity.clone());
+        }
+        if self.adopted {
+            return Step::Save(formed(&self.identity));
+        }
+        if let Some(cluster) = self.rejoin {
+            return Step::Rejoin { cluster };
+        }
+        let listing = self.identity.listed.is_empty();
+        let lacks = |name: &&String| match self.received.get(*name) {
+            _ if **name == self.identity.name => false,
+            Some(remote) => !listing && remote.listed != self.identity.listed,
+            None => true,
+        };
+        let missing: Vec<String> = self.names.iter().filter(lacks).cloned().collect();
+        if !missing.is_empty() {
+            return Step::Wait { missing };
+        }
+        if listing {
+            Step::Save(Identity { listed: self.list(), ..self.identity.clone() })
+        } else {
+            Step::Save(formed(&self.identity))
+        }
+    }
+
+    /// The identity of the last [`Step::Save`] is durable.
+    pub fn saved(&mut self, identity: Identity) {
+        assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
+        if !self.identity.listed.is_empty() {
+            assert_eq!(identity.listed, self.identity.listed, "a saved list never changes");
+        }
+        self.identity = identity;
+    }
+
+    /// L: the sorted (name, disk) pairs of all members.
+    fn list(&self) -> Vec<ListedMember> {
+        let own = ListedMember { name: self.identity.name.clone(), disk: self.identity.disk };
+        let others = self.received.values().map(|remote| ListedMember { name: remote.name.clone(), disk: remote.disk });
+        let mut list: Vec<_> = others.chain([own]).collect();
+        list.sort();
+        list
+    }
+}
+
+/// Builds the announcement for a saved identity.
+pub fn announcement(identity: &Identity) -> Announcement {
+    Announcement {
+        name: identity.name.clone(),
+        disk: identity.disk,
+        initial_cluster: identity.initial_cluster,
+        listed: identity.listed.clone(),
+        formed: identity.formed,
+        cluster: identity.cluster,
+        protocols: identity.protocols.clone(),
+        groups: identity.groups,
+        stores: identity.stores.clone(),
+    }
+}
+
+/// The identity of a member whose cluster is formed from the list it saved.
+fn formed(identity: &Identity) -> Identity {
+    assert!(!identity.listed.is_empty(), "a cluster forms from a saved list");
+    Identity { cluster: cluster_id(&identity.listed), formed: true, ..identity.clone() }
+}
+
+/// The cluster's id: a hash of L. Never 0.
+pub fn cluster_id(listed: &[ListedMember]) -> u64 {
+    let members = listed.iter().flat_map(|m| [m.name.as_bytes().to_vec(), m.disk.to_le_bytes().to_vec()]);
+    stable_hash(members).max(1)
+}
+
+/// The hash of an `--initial-cluster`: sorted (name, address) pairs.
+pub fn list_hash(list: &[(String, String)]) -> u64 {
+    let mut list = list.to_vec();
+    list.sort();
+    stable_hash(list.into_iter().flat_map(|(name, addr)| [name.into_bytes(), addr.into_bytes()]))
+}
+
+/// FNV-1a over length-prefixed parts. The result is stored, so the function must never change.
+fn stable_hash(parts: impl IntoIterator<Item = Vec<u8>>) -> u64 {
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    for part in parts {
+        for byte in (part.len() as u64).to_le_bytes().into_iter().chain(part) {
+            hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+        }
+    }
+    hash
+}
+
+/// A request that is sent to a peer address, outside any link of the cluster.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RequestFrame {
+    /// `None` if the sender is a newer version with an unknown request.
+    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    pub request: Option<Request>,
+}
+
+/// What a member that is not yet part of the cluster can request.
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum Request {
+    /// Exchanges announcements.
+    #[prost(message, tag = "1")]
+    Formation(Announcement),
+    /// Replaces the disk that the cluster knows under this name.
+    #[prost(message, tag = "2")]
+    Replace(Replace),
+    /// Binds the sender to a member that was added.
+    #[prost(message, tag = "3")]
+    Join(Join),
+}
+
+/// Sent by a member that lost its data.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Replace {
+    /// The sender's `--name`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The ID of the empty directory.
+    #[prost(uint64, tag = "2")]
+    pub disk: u64,
+    /// The sender's `--peer-advertise`.
+    #[prost(string, tag = "3")]
+    pub peer_addr: String,
+    /// The cluster ID from the announcement that the sender received.
+    #[prost(uint64, tag = "4")]
+    pub cluster: u64,
+}
+
+/// Sent by a new member. It is matched to an added member by peer address, or else by name.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Join {
+    /// The sender's `--name`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The ID of the sender's data directory.
+    #[prost(uint64, tag = "2")]
+    pub disk: u64,
+    /// The sender's `--peer-advertise`.
+    #[prost(string, tag = "3")]
+    pub peer_addr: String,
+}
+
+/// The answer to a [`RequestFrame`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ResponseFrame {
+    /// `None` if the sender is a newer version with an unknown response.
+    #[prost(oneof = "Response", tags = "1, 2, 3, 4")]
+    pub response: Option<Response>,
+}
+
+/// The result of a [`Request`].
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub enum Response {
+    /// To [`Request::Formation`].
+    #[prost(message, tag = "1")]
+    Formation(Announcement),
+    /// The replacement or join is committed.
+    #[prost(message, tag = "2")]
+    Members(Members),
+    /// A temporary failure with its reason. Retry, or try another member.
+    #[prost(string, tag = "3")]
+    Retry(String),
+    /// A permanent failure with its reason.
+    #[prost(string, tag = "4")]
+    Denied(String),
+}
+
+/// What an accepted member needs in order to connect.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Members {
+    /// The current member table.
+    #[prost(message, repeated, tag = "1")]
+    pub members: Vec<crate::system::MemberRecord>,
+    /// The cluster ID, which a joining member does not know yet.
+    #[prost(uint64, tag = "2")]
+    pub cluster: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: [&str; 3] = ["m0", "m1", "m2"];
+
+    fn blank(name: &str, disk: u64) -> Identity {
+        Identity { initial_cluster: 7, ..Identity::blank(name, disk) }
+    }
+
+    fn formation(identity: Identity) -> Formation {
+        Formation::new(identity, NAMES.map(str::to_owned))
+    }
+
+    fn three() -> Vec<Formation> {
+        NAMES.iter().zip(11..).map(|(name, disk)| formation(blank(name, disk))).collect()
+    }
+
+    /// Performs a pending save, and returns whether there was one.
+    fn save(f: &mut Formation) -> bool {
+        match f.step() {
+            Step::Save(identity) => {
+                f.saved(identity);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    fn deliver(members: &mut [Formation], from: usize, to: usize) -> Result<(), FormationError> {
+        let remote = members[from].announcement();
+        members[to].receive(remote)
+    }
+
+    fn is_formed(f: &Formation) -> bool {
+        matches!(f.step(), Step::Formed(_))
+    }
+
+    #[test]
+    fn three_blank_members_form_one_cluster_in_any_order_of_messages_and_crashes() {
+        // Any message may be lost, and a member may restart from its saved identity at any point.
+        for seed in 1..=500_u64 {
+            let mut members = three();
+            let mut random = seed;
+            let mut draw = |below: u64| {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                (random >> 33) % below
+            };
+            for _ in 0..400 {
+                let (from, to) = (draw(3) as usize, draw(3) as usize);
+                match draw(4) {
+                    0 | 1 if from != to => deliver(&mut members, from, to).unwrap(),
+                    2 => {
+                        save(&mut members[to]);
+                    }
+                    3 if draw(4) == 0 => members[to] = formation(members[to].identity.clone()),
+                    _ => {}
+                }
+                let lists: Vec<_> = members.iter().filter(|m| !m.identity.listed.is_empty()).collect();
+                assert!(lists.windows(2).all(|w| w[0].identity.listed == w[1].identity.listed), "seed {seed}");
+                if members.iter().any(is_formed) {
+                    assert!(
+                        members.iter().all(|m| !m.identity.listed.is_empty()),
+                        "seed {seed}: formed before all listed"
+                    );
+                }
+            }
+            assert!(members.iter().all(is_formed), "seed {seed}: not formed after 400 steps");
+            assert!(members.iter().all(|m| m.identity.cluster == members[0].identity.cluster));
+        }
+    }
+
+    #[test]
+    fn the_list_is_saved_only_after_all_members_are_heard() {
+        let mut members = three();
+        deliver(&mut members, 1, 0).unwrap();
+        assert_eq!(members[0].step(), Step::Wait { missing: vec!["m2".to_owned()] });
+    }
+
+    #[test]
+    fn a_member_that_lost_its_disk_while_the_cluster_forms_stops_the_others() {
+        let mut members = three();
+        for (from, to) in [(1, 0), (2, 0)] {
+            deliver(&mut members, from, to).unwrap();
+        }
+        assert!(save(&mut members[0]), "m0 has listed");
+        let reborn = formation(blank("m1", 99)).announcement();
+        assert_eq!(members[0].receive(reborn), Err(FormationError::DisksDiffer { peer: "m1".to_owned() }));
+    }
+
+    #[test]
+    fn a_blank_member_of_a_known_cluster_comes_back_by_replacement() {
+        let mut members = three();
+        for _ in 0..3 {
+            for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+                deliver(&mut members, from, to).unwrap();
+            }
+            members.iter_mut().for_each(|m| {
+                save(m);
+            });
+        }
+        assert!(members.iter().all(is_formed));
+        let cluster = members[0].identity.cluster;
+        let mut wiped = formation(blank("m2", 77));
+        wiped.receive(members[0].announcement()).unwrap();
+        assert_eq!(wiped.step(), Step::Rejoin { cluster });
+    }
+
+    #[test]
+    fn a_member_with_another_list_or_name_is_rejected() {
+        let mut members = three();
+        let other = formation(Identity { initial_cluster: 8, ..Identity::blank("m1", 12) }).announcement();
+        assert_eq!(members[0].receive(other), Err(FormationError::ListsDiffer { peer: "m1".to_owned() }));
+        let twin = formation(blank("m0", 50)).announcement();
+        assert_eq!(members[0].receive(twin), Err(FormationError::SameName { name: "m0".to_owned(), disk: 50 }));
+    }
+
+    #[test]
+    fn a_member_with_another_protocol_is_rejected_whether_the_cluster_is_formed_or_not() {
+        let zab = |identity| Identity { protocols: "zab".to_owned(), ..identity };
+        let mut mine = formation(blank("m0", 11));
+        let differs = Err(FormationError::ProtocolsDiffer {
+            peer: "m1".to_owned(),
+            theirs: "zab".to_owned(),
+            mine: "raft".to_owned(),
+        });
+        assert_eq!(mine.receive(formation(zab(blank("m1", 12))).announcement()), differs);
+        let listed = ["m0", "m1"].iter().zip(11..).map(|(name, disk)| ListedMember { name: (*name).to_owned(), disk });
+        let formed = Identity { listed: listed.collect(), formed: true, cluster: 5, ..zab(blank("m1", 12)) };
+        assert_eq!(mine.receive(announcement(&formed)), differs);
+        let raft = Identity { protocols: "raft".to_owned(), ..blank("m2", 13) };
+        assert_eq!(mine.receive(formation(raft).announcement()), Ok(()), "an empty protocol means Raft");
+    }
+
+    #[test]
+    fn a_member_with_another_number_of_groups_is_rejected() {
+        let with = |groups, identity| formation(Identity { groups, ..identity });
+        let mut mine = with(2, blank("m0", 11));
+        let differs = FormationError::GroupsDiffer { peer: "m1".to_owned(), theirs: 1, mine: 2 };
+        assert_eq!(mine.receive(with(1, blank("m1", 12)).announcement()), Err(differs));
+        assert_eq!(mine.receive(with(2, blank("m1", 12)).announcement()), Ok(()));
+    }
+
+    #[test]
+    fn a_list_of_one_forms_alone() {
+        let mut alone = Formation::new(blank("m0", 5), ["m0".to_owned()]);
+        assert!(save(&mut alone) && save(&mut alone) && is_formed(&alone));
+    }
+}

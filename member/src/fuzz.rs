@@ -1,0 +1,57 @@
+//! Gives fuzz targets and tests access to the member's private formats. This is not a stable API.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message as _;
+use triune_storage::{OrderedStore, StoreBatch};
+use triune_transport::{GroupId, NodeId};
+
+use crate::error::StateError;
+use crate::format::command::{Command, ControlOp, Envelope, Probe};
+use crate::format::mark::Mark;
+use crate::ids::CommandId;
+use crate::list::StoreList;
+use crate::machine::forward::{self, Forward, Rejection};
+use crate::system::op::ConfigContext;
+
+/// Returns whether a frame of the forward channel decodes.
+pub fn forward(stores: &StoreList, frame: Bytes) -> bool {
+    forward::decode(frame, stores).is_some()
+}
+
+/// Returns whether a log entry decodes as a command.
+pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> bool {
+    let control = Envelope::take(&mut head).and_then(|_| ControlOp::decode(&head));
+    control.is_ok_and(|control| control.is_some() || stores.decode(head, sections).is_ok())
+}
+
+/// Returns whether the context of a configuration entry decodes.
+pub fn config_context(context: Bytes) -> bool {
+    ConfigContext::decode(context).is_ok()
+}
+
+/// Returns the context of the configuration entry that a forced recovery logs.
+pub fn forced_context(name: &str) -> Bytes {
+    crate::machine::forced_context(name, NodeId(1))
+}
+
+/// Returns the frame by which a leader of group 0 tells `group` which member table it needs.
+pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
+    let (envelope, mut frame) = (Envelope { group, ..Envelope::default() }, BytesMut::new());
+    forward::put_command(&mut frame, &Command::new(envelope, ControlOp::Probe(Probe { table_index_min }).encode()));
+    frame.freeze()
+}
+
+/// Returns the frame by which a member that does not lead `group` rejects the opening of a session.
+pub fn rejection_frame(group: GroupId) -> Bytes {
+    forward::encode(group, &Forward::Rejected(vec![(CommandId::default(), Rejection::NotLeader)]))
+}
+
+/// Rewrites a group's mark as a release with only one clock would have left it, that clock being `ahead_ms` fast.
+///
+/// # Errors
+/// If the store fails.
+pub fn use_one_clock(rows: &dyn OrderedStore, ahead_ms: u64) -> Result<(), StateError> {
+    let mark = Mark::read(&*rows.view()?)?.unwrap_or_default();
+    let mark = Mark { stamp_ms: mark.stamp_ms + ahead_ms, day_offset_ms: None, ..mark };
+    Ok(rows.commit(StoreBatch { ops: vec![mark.row()] })?)
+}

@@ -1,0 +1,369 @@
+//! Connects the process's tasks to the member: gives each call an ID and wakes the task when its reply arrives.
+//!
+//! 1. Each call is answered once, or its waiter learns that the member ended.
+//! 2. Dropping a waiter removes it from the table and cancels its call.
+//! 3. A write is sent again only while its client is still there.
+//! 4. Observers get all other outputs, in order, before any later answer leaves.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{oneshot, watch};
+use triune_consensus::driver::DriverStats;
+use triune_storage::{StateFile, StoreError};
+use triune_transport::{GroupId, Nanos, NodeId, Transport};
+
+use super::catch_up::CatchUp;
+use super::clock::SharedClock;
+use super::files::{FileJob, FileJobs, View};
+use super::gauges::Gauges;
+use super::presence::Presence;
+use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status};
+use crate::limits::LimitValues;
+use crate::system::MemberRecord;
+
+/// A part of the process that follows the member's outputs, such as the events of its store.
+///
+/// It runs inside the member's turn, so it must not block.
+pub trait Observer: Send + Sync + 'static {
+    /// Returns the output unless it is meant for this observer alone. Replies never come here.
+    fn observe(&self, output: Output) -> Option<Output>;
+
+    /// The member is not ready as long as this is false.
+    fn is_ready(&self) -> bool {
+        true
+    }
+
+    /// The member has ended. No output follows.
+    fn closed(&self) {}
+}
+
+/// The member's input queue.
+pub trait Port: Send + Sync + 'static {
+    /// Queues a request and returns at once.
+    ///
+    /// # Errors
+    /// [`PortError`]; the request was not taken.
+    fn request(&self, request: Request) -> Result<(), PortError>;
+
+    /// Hands a request over, waiting while the queue is full. Not for a task: it may block its thread.
+    ///
+    /// # Errors
+    /// [`PortError::Stopped`] only.
+    fn request_wait(&self, request: Request) -> Result<(), PortError>;
+
+    /// The figures of the log, if there is one.
+    fn stats(&self) -> Option<DriverStats> {
+        None
+    }
+}
+
+/// Why the member did not take a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PortError {
+    /// Its input queue is full. Try again later.
+    #[error("too many requests")]
+    Busy,
+    /// The member is still forming or joining its cluster. Try again later.
+    #[error("no leader")]
+    NotStarted,
+    /// The member has stopped. Try another member.
+    #[error("member stopped")]
+    Stopped,
+}
+
+/// The result of a failed call.
+#[derive(Clone, Debug, PartialEq)]
+pub struct CallError {
+    /// The header, if the member made one.
+    pub header: Header,
+    /// The API maps this to its protocol's error.
+    pub refusal: Refusal,
+}
+
+impl From<Refusal> for CallError {
+    fn from(refusal: Refusal) -> Self {
+        Self { header: Header::default(), refusal }
+    }
+}
+
+type CallResult = (Header, Result<Reply, Refusal>);
+
+/// The cluster as this member sees it. It is blank until the member runs.
+#[derive(Clone, Debug, Default)]
+pub struct Topology {
+    /// As in [`Header::cluster_id`].
+    pub cluster_id: u64,
+    /// This member's disk id.
+    pub node: NodeId,
+    /// The member table, by ordinal.
+    pub members: Vec<MemberRecord>,
+    /// The leader of group 0, if one is known.
+    pub leader: Option<NodeId>,
+    /// The epoch of this member's replica of group 0.
+    pub epoch: u64,
+    /// See [`Output::Stuck`].
+    pub stuck: Vec<NodeId>,
+    /// See [`Topology::leader_of`].
+    pub other_leaders: HashMap<GroupId, Option<NodeId>>,
+}
+
+impl Topology {
+    /// Returns the leader of any group, if one is known.
+    pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
+        if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() }
+    }
+}
+
+/// Joins the tasks of a process to one member. Shared behind an `Arc`.
+pub struct Bridge {
+    /// The cluster's time.
+    pub clock: Arc<SharedClock>,
+    port: OnceLock<Box<dyn Port>>,
+    files: OnceLock<FileJobs>,
+    /// Weak, because the transport's services may hold the bridge.
+    transport: OnceLock<Weak<dyn Transport>>,
+    next: AtomicU64,
+    pub(super) catch_up: CatchUp,
+    is_closing: AtomicBool,
+    gauges: Gauges,
+    topology: watch::Sender<Topology>,
+    calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, Presence)>>,
+    observers: RwLock<Vec<Arc<dyn Observer>>>,
+}
+
+impl fmt::Debug for Bridge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Bridge").field("calls", &self.calls.lock().len()).finish_non_exhaustive()
+    }
+}
+
+impl Default for Bridge {
+    fn default() -> Self {
+        Self::new(LimitValues::default())
+    }
+}
+
+impl Bridge {
+    /// A bridge to no member yet: calls are refused with [`Refusal::Stopped`] until [`Bridge::connect`].
+    pub fn new(limits: LimitValues) -> Self {
+        Self {
+            clock: Arc::default(),
+            port: OnceLock::new(),
+            files: OnceLock::new(),
+            transport: OnceLock::new(),
+            next: AtomicU64::new(1),
+            catch_up: CatchUp::default(),
+            is_closing: AtomicBool::new(false),
+            gauges: Gauges::new(limits),
+            topology: watch::Sender::default(),
+            calls: Mutex::default(),
+            observers: RwLock::default(),
+        }
+    }
+
+    /// The member's limits, and their use by the APIs.
+    pub const fn gauges(&self) -> &Gauges {
+        &self.gauges
+    }
+
+    /// Connects the bridge to its member. Later calls have no effect.
+    pub fn connect(&self, port: Box<dyn Port>) {
+        let _ = self.port.set(port);
+    }
+
+    /// Adds an observer behind the others. To see all outputs, add it before the member starts.
+    pub fn observe(&self, observer: Arc<dyn Observer>) {
+        self.observers.write().push(observer);
+    }
+
+    pub(crate) fn connect_files(&self, jobs: FileJobs) {
+        let _ = self.files.set(jobs);
+    }
+
+    pub(crate) fn connect_transport(&self, transport: &Arc<dyn Transport>) {
+        let _ = self.transport.set(Arc::downgrade(transport));
+    }
+
+    /// Returns the network between the members, while it is open.
+    pub fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.transport.get()?.upgrade()
+    }
+
+    /// Returns the figures of the log, once the member runs.
+    pub fn driver_stats(&self) -> Option<DriverStats> {
+        self.port.get()?.stats()
+    }
+
+    /// Asks for the flushed rows of the first groups. The channel closes if the member is not running.
+    pub fn view(&self, groups: usize) -> oneshot::Receiver<Result<View, StoreError>> {
+        let (sender, receiver) = oneshot::channel();
+        self.files.get().inspect(|jobs| jobs(FileJob::View(groups, sender)));
+        receiver
+    }
+
+    /// Runs `work` between two flushes, on the state files of all groups in order. It delays the next flush.
+    ///
+    /// It is dropped instead if the member is not running, or if the disk is far behind.
+    pub fn with_files(&self, work: impl FnOnce(&[&dyn StateFile]) + Send + 'static) {
+        self.files.get().inspect(|jobs| jobs(FileJob::Run(Box::new(work))));
+    }
+
+    /// Returns `None` if the member does not answer within two seconds.
+    pub async fn status(&self) -> Option<(Header, Box<Status>)> {
+        match tokio::time::timeout(STATUS_TIMEOUT, self.call(Call::Status, Some(STATUS_TIMEOUT.into()), false)).await {
+            Ok(Ok((header, Reply::Status(status)))) => Some((header, status)),
+            _ => None,
+        }
+    }
+
+    /// Why this member should get no clients yet, or no more. `None` when it is ready.
+    pub async fn not_ready(&self) -> Option<&'static str> {
+        let Some((_, status)) = self.status().await else { return Some("the member does not answer") };
+        let has_caught_up = status.leader != 0 && status.caught_up && self.lagging_group().is_none();
+        if !status.has_leader {
+            Some("no leader")
+        } else if !has_caught_up || !self.observers.read().iter().all(|observer| observer.is_ready()) {
+            Some("catching up")
+        } else {
+            self.is_closing.load(Ordering::Acquire).then_some("shutting down")
+        }
+    }
+
+    pub(crate) fn begin_closing(&self) {
+        self.is_closing.store(true, Ordering::Release);
+    }
+
+    /// Subscribes to the members and the leader.
+    pub fn topology(&self) -> watch::Receiver<Topology> {
+        self.topology.subscribe()
+    }
+
+    pub(crate) fn update_topology(&self, update: impl FnOnce(&mut Topology)) {
+        self.topology.send_modify(update);
+    }
+
+    /// Queues a one-way request for the member.
+    ///
+    /// # Errors
+    /// [`Refusal::Busy`], [`Refusal::NoLeader`] before the member runs, or [`Refusal::Stopped`]. The request is dropped.
+    pub fn request(&self, request: Request) -> Result<(), Refusal> {
+        let port = self.port.get().ok_or(Refusal::Stopped)?;
+        port.request(request).map_err(|error| match error {
+            PortError::Busy => Refusal::Busy,
+            PortError::NotStarted => Refusal::NoLeader,
+            PortError::Stopped => Refusal::Stopped,
+        })
+    }
+
+    /// Like [`Self::request`], but retries while the member is busy.
+    pub async fn tell(&self, request: impl Fn() -> Request) {
+        while self.request(request()) == Err(Refusal::Busy) {
+            tokio::time::sleep(BUSY_PAUSE).await;
+        }
+    }
+
+    /// Asks the member and waits for its answer.
+    ///
+    /// # Errors
+    /// The member's refusal; [`Refusal::Unknown`] if it ended before it answered.
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
+    pub async fn call(
+        &self,
+        call: Call,
+        within: Option<Nanos>,
+        needs_leader: bool,
+    ) -> Result<(Header, Reply), CallError> {
+        self.start(call, within, needs_leader).await
+    }
+
+    /// A [`Bridge::call`] with the default deadline, for callers that need only the reply or the reason.
+    ///
+    /// # Errors
+    /// As [`Bridge::call`].
+    pub async fn ask(&self, call: Call) -> Result<Reply, Refusal> {
+        self.call(call, None, false).await.map(|(_, reply)| reply).map_err(|error| error.refusal)
+    }
+
+    /// Like [`Bridge::call`], but queues the call before it returns. Calls reach the member in the order started.
+    pub fn start(
+        &self,
+        call: Call,
+        within: Option<Nanos>,
+        needs_leader: bool,
+    ) -> impl Future<Output = Result<(Header, Reply), CallError>> + '_ {
+        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let (answer, waiter) = oneshot::channel();
+        self.calls.lock().insert(id, (answer, Presence::current()));
+        let place = WaiterGuard { bridge: self, id };
+        let queued = self.request(Request::Call { id: RequestId(id), within, needs_leader, call });
+        async move {
+            queued?;
+            let answer = waiter.await;
+            // The sender was removed from the table, so there is nothing to cancel.
+            std::mem::forget(place);
+            let (header, result) = answer.map_err(|_| Refusal::Unknown)?;
+            result.map(|reply| (header, reply)).map_err(|refusal| CallError { header, refusal })
+        }
+    }
+
+    /// Delivers an output to its caller or to the observers. Returns it if it is meant for the host.
+    pub fn deliver(&self, output: Output) -> Option<Output> {
+        match output {
+            Output::Reply { id, header, result } => {
+                if let Some((waiter, _)) = self.calls.lock().remove(&id.0) {
+                    let _ = waiter.send((header, result));
+                }
+            }
+            Output::Resend(resend) => self.confirm(resend),
+            Output::Clock(clock) => self.clock.set(clock),
+            other => return self.observers.read().iter().try_fold(other, |output, observer| observer.observe(output)),
+        }
+        None
+    }
+
+    /// The member ended: every waiter learns that its outcome is unknown.
+    pub fn close(&self) {
+        self.calls.lock().clear();
+        std::mem::take(&mut *self.observers.write()).iter().for_each(|observer| observer.closed());
+    }
+
+    /// Lets the member send the writes whose clients still wait. The others end with an unknown outcome.
+    fn confirm(&self, mut resend: Resend) {
+        resend.retain(|id| {
+            let presence = self.calls.lock().get(&id.0).map(|(_, presence)| presence.clone());
+            let waits = presence.map_or(Some(false), |presence| presence.waits());
+            if waits == Some(false) {
+                self.calls.lock().remove(&id.0);
+                let _asked_again_if_lost = self.request(Request::Cancel(id));
+            }
+            waits == Some(true)
+        });
+        let _asked_again_if_lost = self.request(Request::Resend(resend));
+    }
+}
+
+/// Removes a waiter from the table on drop.
+struct WaiterGuard<'a> {
+    bridge: &'a Bridge,
+    id: u64,
+}
+
+impl Drop for WaiterGuard<'_> {
+    fn drop(&mut self) {
+        if self.bridge.calls.lock().remove(&self.id).is_some() {
+            let _ = self.bridge.request(Request::Cancel(RequestId(self.id)));
+        }
+    }
+}
+
+/// The delay before a request is offered to a busy member again.
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
+/// How long [`Bridge::status`] waits for the member.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,40 @@
+//! Work on the state files for other threads. The store thread does it between two flushes.
+
+use std::fmt;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use triune_storage::{Disk, StateFile, StateView, StoreError};
+
+/// Each group's state after exactly one log entry, as of the last flush.
+pub struct View {
+    /// Indexed by group.
+    pub groups: Vec<Box<dyn StateView>>,
+    /// While a view exists, the store cannot reuse space on this disk.
+    pub disk: Arc<dyn Disk>,
+}
+
+/// Dropped without an answer if the member stops.
+pub(crate) enum FileJob {
+    /// Hand out the rows of this many groups.
+    View(usize, oneshot::Sender<Result<View, StoreError>>),
+    /// Run this on the files of all groups.
+    Run(FileWork),
+}
+
+type FileWork = Box<dyn FnOnce(&[&dyn StateFile]) + Send>;
+
+/// Queues a job without blocking.
+pub(crate) type FileJobs = Box<dyn Fn(FileJob) + Send + Sync>;
+
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for FileJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileJob").finish_non_exhaustive()
+    }
+}

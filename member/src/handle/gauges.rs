@@ -1,0 +1,50 @@
+//! The APIs' view of the limits: this member's values, and how much of each the APIs use.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use parking_lot::Mutex;
+
+use crate::limits::{Limit, LimitValues, Usage};
+
+/// The limits of one member. An API registers how to measure those that it enforces.
+#[derive(Default)]
+pub struct Gauges {
+    values: LimitValues,
+    measures: Mutex<BTreeMap<&'static str, (u64, Measure)>>,
+}
+
+type Measure = Box<dyn Fn() -> u64 + Send>;
+
+impl Gauges {
+    /// Starts without a measure.
+    pub fn new(values: LimitValues) -> Self {
+        Self { values, measures: Mutex::default() }
+    }
+
+    /// Returns this member's setting.
+    pub fn max(&self, limit: Limit) -> usize {
+        self.values.len(limit)
+    }
+
+    /// Registers `used`, which is called every few seconds. It must be quick, and must not own the `Bridge`.
+    pub fn measure(&self, limit: Limit, used: impl Fn() -> u64 + Send + 'static) {
+        self.measure_other(limit.setting, self.values.get(limit), used);
+    }
+
+    /// The same for a limit that is not in the table.
+    pub fn measure_other(&self, name: &'static str, max: u64, used: impl Fn() -> u64 + Send + 'static) {
+        self.measures.lock().insert(name, (max, Box::new(used)));
+    }
+
+    /// Takes all measures.
+    pub fn report(&self, usage: &mut Usage) {
+        self.measures.lock().iter().for_each(|(name, (max, used))| usage.record(name, used(), *max));
+    }
+}
+
+impl fmt::Debug for Gauges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Gauges").field("values", &self.values).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,16 @@
+//! How the tasks of a process call its member, and what they learn from it.
+
+mod bridge;
+mod catch_up;
+pub mod clock;
+mod files;
+mod gauges;
+mod presence;
+mod typed;
+
+pub use self::bridge::{Bridge, CallError, Observer, Port, PortError, Topology};
+pub use self::files::View;
+pub(crate) use self::files::{FileJob, FileJobs};
+pub use self::gauges::Gauges;
+pub use self::presence::{ClientStream, Presence};
+pub use self::typed::Handle;

@@ -1,0 +1,109 @@
+//! Tells whether the client of a call is still there.
+//!
+//! A client that gives up closes its connection, and goes on at another member. After a pause, this member may learn of
+//! a new leader before the connection's task has noticed that. So the socket is checked before a write is sent.
+//!
+//! The calls that a connection's task makes belong to its client. Other calls have no client, and are never given up.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use triune_transport::tcp::{Stream, Unread};
+
+/// A client's connection. The lock is taken for one system call at a time.
+#[derive(Debug)]
+pub struct ClientStream(Arc<Mutex<Stream>>);
+
+/// A view of a [`ClientStream`] that does not keep it open. The default is that of work without a client.
+#[derive(Clone, Debug, Default)]
+pub struct Presence {
+    stream: Option<Weak<Mutex<Stream>>>,
+    /// The protocol can cancel a call without closing the connection.
+    cancels_in_band: bool,
+}
+
+tokio::task_local! {
+    static CURRENT: Presence;
+}
+
+impl ClientStream {
+    /// Takes over a connection, and returns the view of it for its calls.
+    pub fn new(stream: Stream) -> (Self, Presence) {
+        let stream = Arc::new(Mutex::new(stream));
+        let presence = Presence { stream: Some(Arc::downgrade(&stream)), cancels_in_band: false };
+        (Self(stream), presence)
+    }
+}
+
+impl Presence {
+    /// Returns the client of the running task.
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Makes the calls of `work` belong to this client.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+
+    /// Notes that the protocol can cancel a call without closing the connection.
+    #[must_use]
+    pub fn cancelling_in_band(self) -> Self {
+        Self { cancels_in_band: true, ..self }
+    }
+
+    /// Looks at the socket without reading from it.
+    pub fn unread(&self) -> Unread {
+        let Some(stream) = &self.stream else { return Unread::Nothing };
+        stream.upgrade().map_or(Unread::End, |stream| stream.lock().unread())
+    }
+
+    /// Whether the client has closed the connection.
+    pub fn has_hung_up(&self) -> bool {
+        self.unread() == Unread::End
+    }
+
+    /// Whether the client waits for its calls. Returns `None` while unread bytes may cancel them.
+    pub(crate) fn waits(&self) -> Option<bool> {
+        match self.unread() {
+            Unread::Bytes if self.cancels_in_band => None,
+            unread => Some(unread != Unread::End),
+        }
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_shutdown(cx)
+    }
+}

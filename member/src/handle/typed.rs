@@ -1,0 +1,103 @@
+//! Calls to one store, in its own types.
+
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use triune_transport::GroupId;
+
+use super::Bridge;
+use crate::accounts::Principal;
+use crate::api::{Call, FIRST_GROUP, Refusal};
+use crate::store::LeaderState;
+
+/// Calls the store `E` in one group, through any member. A clone is cheap.
+///
+/// It has all rights. For a call on behalf of a client, use [`Self::by`].
+///
+/// A call that has certainly had no effect, because the member is busy or has no leader, is repeated for up to 10 s.
+///
+/// # Errors
+/// Each call returns the store's own refusal or the member's. After [`Refusal::TimedOut`], [`Refusal::Unknown`] and
+/// [`Refusal::Ended`], a write may or may not have taken effect.
+///
+/// # Cancel safety
+/// Dropping a call ends the wait. A write that is on its way may still be applied.
+#[derive(Debug)]
+pub struct Handle<E> {
+    bridge: Arc<Bridge>,
+    group: GroupId,
+    principal: Option<Principal>,
+    store: PhantomData<fn() -> E>,
+}
+
+impl<E: LeaderState> Handle<E> {
+    /// Addresses group 0.
+    pub const fn new(bridge: Arc<Bridge>) -> Self {
+        Self { bridge, group: FIRST_GROUP, principal: None, store: PhantomData }
+    }
+
+    /// Addresses another group.
+    #[must_use]
+    pub fn in_group(&self, group: GroupId) -> Self {
+        Self { group, ..self.clone() }
+    }
+
+    /// Makes the member check the rights of `principal` for each write and read. See [`Engine::may_apply`].
+    ///
+    /// [`Engine::may_apply`]: crate::store::Engine::may_apply
+    #[must_use]
+    pub fn by(&self, principal: Principal) -> Self {
+        Self { principal: Some(principal), ..self.clone() }
+    }
+
+    /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
+    pub async fn write(&self, op: E::Op) -> Result<E::Answer, Refusal> {
+        self.call(Call::write(op)).await
+    }
+
+    /// Reads a state that has every write that was acknowledged before, at any member.
+    pub async fn read(&self, query: E::Query) -> Result<E::Answer, Refusal> {
+        self.call(Call::read::<E>(query, true)).await
+    }
+
+    /// Reads this member's state, which may be old. It needs no leader.
+    pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, Refusal> {
+        self.call(Call::read::<E>(query, false)).await
+    }
+
+    /// Asks the group's leader. See [`LeaderState::request`].
+    pub async fn ask(&self, request: E::Request) -> Result<E::Answer, Refusal> {
+        let call = Call::ask::<E>(&request);
+        self.call(call).await
+    }
+
+    async fn call(&self, call: Call) -> Result<E::Answer, Refusal> {
+        let (call, deadline) = (call.in_group(self.group), Instant::now() + PATIENCE);
+        let call = self.principal.clone().into_iter().fold(call, Call::by);
+        loop {
+            match self.bridge.ask(call.clone()).await {
+                Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
+                Err(Refusal::Busy | Refusal::NoLeader | Refusal::NeverProposed) if Instant::now() < deadline => {}
+                Err(refusal) => return Err(refusal),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+impl<E> Clone for Handle<E> {
+    fn clone(&self) -> Self {
+        Self {
+            bridge: Arc::clone(&self.bridge),
+            group: self.group,
+            principal: self.principal.clone(),
+            store: PhantomData,
+        }
+    }
+}
+
+/// Longer than an election.
+const PATIENCE: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);

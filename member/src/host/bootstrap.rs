@@ -1,0 +1,456 @@
+//! Forms a cluster, joins one, or rejoins after a disk loss, and answers other members that do so.
+//!
+//! `formation` has the rules. This module sends the messages and saves the identity.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use triune_storage::{Disk, Identity, ListedMember};
+use triune_transport::{ClusterId, NodeId, Transport};
+
+use super::end::End;
+use super::restore;
+use super::settings::Settings;
+use crate::api::{Call, Refusal};
+use crate::formation::{
+    Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step,
+    announcement, protocols,
+};
+use crate::handle::Bridge;
+use crate::system::{self, MemberRecord};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// Announcements that can wait for processing. Further ones are dropped; their senders repeat them.
+const ANNOUNCEMENTS_MAX: usize = 64;
+
+/// Answers the bootstrap requests of other members.
+#[derive(Debug)]
+pub(super) struct Responder {
+    announcement: Mutex<Announcement>,
+    /// The current member table; empty until it is known.
+    members: Mutex<Vec<MemberRecord>>,
+    received: mpsc::Sender<Announcement>,
+    bridge: Arc<Bridge>,
+}
+
+impl Responder {
+    /// Also returns the announcements that arrive before this member is formed.
+    pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
+        let (received, announcements) = mpsc::channel(ANNOUNCEMENTS_MAX);
+        let responder =
+            Self { announcement: Mutex::new(announcement(identity)), members: Mutex::default(), received, bridge };
+        (Arc::new(responder), announcements)
+    }
+
+    /// Announces `identity` from now on. It must be durable.
+    pub(super) fn announce(&self, identity: &Identity) {
+        *self.announcement.lock() = announcement(identity);
+    }
+
+    pub(super) fn set_members(&self, members: &[MemberRecord]) {
+        *self.members.lock() = members.to_vec();
+    }
+
+    /// Answers requests until the transport shuts down. The transport limits how many run at once.
+    pub(super) async fn serve(self: Arc<Self>, transport: Arc<dyn Transport>) {
+        let mut answers = JoinSet::new();
+        while let Some(pending) = transport.recv_exchange().await {
+            while answers.try_join_next().is_some() {}
+            let responder = Arc::clone(&self);
+            answers.spawn(async move {
+                let Ok(frame) = RequestFrame::decode(pending.request.clone()) else {
+                    tracing::warn!(from = %pending.from, "cannot decode a bootstrap request");
+                    return;
+                };
+                let response = responder.answer(frame.request).await;
+                pending.reply(Bytes::from(ResponseFrame { response: Some(response) }.encode_to_vec()));
+            });
+        }
+    }
+
+    async fn answer(&self, request: Option<Request>) -> Response {
+        match request {
+            Some(Request::Formation(remote)) => self.answer_formation(remote),
+            Some(Request::Replace(request)) => self.answer_replace(request).await,
+            Some(Request::Join(request)) => self.answer_join(request).await,
+            None => Response::Retry("this version does not support the request".to_owned()),
+        }
+    }
+
+    fn answer_formation(&self, remote: Announcement) -> Response {
+        let mut announcement = self.announcement.lock().clone();
+        if announcement.formed {
+            let members = self.members.lock();
+            if !members.is_empty() {
+                announcement.listed =
+                    members.iter().map(|m| ListedMember { name: m.name.clone(), disk: m.disk }).collect();
+                announcement.listed.sort();
+            }
+            if announcement.listed.is_empty() {
+                return Response::Retry("this member is rejoining and has no member table yet".to_owned());
+            }
+        } else {
+            let _full = self.received.try_send(remote);
+        }
+        Response::Formation(announcement)
+    }
+
+    async fn answer_replace(&self, request: Replace) -> Response {
+        let (formed, cluster) = {
+            let announcement = self.announcement.lock();
+            (announcement.formed, announcement.cluster)
+        };
+        if !formed || cluster != request.cluster {
+            return Response::Retry(format!("this member does not belong to cluster {:x}", request.cluster));
+        }
+        let call = Call::Replace { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
+        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
+            Ok(Some(system::Answer::MemberList(members))) => Response::Members(Members { members, cluster }),
+            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
+            Err(error) => match error.refusal {
+                permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
+                refusal => Response::Retry(refusal.to_string()),
+            },
+        }
+    }
+
+    async fn answer_join(&self, request: Join) -> Response {
+        let (formed, cluster) = {
+            let announcement = self.announcement.lock();
+            (announcement.formed, announcement.cluster)
+        };
+        if !formed {
+            return Response::Retry("this member has not joined a cluster yet".to_owned());
+        }
+        let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
+        match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
+            Ok(Some(system::Answer::MemberList(members))) => Response::Members(Members { members, cluster }),
+            Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
+            Err(error) => match error.refusal {
+                permanent @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {
+                    Response::Denied(permanent.to_string())
+                }
+                refusal => Response::Retry(refusal.to_string()),
+            },
+        }
+    }
+}
+
+/// Brings this member into a cluster.
+pub(super) struct Bootstrap<'a> {
+    pub(super) settings: &'a Settings,
+    pub(super) transport: &'a Arc<dyn Transport>,
+    pub(super) disk: &'a Arc<dyn Disk>,
+    pub(super) responder: &'a Responder,
+    pub(super) stop: watch::Receiver<bool>,
+}
+
+/// The result of a bootstrap: this member belongs to a cluster.
+pub(super) struct Formed {
+    pub(super) identity: Identity,
+    /// The member table after a join or rejoin. Empty after formation, when the identity lists the members.
+    pub(super) members: Vec<MemberRecord>,
+}
+
+impl Bootstrap<'_> {
+    /// Forms the cluster, or rejoins it if it already exists.
+    pub(super) async fn form(
+        &self,
+        mut identity: Identity,
+        received: &mut mpsc::Receiver<Announcement>,
+    ) -> Result<Formed, End> {
+        let names = self.settings.initial_cluster.iter().map(|(name, _)| name.clone());
+        let lost_data = identity.replaces != 0;
+        if lost_data && self.peers(&identity).is_empty() {
+            return Err(End::refused(format!(
+                "the data in this directory was moved aside; list the other members with --initial-cluster or --join \
+                 so that {} can rejoin",
+                identity.name
+            )));
+        }
+        let mut formation = Formation::new(identity.clone(), names);
+        let mut pending = JoinSet::new();
+        let mut errors = BTreeMap::new();
+        let mut in_flight = BTreeSet::new();
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut logged = Instant::now();
+        let mut stop = self.stop.clone();
+        loop {
+            match formation.step() {
+                // A member of a formed cluster must not form another one.
+                Step::Save(next) if lost_data && !next.formed => {}
+                Step::Save(next) => {
+                    next.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
+                    formation.saved(next.clone());
+                    self.responder.announce(&next);
+                    identity = next;
+                    continue;
+                }
+                Step::Formed(identity) => {
+                    tracing::info!(cluster = %ClusterId(identity.cluster), "cluster formed");
+                    return Ok(Formed { identity, members: Vec::new() });
+                }
+                Step::Rejoin { cluster } => return self.rejoin(identity, cluster).await,
+                Step::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
+                    logged = Instant::now();
+                    let missing = missing.join(", ");
+                    tracing::info!(missing, ?errors, "waiting for all members before forming the cluster");
+                }
+                Step::Wait { .. } => {}
+            }
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
+                Some(remote) = received.recv() => {
+                    // A stray process must not stop this member. Only responses from listed addresses are fatal.
+                    if let Err(error) = formation.receive(remote) {
+                        tracing::warn!(%error, "another member has a conflicting configuration");
+                    }
+                }
+                Some(answer) = pending.join_next(), if !pending.is_empty() => {
+                    let Ok((name, response)) = answer else { continue };
+                    in_flight.remove(&name);
+                    match &response {
+                        Ok(_) => errors.remove(&name),
+                        Err(error) => errors.insert(name, format!("{error:#}")),
+                    };
+                    if let Ok(Response::Formation(remote)) = response {
+                        formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
+                    }
+                }
+                _ = ticks.tick() => {
+                    for (name, addr) in self.peers(&identity) {
+                        if in_flight.insert(name.clone()) {
+                            let request = frame(Request::Formation(formation.announcement()));
+                            let transport = Arc::clone(self.transport);
+                            pending.spawn(async move { (name, send(&addr, &*transport, request).await) });
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Retries until the cluster has replaced the member's lost disk with this one.
+    pub(super) async fn rejoin(&self, identity: Identity, cluster: u64) -> Result<Formed, End> {
+        restore::forbid_joining(&**self.disk)?;
+        tracing::warn!(cluster = %ClusterId(cluster), disk = %NodeId(identity.disk), "rejoining the cluster with a new disk ID");
+        let mut logged = None::<Instant>;
+        let mut stop = self.stop.clone();
+        let mut ticks = interval(POLL_INTERVAL * 2);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            for (name, addr) in self.peers(&identity) {
+                let request = Replace {
+                    name: identity.name.clone(),
+                    disk: identity.disk,
+                    peer_addr: self.settings.peer_addr.clone(),
+                    cluster,
+                };
+                let request = frame(Request::Replace(request));
+                let answer = tokio::select! {
+                    _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
+                    answer = send(&addr, &**self.transport, request) => answer,
+                };
+                let reason = match answer {
+                    Ok(Response::Members(Members { members, .. })) => {
+                        return self.accepted(identity, cluster, members);
+                    }
+                    Ok(Response::Denied(reason)) => {
+                        let own = &identity.name;
+                        return Err(End::refused(format!("{name} rejected the request of {own} to rejoin: {reason}")));
+                    }
+                    Ok(Response::Retry(reason)) => reason,
+                    Ok(Response::Formation(_)) => "unexpected response".to_owned(),
+                    Err(error) => format!("{error:#}"),
+                };
+                if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                    logged = Some(Instant::now());
+                    tracing::info!(member = name, reason, "cannot rejoin the cluster yet; retrying");
+                }
+            }
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
+                _ = ticks.tick() => {}
+            }
+        }
+    }
+
+    /// Joins the cluster that this member was added to. Retries until a peer accepts or denies it.
+    pub(super) async fn join(&self, identity: Identity) -> Result<Formed, End> {
+        restore::forbid_joining(&**self.disk)?;
+        let name = &identity.name;
+        tracing::info!(member = name, disk = %NodeId(identity.disk), "joining a cluster");
+        let mut logged = None::<Instant>;
+        let mut stop = self.stop.clone();
+        let mut ticks = interval(POLL_INTERVAL * 2);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let mut missing = Vec::new();
+            for (peer, addr) in self.peers(&identity) {
+                let answer = tokio::select! {
+                    _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
+                    answer = self.ask_to_join(&identity, &addr) => answer,
+                };
+                match answer {
+                    JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
+                    JoinOutcome::Known { cluster } => return self.rejoin(identity, cluster).await,
+                    JoinOutcome::Denied(reason) => {
+                        return Err(End::refused(format!("{peer} rejected the request of {name} to join: {reason}")));
+                    }
+                    JoinOutcome::Retry(reason) => missing.push(format!("{peer} ({reason})")),
+                }
+            }
+            if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                logged = Some(Instant::now());
+                tracing::info!(missing = missing.join(", "), "cannot join the cluster yet; retrying");
+            }
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
+                _ = ticks.tick() => {}
+            }
+        }
+    }
+
+    async fn ask_to_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
+        let remote = match send(addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await {
+            Ok(Response::Formation(remote)) if remote.formed => remote,
+            Ok(Response::Formation(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
+            Ok(Response::Retry(reason)) => return JoinOutcome::Retry(reason),
+            Ok(_) => return JoinOutcome::Retry("unexpected response".to_owned()),
+            Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
+        };
+        if remote.has_other_stores(identity) {
+            return JoinOutcome::Denied("the cluster has other stores than this member".into());
+        }
+        if remote.protocols() != protocols(identity) {
+            return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols()));
+        }
+        // The cluster knows this member under another disk ID, so the member has lost its data.
+        let known = remote.listed.iter().find(|member| member.name == identity.name && member.disk != 0);
+        if known.is_some_and(|member| member.disk != identity.disk) {
+            return JoinOutcome::Known { cluster: remote.cluster };
+        }
+        let request =
+            Join { name: identity.name.clone(), disk: identity.disk, peer_addr: self.settings.peer_addr.clone() };
+        match send(addr, &**self.transport, frame(Request::Join(request))).await {
+            Ok(Response::Members(Members { members, cluster })) => JoinOutcome::Accepted { cluster, members },
+            Ok(Response::Denied(reason)) => JoinOutcome::Denied(reason),
+            Ok(Response::Retry(reason)) => JoinOutcome::Retry(reason),
+            Ok(Response::Formation(_)) => JoinOutcome::Retry("unexpected response".to_owned()),
+            Err(error) => JoinOutcome::Retry(format!("{error:#}")),
+        }
+    }
+
+    /// Saves that the cluster has accepted this disk, and only then announces it.
+    fn accepted(&self, identity: Identity, cluster: u64, members: Vec<MemberRecord>) -> Result<Formed, End> {
+        let others = members.iter().filter(|member| member.name != identity.name);
+        let peers = others.map(|member| member.peer_addr.clone()).filter(|addr| !addr.is_empty()).collect();
+        let identity = Identity { cluster, formed: true, peers, ..identity };
+        identity.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
+        tracing::info!(cluster = %ClusterId(cluster), "joined the cluster as a learner");
+        self.responder.announce(&identity);
+        self.responder.set_members(&members);
+        Ok(Formed { identity, members })
+    }
+
+    /// The peers to contact, as (label, address): from `--initial-cluster`, `--join` and earlier runs.
+    fn peers(&self, identity: &Identity) -> Vec<(String, String)> {
+        let own = &self.settings.name;
+        let listed = self.settings.initial_cluster.clone().into_iter().filter(|(name, _)| name != own);
+        let named = self.settings.join.iter().chain(&identity.peers).cloned();
+        let mut peers: Vec<(String, String)> = listed.collect();
+        for addr in named {
+            if peers.iter().all(|(_, known)| *known != addr) {
+                peers.push((addr.clone(), addr));
+            }
+        }
+        peers
+    }
+}
+
+/// The result of one attempt to join.
+enum JoinOutcome {
+    Accepted {
+        cluster: u64,
+        members: Vec<MemberRecord>,
+    },
+    /// The cluster has a member of this name, on another disk.
+    Known {
+        cluster: u64,
+    },
+    /// A permanent failure.
+    Denied(String),
+    /// A temporary failure.
+    Retry(String),
+}
+
+fn frame(request: Request) -> Bytes {
+    RequestFrame { request: Some(request) }.encode_to_vec().into()
+}
+
+async fn send(addr: &str, transport: &dyn Transport, request: Bytes) -> anyhow::Result<Response> {
+    let answer = transport.exchange(addr, request, REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2).await?;
+    let response = ResponseFrame::decode(answer)?.response;
+    response.ok_or_else(|| anyhow::anyhow!("this version does not support the response"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{Header, Output, Request as MemberRequest};
+    use crate::handle::{Port, PortError};
+
+    /// A member that answers every call with this refusal.
+    struct Refuses(std::sync::Weak<Bridge>, Refusal);
+
+    impl Port for Refuses {
+        fn request(&self, request: MemberRequest) -> Result<(), PortError> {
+            if let (MemberRequest::Call { id, .. }, Some(bridge)) = (request, self.0.upgrade()) {
+                let result = Err(self.1.clone());
+                assert!(bridge.deliver(Output::Reply { id, header: Header::default(), result }).is_none());
+            }
+            Ok(())
+        }
+
+        fn request_wait(&self, request: MemberRequest) -> Result<(), PortError> {
+            self.request(request)
+        }
+    }
+
+    async fn response(refusal: Refusal, request: Request) -> Response {
+        let bridge = Arc::new(Bridge::default());
+        bridge.connect(Box::new(Refuses(Arc::downgrade(&bridge), refusal)));
+        let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
+        let (responder, _announcements) = Responder::new(&identity, bridge);
+        responder.answer(Some(request)).await
+    }
+
+    #[tokio::test]
+    async fn permanent_refusals_are_denied_and_others_are_retried() {
+        let replace = || {
+            let (name, peer_addr) = ("m2".to_owned(), "h:1".to_owned());
+            Request::Replace(Replace { name, disk: 30, peer_addr, cluster: 7 })
+        };
+        let join = || Request::Join(Join { name: "m2".to_owned(), disk: 30, peer_addr: "h:1".to_owned() });
+        for permanent in [Refusal::MemberNotFound, Refusal::DiskIsGone] {
+            assert_eq!(response(permanent.clone(), replace()).await, Response::Denied(permanent.to_string()));
+        }
+        for permanent in [Refusal::NotAdded, Refusal::DiskIsGone, Refusal::MemberExists] {
+            assert_eq!(response(permanent.clone(), join()).await, Response::Denied(permanent.to_string()));
+        }
+        for later in [Refusal::NoLeader, Refusal::TimedOut, Refusal::Unhealthy, Refusal::Busy] {
+            assert_eq!(response(later.clone(), replace()).await, Response::Retry(later.to_string()));
+            assert_eq!(response(later.clone(), join()).await, Response::Retry(later.to_string()));
+        }
+    }
+}

@@ -1,0 +1,507 @@
+//! Opens a member's data directory: the lock, the identity, the log and the store, in this order.
+//!
+//! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
+//! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use ring::rand::SystemRandom;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use triune_consensus::{Recovered, SnapshotMark};
+use triune_storage::{
+    Disk, DiskError, FileDisk, Identity, IdentityError, LockError, OpenError, OrderedStore, RecoveredStream,
+    StoreError, StreamId, Wal, WalConfig, layout,
+};
+use triune_transport::GroupId;
+
+use super::end::End;
+use super::restore;
+use super::settings::Settings;
+use super::state_files::StateFiles;
+use crate::error::StateError;
+use crate::format::mark::applied_mark;
+use crate::formation::{list_hash, protocols};
+use crate::ids::FIRST_GROUP;
+use crate::list::StoreList;
+use crate::system::{MemberRecord, member_table};
+
+/// What a formed member's directory holds.
+pub(super) struct Stored {
+    pub(super) wal: Wal,
+    pub(super) logs: Logs,
+    pub(super) files: StateFiles,
+    pub(super) members: Vec<MemberRecord>,
+}
+
+/// What the log holds of group 0, and of the others.
+pub(super) struct Logs {
+    pub(super) first: Recovered,
+    pub(super) others: BTreeMap<GroupId, Recovered>,
+}
+
+/// Locks the member's directory without waiting.
+///
+/// # Errors
+/// If another process holds the lock, or the directory cannot be created.
+fn open_disk(settings: &Settings) -> anyhow::Result<Arc<dyn Disk>> {
+    let dir = &settings.data_dir;
+    Ok(with_disk_mode(FileDisk::open(dir).map_err(|error| lock_failed(dir, error))?, settings))
+}
+
+/// Locks a data directory, waiting up to 15 s for another process to release it. `stop` ends the wait.
+///
+/// # Errors
+/// If the directory stays in use or cannot be created, and [`End::Stopped`].
+pub async fn lock(dir: &Path, stop: &watch::Receiver<bool>) -> Result<FileDisk, End> {
+    let deadline = Instant::now() + LOCK_WAIT;
+    let mut logged = false;
+    while !*stop.borrow() {
+        match FileDisk::open(dir) {
+            Err(LockError::InUse { .. }) if Instant::now() < deadline => {}
+            result => return result.map_err(|error| End::Refused(lock_failed(dir, error))),
+        }
+        if !std::mem::replace(&mut logged, true) {
+            let (dir, seconds_max) = (dir.display(), LOCK_WAIT.as_secs());
+            tracing::warn!(%dir, seconds_max, "the data directory is in use by another process; waiting for its lock");
+        }
+        sleep(LOCK_RETRY).await;
+    }
+    Err(End::Stopped)
+}
+
+/// Applies `--storage-direct-io`, and the fault injection selected by `--disk`.
+pub(super) fn with_disk_mode(disk: FileDisk, settings: &Settings) -> Arc<dyn Disk> {
+    settings.storage.disk.wrap(Arc::new(disk.with_direct_io(settings.storage.direct_io)))
+}
+
+fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
+    let dir = dir.display();
+    match error {
+        LockError::InUse { .. } => {
+            anyhow::anyhow!("data directory {dir} is in use by another process; stop it, or choose another --data-dir")
+        }
+        error => anyhow::Error::new(error).context(format!("cannot open data directory {dir}; check --data-dir")),
+    }
+}
+
+/// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
+pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
+    // Members with different hashes do not form a cluster. No member has an empty name.
+    let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
+    let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
+    let mut identity = match Identity::load(disk) {
+        Ok(Some(identity)) => identity,
+        Ok(None) => blank(disk, settings, backup.is_some()).map_err(End::Refused)?,
+        Err(error @ IdentityError::Damaged) if !settings.is_alone() => {
+            return Err(End::Damaged(error.to_string()));
+        }
+        Err(IdentityError::Damaged) => {
+            return Err(End::refused(format!(
+                "the identity file in {} is damaged, and the data was left in place. Restore the directory from a \
+                 backup, or list the other members with --initial-cluster or --join",
+                settings.data_dir.display()
+            )));
+        }
+        Err(error) => return Err(End::Refused(error.into())),
+    };
+    let (name, dir) = (&settings.name, settings.data_dir.display());
+    if identity.name != *name {
+        let owner = &identity.name;
+        return Err(End::refused(format!(
+            "data directory {dir} belongs to member {owner}, not {name}: check --name and --data-dir"
+        )));
+    }
+    if identity.removed {
+        return Err(End::refused(format!(
+            "data directory {dir} cannot be reused because {name} was removed from its cluster. Delete it. To add the \
+             member again, run `triune member add {name}` and start it with an empty directory"
+        )));
+    }
+    if identity.forcing.is_some() {
+        return Err(End::refused(format!(
+            "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
+        )));
+    }
+    let (stored, configured) = (protocols(&identity).to_owned(), settings.consensus.protocols.to_string());
+    if stored != configured && (identity.formed || !identity.listed.is_empty()) {
+        return Err(End::refused(format!(
+            "data directory {dir} holds logs replicated by {stored}, which {configured} cannot read; start {name} with \
+             --protocol {stored}"
+        )));
+    }
+    if identity.formed {
+        return Ok(identity);
+    }
+    if !settings.join.is_empty() && !identity.listed.is_empty() {
+        return Err(End::refused(format!(
+            "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
+             directory with --join"
+        )));
+    }
+    let groups = settings.groups;
+    if identity.initial_cluster == initial_cluster && stored == configured && identity.groups == groups {
+        return Ok(identity);
+    }
+    if !identity.listed.is_empty() {
+        return Err(End::refused(format!(
+            "data directory {dir} was first started with another --initial-cluster or --groups; use the original \
+             values, or empty all data directories"
+        )));
+    }
+    identity.groups = groups;
+    identity.initial_cluster = initial_cluster;
+    identity.protocols = configured;
+    identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))?;
+    Ok(identity)
+}
+
+/// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
+pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
+    let (ids, is_new) = (stores.ids(), !identity.formed && identity.listed.is_empty());
+    if ids == identity.stores || !is_new && identity.stores.is_empty() {
+        Ok(())
+    } else if is_new {
+        identity.stores = ids;
+        identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
+    } else {
+        Err(End::refused(format!(
+            "the data directory was first started with the stores {:?}, but this member has {ids:?}. The stores of a \
+             cluster cannot change; add the original ones, or use an empty directory",
+            identity.stores
+        )))
+    }
+}
+
+/// Marks the directory of a removed member, so that it never starts again. The caller must hold the lock.
+pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
+    let identity = Identity::load(disk)?.context("the identity file is missing")?;
+    Ok(Identity { removed: true, ..identity }.save(disk)?)
+}
+
+/// Creates and saves a new identity.
+fn blank(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Result<Identity> {
+    let names = disk.list("")?;
+    // Data without an identity means that retiring it was interrupted. Foreign files such as `lost+found` stay.
+    let ours = [layout::WAL, layout::GROUPS, layout::MQ, layout::CACHE];
+    if !is_restored && names.iter().any(|name| ours.contains(&name.as_str())) {
+        layout::retire(disk, random_id()?)?;
+    }
+    let names = disk.list("")?;
+    let retired = names.iter().filter_map(|name| name.strip_prefix(restore::RETIRED));
+    let replaces = retired.filter_map(|id| u64::from_str_radix(id, 16).ok()).next_back().unwrap_or(0);
+    let identity = Identity {
+        initial_cluster: list_hash(&settings.initial_cluster),
+        protocols: settings.consensus.protocols.to_string(),
+        groups: settings.groups,
+        replaces,
+        ..Identity::blank(&settings.name, random_id()?)
+    };
+    identity.save(disk)?;
+    Ok(identity)
+}
+
+/// Moves the data aside. The next start generates a new disk ID and rejoins the cluster. Call it after
+/// [`End::Damaged`]. It is safe to retry.
+///
+/// # Errors
+/// If the directory is in use, or the disk fails.
+pub fn retire(settings: &Settings) -> anyhow::Result<()> {
+    let disk = open_disk(settings)?;
+    let old = Identity::load(&*disk).ok().flatten().map(|identity| identity.disk);
+    let aside = layout::retire(&*disk, old.map_or_else(random_id, Ok)?)?;
+    let dir = settings.data_dir.join(&aside);
+    tracing::error!(
+        aside = %dir.display(),
+        "moved the damaged data aside; this member rejoins with a new disk ID; if the other members are healthy, \
+         delete the old data to free its space"
+    );
+    Ok(())
+}
+
+/// The disk space that the log may use beyond what it needs.
+pub(super) struct LogShare {
+    /// Bytes kept for lagging members; 0 means no limit.
+    pub(super) keep_bytes: u64,
+    /// Freed segments kept for reuse.
+    pub(super) spares: usize,
+}
+
+/// Limits the log on a small disk, where it would otherwise leave too little room for the state.
+pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
+    let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
+    let (keep_bytes, spares) = (settings.consensus.log_bytes_max, spares_within(SPARE_BYTES_MAX));
+    let Ok(Some(space)) = disk.space() else { return LogShare { keep_bytes, spares } };
+    let is_small = space.total / DISK_SEGMENTS_MIN < settings.storage.segment_bytes;
+    let spares = if is_small { 0 } else { spares.min(spares_within(space.total / DISK_SEGMENTS_MIN)) };
+    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares }
+}
+
+/// One flush can free this much. Overwriting a freed segment is much cheaper than allocating and syncing a new one.
+const SPARE_BYTES_MAX: u64 = 128 << 20;
+/// A disk with room for fewer segments keeps no spares.
+const DISK_SEGMENTS_MIN: u64 = 64;
+
+/// Whether there is a state file but no log. With a newly created log, the member could vote twice in one term.
+fn has_lost_its_log(disk: &dyn Disk) -> Result<bool, DiskError> {
+    let has_state = match disk.list(&layout::group_dir(FIRST_GROUP.0)) {
+        Ok(names) => !names.is_empty(),
+        Err(DiskError::NotFound { .. }) => false,
+        Err(error) => return Err(error),
+    };
+    Ok(has_state && !Wal::exists(disk, layout::WAL)?)
+}
+
+/// Opens log and store of a formed member.
+pub(super) fn open(
+    disk: &Arc<dyn Disk>,
+    identity: &Identity,
+    settings: &Settings,
+    stores: &StoreList,
+) -> Result<Stored, End> {
+    let is_restored = restore::pending(&**disk)?.is_some();
+    let is_gone = has_lost_its_log(&**disk).map_err(|error| End::Poisoned(error.to_string()))?;
+    // `--disk nosync` exists to demonstrate data loss, so the member must start anyway.
+    if is_gone && !is_restored && !settings.storage.disk.nosync {
+        return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
+    }
+    let wal_config = WalConfig {
+        segment_bytes: settings.storage.segment_bytes,
+        spare_segments_max: log_share(&**disk, settings).spares,
+        salt: identity.log_salt(),
+        ..WalConfig::default()
+    };
+    let (wal, found) = Wal::open(Arc::clone(disk), layout::WAL, wal_config).map_err(|error| match error {
+        OpenError::Disk(error @ DiskError::Io { .. }) => End::Poisoned(error.to_string()),
+        error => End::Refused(error.into()),
+    })?;
+    let blank = RecoveredStream::default();
+    let stream = found.streams.get(&StreamId(FIRST_GROUP.0)).unwrap_or(&blank);
+    let streams = found.streams.iter().filter(|(id, _)| id.0 != FIRST_GROUP.0);
+    let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
+    let verdicts = found.verdicts;
+    let (entries, batches) = (verdicts.entries_faulty, verdicts.batches_faulty);
+    if found.is_doubtful() {
+        return Err(End::Damaged(format!(
+            "the log cannot be repaired: {batches} batches and {entries} entries are damaged"
+        )));
+    }
+    if found.is_faulty() {
+        tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
+    }
+    tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
+    let files = StateFiles::open(disk, stores, settings.groups).map_err(state_failed)?;
+    if is_restored {
+        restore::finish(&**disk, &files, identity).map_err(state_failed)?;
+    }
+    let (applied, members) = read_state(&**files.get(FIRST_GROUP))?;
+    let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
+    Ok(Stored { wal, logs, files, members })
+}
+
+pub(super) fn state_failed(error: StateError) -> End {
+    match error {
+        StateError::Store(error) => store_failed(error),
+        StateError::Corrupt { .. } => End::Damaged(error.to_string()),
+        error => End::Refused(error.into()),
+    }
+}
+
+pub(super) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), End> {
+    let view = store.view().map_err(store_failed)?;
+    let mark = applied_mark(&*view).map_err(state_failed)?;
+    let members = if mark.is_some() { member_table(&*view).map_err(state_failed)? } else { Vec::new() };
+    Ok((mark, members))
+}
+
+/// An unreadable store cannot be rebuilt locally, because the log before its applied index has been dropped.
+fn store_failed(error: StoreError) -> End {
+    match error {
+        StoreError::Corrupt { .. } | StoreError::Engine(_) => End::Damaged(error.to_string()),
+        error => End::Poisoned(error.to_string()),
+    }
+}
+
+/// A random number that is not 0.
+pub(super) fn random_id() -> anyhow::Result<u64> {
+    let bytes =
+        ring::rand::generate(&SystemRandom::new()).ok().context("the system has no source of random numbers")?;
+    Ok(u64::from_le_bytes(bytes.expose()).max(1))
+}
+
+/// A restart may overlap the previous process, which needs up to 12 s for a graceful shutdown.
+const LOCK_WAIT: Duration = Duration::from_secs(15);
+const LOCK_RETRY: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+
+    /// A temporary directory.
+    struct Dir(PathBuf);
+
+    impl Dir {
+        fn new(name: &str) -> Self {
+            let dir = std::env::temp_dir().join(format!("triune-home-{}-{name}", std::process::id()));
+            let _absent = std::fs::remove_dir_all(&dir);
+            Self(dir)
+        }
+
+        fn config(&self, name: &str, list: &str) -> Settings {
+            Settings::new(name, &self.0, &list.split(',').filter_map(|it| it.split_once('=')).collect::<Vec<_>>())
+        }
+    }
+
+    fn open(disk: &Arc<dyn Disk>, identity: &Identity, settings: &Settings) -> Result<Stored, End> {
+        super::open(disk, identity, settings, &StoreList::default())
+    }
+
+    impl Drop for Dir {
+        fn drop(&mut self) {
+            let _gone = std::fs::remove_dir_all(&self.0);
+        }
+    }
+
+    const LIST: &str = "m0=127.0.0.1:7001,m1=127.0.0.1:7002";
+
+    fn refusal(end: End) -> String {
+        match end {
+            End::Refused(error) => format!("{error:#}"),
+            other => panic!("{other}"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_the_lock_ends_with_a_timeout_a_stop_or_the_lock() {
+        let dir = Dir::new("lock");
+        let held = FileDisk::open(&dir.0).unwrap();
+        let (signal, stop) = watch::channel(false);
+
+        let began = Instant::now();
+        let message = refusal(lock(&dir.0, &stop).await.unwrap_err());
+        assert!(message.contains("in use") && message.contains("--data-dir"), "{message}");
+        assert_eq!(began.elapsed().as_secs(), 15);
+
+        let (stopped, _) = tokio::join!(lock(&dir.0, &stop), async {
+            sleep(Duration::from_secs(1)).await;
+            signal.send_replace(true)
+        });
+        assert!(matches!(stopped, Err(End::Stopped)));
+
+        signal.send_replace(false);
+        let (locked, ()) = tokio::join!(lock(&dir.0, &stop), async {
+            sleep(Duration::from_secs(14)).await;
+            drop(held);
+        });
+        assert!(locked.is_ok());
+    }
+
+    #[test]
+    fn a_directory_keeps_its_disk_id_and_serves_no_other_member() {
+        let dir = Dir::new("identity");
+        let config = dir.config("m0", LIST);
+        let disk = open_disk(&config).unwrap();
+        let Ok(first) = identity(&*disk, &config) else { panic!("a blank directory gets an identity") };
+        let Ok(again) = identity(&*disk, &config) else { panic!("and keeps it") };
+        assert_eq!(first, again);
+        assert!(first.disk != 0 && !first.formed && first.replaces == 0);
+        let message = refusal(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
+        assert!(message.contains("belongs to member m0") && message.contains("--name"), "{message}");
+    }
+
+    #[test]
+    fn a_deleted_log_is_not_recreated() {
+        let dir = Dir::new("gone");
+        let config = dir.config("m0", "m0=127.0.0.1:7001");
+        let disk = open_disk(&config).unwrap();
+        let Ok(identity) = identity(&*disk, &config) else { panic!("blank") };
+        assert!(open(&disk, &identity, &config).is_ok(), "the first start makes it");
+        assert!(open(&disk, &identity, &config).is_ok());
+        std::fs::remove_dir_all(dir.0.join(layout::WAL)).unwrap();
+        for _ in 0..2 {
+            let Err(End::Damaged(why)) = open(&disk, &identity, &config) else { panic!("it votes again") };
+            assert!(why.contains("the log is missing"), "{why}");
+        }
+    }
+
+    #[test]
+    fn the_initial_cluster_may_change_until_the_disk_list_is_saved() {
+        let dir = Dir::new("list");
+        let (config, other) = (dir.config("m0", LIST), dir.config("m0", "m0=127.0.0.1:7001"));
+        let disk = open_disk(&config).unwrap();
+        let Ok(mut saved) = identity(&*disk, &config) else { panic!("blank") };
+        let Ok(changed) = identity(&*disk, &other) else { panic!("formation has not begun") };
+        assert_ne!(saved.initial_cluster, changed.initial_cluster);
+        saved.listed = vec![triune_storage::ListedMember { name: "m0".to_owned(), disk: saved.disk }];
+        saved.save(&*disk).unwrap();
+        let message = refusal(identity(&*disk, &other).unwrap_err());
+        assert!(message.contains("another --initial-cluster"), "{message}");
+        saved.formed = true;
+        saved.save(&*disk).unwrap();
+        assert!(identity(&*disk, &other).is_ok(), "a formed member ignores the list");
+    }
+
+    #[test]
+    fn the_protocol_cannot_change_after_formation() {
+        let dir = Dir::new("protocol");
+        let config = dir.config("m0", LIST);
+        let disk = open_disk(&config).unwrap();
+        let Ok(blank) = identity(&*disk, &config) else { panic!("blank") };
+        assert_eq!(blank.protocols, "raft");
+        let zab = Identity { protocols: "zab".to_owned(), ..blank.clone() };
+        zab.save(&*disk).unwrap();
+        assert_eq!(identity(&*disk, &config).ok(), Some(blank.clone()), "formation has not begun");
+        Identity { formed: true, ..zab }.save(&*disk).unwrap();
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("replicated by zab") && message.contains("--protocol zab"), "{message}");
+        Identity { formed: true, protocols: String::new(), ..blank }.save(&*disk).unwrap();
+        assert!(identity(&*disk, &config).is_ok(), "a directory older than the choice is Raft's");
+    }
+
+    #[test]
+    fn a_removed_directory_and_one_half_recovered_do_not_start() {
+        let dir = Dir::new("removed");
+        let config = dir.config("m0", LIST);
+        let disk = open_disk(&config).unwrap();
+        let Ok(mut first) = identity(&*disk, &config) else { panic!("blank") };
+        first.formed = true;
+        first.forcing = Some(triune_storage::Forcing { disk: 1, cluster: 2 });
+        first.save(&*disk).unwrap();
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("triune recover --force-new-cluster"), "{message}");
+        first.forcing = None;
+        first.save(&*disk).unwrap();
+        assert!(identity(&*disk, &config).is_ok());
+        mark_removed(&*disk).unwrap();
+        let message = refusal(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("was removed") && message.contains("triune member add m0"), "{message}");
+    }
+
+    #[test]
+    fn a_retired_directory_gets_a_new_disk_id_and_remembers_the_old() {
+        let dir = Dir::new("retire");
+        let config = dir.config("m0", LIST);
+        let old = {
+            let disk = open_disk(&config).unwrap();
+            let Ok(old) = identity(&*disk, &config) else { panic!("blank") };
+            disk.create_dir_all(layout::WAL).unwrap();
+            old.disk
+        };
+        retire(&config).unwrap();
+        let disk = open_disk(&config).unwrap();
+        let Ok(new) = identity(&*disk, &config) else { panic!("blank again") };
+        assert_ne!(new.disk, old);
+        assert_eq!(new.replaces, old);
+        let names = disk.list("").unwrap();
+        assert!(
+            names.contains(&format!("retired-{old:016x}")) && !names.contains(&layout::WAL.to_owned()),
+            "{names:?}"
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! Defragmentation requests on the store thread: runs one at a time, a step between two jobs, and answers the callers.
+//!
+//! A request that arrives during a run joins it. A run continues when its callers stop waiting.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use prometheus_client::metrics::histogram::Histogram;
+use triune_storage::{Defragmentation, Disk, DiskError, RedbStore, StoreError};
+
+use crate::api::{DEFRAGMENT_CALLS_MAX, Header, Output, Refusal, Reply, RequestId};
+use crate::handle::Bridge;
+
+/// A call that waits for a defragmentation.
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) id: RequestId,
+    pub(super) header: Header,
+}
+
+impl Caller {
+    fn answer(self, result: Result<Reply, Refusal>) {
+        self.bridge.deliver(Output::Reply { id: self.id, header: self.header, result });
+    }
+}
+
+/// The running defragmentation, if any, and its callers.
+#[derive(Default)]
+pub(super) struct Defragmenter {
+    run: Option<Run>,
+    callers: Vec<Caller>,
+}
+
+struct Run {
+    work: Defragmentation,
+    store: Arc<RedbStore>,
+    began: Instant,
+}
+
+impl Defragmenter {
+    pub(super) const fn is_running(&self) -> bool {
+        self.run.is_some()
+    }
+
+    pub(super) fn request(&mut self, caller: Caller, store: &Arc<RedbStore>, disk: &Arc<dyn Disk>) {
+        if self.callers.len() >= DEFRAGMENT_CALLS_MAX {
+            return caller.answer(Err(Refusal::Busy));
+        }
+        self.callers.push(caller);
+        if self.run.is_none() {
+            tracing::info!(bytes = store.bytes().ok(), "defragmentation started");
+            match Defragmentation::begin(Arc::clone(store), Arc::clone(disk)) {
+                Ok(work) => self.run = Some(Run { work, store: Arc::clone(store), began: Instant::now() }),
+                Err(error) => self.fail(&describe(&error)),
+            }
+        }
+    }
+
+    /// Advances the run by one step. When it completes, records its duration in `durations`.
+    pub(super) fn step(&mut self, durations: &Histogram) {
+        let Some(run) = &mut self.run else { return };
+        match run.work.step() {
+            Ok(true) => {}
+            Ok(false) => {
+                let took = run.began.elapsed();
+                durations.observe(took.as_secs_f64());
+                tracing::info!(bytes = run.store.bytes().ok(), ?took, "defragmentation finished");
+                self.end(&Ok(Reply::Defragment));
+            }
+            Err(error) => self.fail(&describe(&error)),
+        }
+    }
+
+    /// Abandons the run, if there is one, and gives its callers the reason.
+    pub(super) fn fail(&mut self, reason: &str) {
+        if !self.callers.is_empty() {
+            tracing::warn!(reason, "defragmentation failed");
+            self.end(&Err(Refusal::Defragment(reason.into())));
+        }
+    }
+
+    fn end(&mut self, result: &Result<Reply, Refusal>) {
+        self.run = None;
+        self.callers.drain(..).for_each(|caller| caller.answer(result.clone()));
+    }
+}
+
+fn describe(error: &StoreError) -> String {
+    match error {
+        StoreError::Disk(DiskError::NoSpace { .. }) => {
+            "the disk has no room for a copy of the data in use; free disk space, or delete keys and compact".to_owned()
+        }
+        error => error.to_string(),
+    }
+}

@@ -1,0 +1,81 @@
+//! The reasons for which a member stops running, and what the operator is told about each.
+
+use std::fmt;
+
+use triune_consensus::RecoverError;
+
+use crate::error::with_causes;
+use crate::machine::MemberError;
+
+/// Why a run of a member ended.
+#[derive(Debug)]
+pub enum End {
+    /// A signal requested it.
+    Stopped,
+    /// A write or sync failed. The member must restart from what is on disk.
+    Poisoned(String),
+    /// A bug in Triune. Treated like a crash.
+    Panicked(String),
+    /// The data is corrupt. [Move it aside](super::retire) and start again, and the member rejoins its cluster.
+    Damaged(String),
+    /// The member was removed from its cluster, and its directory records that.
+    Removed,
+    /// The member cannot run until the operator changes something.
+    Refused(anyhow::Error),
+}
+
+impl End {
+    /// Makes [`Self::Refused`] from what the operator must know.
+    pub fn refused(message: String) -> Self {
+        Self::Refused(anyhow::Error::msg(message))
+    }
+
+    /// The only member of a cluster must keep its damaged data, because there is no other copy.
+    pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
+        match self {
+            Self::Damaged(reason) if alone => Self::refused(format!(
+                "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
+                 Restore the data directory from a backup, or start with an empty one. If members were added later, \
+                 pass their peer addresses with --join to restore the data from them"
+            )),
+            end => end,
+        }
+    }
+}
+
+impl std::error::Error for End {}
+
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Stopped => f.write_str("stopped"),
+            Self::Poisoned(reason) => write!(f, "storage failed, and the member stopped writing: {reason}"),
+            Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
+            Self::Damaged(reason) => write!(f, "the data is damaged: {reason}"),
+            Self::Removed => f.write_str("removed from its cluster"),
+            Self::Refused(error) => write!(f, "{error:#}"),
+        }
+    }
+}
+
+/// Classifies a failure to recover the member from its log and store.
+pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
+    let other = |source: &RecoverError| matches!(source, RecoverError::OtherProtocol { .. });
+    match error {
+        MemberError::Settings(_) => return End::refused(with_causes(error)),
+        // The log of another protocol is intact and must not be moved aside.
+        MemberError::Replica { source, .. } if other(source) => return End::refused(with_causes(error)),
+        MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => return unrepairable(&with_causes(error)),
+        _ => {}
+    }
+    End::Damaged(with_causes(error)).fatal_if_alone(alone)
+}
+
+/// The log is damaged, and the other members cannot form a quorum that would repair or replace it.
+pub(super) fn unrepairable(reason: &str) -> End {
+    End::refused(format!(
+        "{reason}. The other members cannot elect a leader to repair it, so the data was left in place. Stop a member \
+         with intact data, run `triune recover --force-new-cluster` there, and add this member again with an empty \
+         directory. If no member has intact data, restore the data directory from a backup"
+    ))
+}

@@ -1,0 +1,34 @@
+//! Measures the free space of the data directory's file system for the member.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use triune_storage::Disk;
+
+use super::metrics::Metrics;
+use super::port::MemberPort;
+use crate::api::Request;
+use crate::handle::Port as _;
+
+/// Reports every change until it is dropped.
+pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metrics>) {
+    let (mut reported, mut was_refused) = (None, false);
+    loop {
+        let disk = Arc::clone(&disk);
+        if let Ok(Ok(Some(space))) = tokio::task::spawn_blocking(move || disk.space()).await {
+            metrics.disk_free_bytes.store(space.free, Ordering::Relaxed);
+            if reported != Some(space) && port.request(Request::DiskSpace(space)).is_ok() {
+                reported = Some(space);
+            }
+        }
+        let is_refused = metrics.snapshot_lacks_space.load(Ordering::Relaxed);
+        if is_refused != was_refused && port.request(Request::SnapshotRefused(is_refused)).is_ok() {
+            was_refused = is_refused;
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// As often as the stores are flushed.
+const INTERVAL: Duration = Duration::from_millis(100);

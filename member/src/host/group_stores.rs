@@ -1,0 +1,109 @@
+//! The stores of the groups other than 0. Their rows share one file, and each has its own chunks.
+//!
+//! A flush is atomic for each group. If the disk refuses a part of it, the member sends all of it again, which changes
+//! nothing in the groups that had room.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use triune_storage::{Disk, DiskError, OrderedStore, StateFile, StoreBatch, StoreError};
+use triune_transport::GroupId;
+
+use crate::format::shared::{self, GroupRows};
+use crate::list::StoreList;
+
+/// A state file and the rows that it wraps.
+#[derive(Debug)]
+pub(super) struct GroupStore {
+    pub(super) file: Arc<dyn StateFile>,
+    rows: GroupRows,
+}
+
+#[derive(Debug)]
+pub(super) struct GroupStores {
+    file: Arc<dyn OrderedStore>,
+    by_group: BTreeMap<GroupId, GroupStore>,
+}
+
+impl GroupStores {
+    /// `count` includes group 0.
+    pub(super) fn open(
+        disk: &Arc<dyn Disk>,
+        stores: &StoreList,
+        file: Arc<dyn OrderedStore>,
+        count: u32,
+    ) -> Result<Self, StoreError> {
+        let mut by_group = BTreeMap::new();
+        for group in (1..count).map(GroupId) {
+            let rows = GroupRows::open(&file, group, stores.all_tables())?;
+            if let Err(error) = rows.next_generation() {
+                tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
+            }
+            by_group.insert(group, GroupStore { file: stores.open_file(group, Arc::new(rows.clone()), disk)?, rows });
+        }
+        // A state file makes only the name of its own directory durable, not that of the directory above.
+        disk.sync_dir("")?;
+        Ok(Self { file, by_group })
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> &GroupStore {
+        self.by_group.get(&group).expect("the member names existing groups")
+    }
+
+    /// Returns the stores in the order of their groups.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
+        self.by_group.values().map(|store| &store.file)
+    }
+
+    /// The groups that change no chunk share one sync.
+    pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+        let (mut plain, mut outcome) = (Vec::new(), Ok(()));
+        for (group, batch) in batches.iter().cloned() {
+            if !self.get(group).file.changes_chunks(&batch) {
+                plain.push((group, batch));
+                continue;
+            }
+            match self.get(group).file.commit(batch) {
+                // The deletions of a later group may make room for the next attempt.
+                full @ Err(StoreError::Disk(DiskError::NoSpace { .. })) => outcome = full,
+                result => result?,
+            }
+        }
+        if !plain.is_empty() {
+            shared::commit(&*self.file, &plain)?;
+        }
+        outcome
+    }
+
+    /// Returns a blank store beside the group's.
+    pub(super) fn successor(&self, group: GroupId) -> Result<GroupStore, StoreError> {
+        let old = self.get(group);
+        let rows = old.rows.next_generation()?;
+        Ok(GroupStore { file: old.file.successor(Arc::new(rows.clone()))?, rows })
+    }
+
+    /// Replaces the group's rows and files atomically. If that fails, `next` is abandoned.
+    pub(super) fn replace(&mut self, group: GroupId, next: GroupStore) -> Result<(), StoreError> {
+        if let Err(error) = next.rows.activate() {
+            return self.abandon(group, &next).and(Err(error));
+        }
+        self.get(group).file.poison();
+        if let Err(error) = next.file.clean_up() {
+            tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start does it");
+        }
+        self.by_group.insert(group, next);
+        Ok(())
+    }
+
+    /// Removes the rows and files of a successor.
+    pub(super) fn abandon(&self, group: GroupId, next: &GroupStore) -> Result<(), StoreError> {
+        match next.rows.clear() {
+            Ok(()) | Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.get(group).file.clean_up(),
+            // It is unknown whether a switch was written, so the files of both stores must stay.
+            Err(error) => {
+                self.get(group).file.poison();
+                Err(error)
+            }
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! One run of a member, from binding its peer port to a graceful shutdown or a fatal error.
+//!
+//! ```text
+//! peer port ─ formation ─ log, state files ─ residents ─ Member ─ driver ─ tasks ─ serving
+//!                                                                                     │ stop
+//! unlock ─ transport ─ store thread ─ driver and log ─ residents ─ ports ─ leadership transferred ─ not ready
+//! ```
+//!
+//! 1. When [`run`] returns, all tasks and threads of the member have ended and its directory is unlocked.
+//! 2. Nothing is written after the log, the store or the state machine has failed.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, sleep, timeout};
+use triune_consensus::driver::{Driver, DriverConfig, DriverExit, DriverHandle};
+use triune_transport::{Binding, ClusterId, Network, NodeId, Services, Transport};
+
+use super::bootstrap::{Bootstrap, Formed, Responder};
+use super::data_dir::{self, Stored};
+use super::end::{End, member_failed, unrepairable};
+use super::free_space;
+use super::member_config::member_config;
+use super::outputs::{Outputs, Signals};
+use super::peers::Peers;
+use super::port::MemberPort;
+use super::setup::{Departure, Host};
+use super::store_thread::StoreThread;
+use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
+use crate::error::with_causes;
+use crate::handle::clock::{boot_time, wall_ms};
+use crate::handle::{Bridge, Port as _};
+use crate::machine::Member;
+use crate::sizes::MESSAGE_BYTES_MAX;
+use crate::store::Event;
+use crate::users::{self, UserStore};
+
+/// How long a shutdown waits for leadership transfers and running requests.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while a resident copies its data to another member.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long the ports may take to close after that.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a removed member keeps answering clients with an error.
+const LEAVE_DELAY: Duration = Duration::from_secs(2);
+/// How long a shutdown waits for queued messages to peers.
+const FLUSH_MS: u64 = 500;
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often a member that is not ready logs the reason.
+const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
+
+pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
+    let wal_sync = host.metrics.wal_sync.clone();
+    let driver = Driver::<Member>::new(DriverConfig {
+        name: host.settings.name.clone(),
+        clock: Arc::new(boot_time),
+        on_sync: Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64())),
+        ..DriverConfig::default()
+    });
+    let transport = match bind(&mut host, network, &driver).await {
+        Ok(transport) => transport,
+        Err(error) => {
+            host.abandon().await;
+            return End::Refused(error);
+        }
+    };
+    let signals = Signals { fatal: watch::Sender::new(None), drained: watch::Sender::new(false) };
+    let mut lifecycle =
+        Lifecycle { host, stop, alone: false, transport, tasks: JoinSet::new(), signals, driver: None, store: None };
+    match lifecycle.start(driver, ready).await {
+        Ok(()) => lifecycle.run().await,
+        Err(end) => {
+            lifecycle.end(false).await;
+            end
+        }
+    }
+}
+
+/// Opens the peer port. Its readers push straight into the driver and the stores' services.
+async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -> anyhow::Result<Arc<dyn Transport>> {
+    let mut services = Services::new(Arc::new(driver.event_sink()));
+    host.services.drain(..).for_each(|(id, service)| services.register(id, service));
+    let binding = Binding {
+        node: host.node(),
+        cluster: ClusterId(host.identity.cluster),
+        name: host.identity.name.clone(),
+        advertise: host.settings.peer_addr.clone(),
+        frame_bytes_max: MESSAGE_BYTES_MAX,
+        seed: data_dir::random_id()?,
+        sink: Arc::new(services),
+    };
+    let transport = network.bind(binding).await.map_err(anyhow::Error::from_boxed)?;
+    host.bridge.connect_transport(&transport);
+    let room = Arc::downgrade(&transport);
+    driver.on_room(move || {
+        if let Some(transport) = Weak::upgrade(&room) {
+            transport.resume();
+        }
+    });
+    Ok(transport)
+}
+
+/// The running parts of a member.
+struct Lifecycle {
+    host: Host,
+    stop: watch::Receiver<bool>,
+    /// Whether this is a one-member cluster, so that the data has no other copy.
+    alone: bool,
+    transport: Arc<dyn Transport>,
+    tasks: JoinSet<()>,
+    signals: Signals,
+    driver: Option<DriverHandle<Request>>,
+    store: Option<StoreThread>,
+}
+
+impl Lifecycle {
+    async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
+        let Host { settings, stores, disk, identity, bridge, residents, .. } = &mut self.host;
+        data_dir::record_stores(&**disk, identity, stores)?;
+        let (responder, mut announcements) = Responder::new(identity, Arc::clone(bridge));
+        self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
+        self.tasks.spawn(watch_ready(Arc::clone(bridge), Arc::clone(&self.transport), ready));
+
+        let (transport, stop, identity) = (&self.transport, self.stop.clone(), identity.clone());
+        let bootstrap = Bootstrap { settings, transport, disk, responder: &responder, stop };
+        let formed = if identity.formed {
+            Formed { identity, members: Vec::new() }
+        } else if settings.join.is_empty() {
+            bootstrap.form(identity, &mut announcements).await?
+        } else {
+            bootstrap.join(identity).await?
+        };
+        self.alone = formed.identity.listed.len() == 1 && settings.is_alone();
+        let all = (Arc::clone(disk), formed.identity.clone(), settings.clone(), stores.clone());
+        let opened = tokio::task::spawn_blocking(move || data_dir::open(&all.0, &all.1, &all.2, &all.3)).await;
+        let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
+        let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
+        // The member replaced a lost disk and restarted before it received the member table.
+        let unknown = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
+        let formed = if unknown {
+            let cluster = formed.identity.cluster;
+            bootstrap.rejoin(formed.identity, cluster).await?
+        } else {
+            formed
+        };
+        for resident in residents {
+            resident.load(Arc::clone(disk)).await;
+        }
+        self.serve(driver, &responder, formed, stored)
+    }
+
+    /// Recovers the state machine and starts its driver and store thread.
+    fn serve(
+        &mut self,
+        driver: Driver<Member>,
+        responder: &Arc<Responder>,
+        Formed { identity, members }: Formed,
+        stored: Stored,
+    ) -> Result<(), End> {
+        let Host { settings, disk, bridge, port, metrics, .. } = &self.host;
+        self.transport.set_cluster(ClusterId(identity.cluster));
+        let known = if stored.members.is_empty() { members } else { stored.members };
+        let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder)));
+        peers.add_founders(&identity, settings);
+        peers.set_members(&known);
+        // The observers start with what the disk holds. The member reports only what changes from there.
+        bridge.deliver(Output::Members(known));
+
+        let boot = data_dir::random_id().map_err(End::Refused)?;
+        let config = member_config(&self.host, &identity, boot, stored.logs, &stored.files);
+        let (cluster_id, node) = (identity.cluster, NodeId(identity.disk));
+        bridge.update_topology(|topology| (topology.cluster_id, topology.node) = (cluster_id, node));
+        let member = Member::recover(config, boot_time()).map_err(|error| member_failed(&error, self.alone))?;
+        let event = Event::new::<UserStore>(users::Event::Accounts(member.accounts()));
+        bridge.deliver(Output::Store { group: FIRST_GROUP, header: Header::default(), event });
+
+        let store = StoreThread::spawn(&settings.name, stored.files, Arc::new(port.clone()), Arc::clone(metrics));
+        let store = self.store.insert(store.map_err(End::Refused)?);
+        bridge.connect_files(store.file_jobs());
+
+        let outputs = Outputs {
+            bridge: Arc::clone(bridge),
+            jobs: store.jobs(),
+            port: port.clone(),
+            metrics: Arc::clone(metrics),
+            peers: Arc::clone(&peers),
+            signals: self.signals.clone(),
+        };
+        // The driver shares the runtime with the sockets. On its own thread, every message would cost a wake-up.
+        let here = tokio::runtime::Handle::current();
+        let driver = driver.start_on(&here, member, stored.wal.into(), Arc::clone(&self.transport), outputs);
+        let driver = driver.map_err(|error| End::Refused(error.into()))?;
+        port.set(driver.clone());
+        self.driver = Some(driver);
+        self.tasks.spawn(send_wall_clock(port.clone(), peers));
+        self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
+        let (bridge, groups) = (Arc::clone(bridge), settings.groups);
+        self.tasks.spawn(async move { bridge.follow_catch_up(groups).await });
+        self.host.tasks.get_mut().drain(..).for_each(|task| _ = self.tasks.spawn(task));
+        Ok(())
+    }
+
+    /// Serves until a stop signal or a fatal error, then shuts down.
+    async fn run(mut self) -> End {
+        let Some(driver) = self.driver.clone() else { return End::Stopped };
+        let mut fatal = self.signals.fatal.subscribe();
+        let mut failures: FuturesUnordered<_> = self.host.residents.iter().map(|it| it.failure()).collect();
+        let failure = tokio::select! {
+            // A resident that has failed cannot save its data, so the shutdown must not count as graceful.
+            biased;
+            Some(reason) = failures.next() => Some(reason),
+            _ = self.stop.wait_for(|stop| *stop) => None,
+            _ = driver.exited() => None,
+            _ = fatal.wait_for(Option::is_some) => None,
+        };
+        drop(failures);
+        if let Some(reason) = failure {
+            self.end(false).await;
+            return End::Panicked(reason);
+        }
+        let ended = fatal.borrow().clone();
+        let removed = ended == Some(Fatal::Removed) && driver.exit().is_none();
+        if removed {
+            if let Err(error) = self.leave().await {
+                self.end(false).await;
+                return End::Refused(error.context("cannot record the removal in the data directory"));
+            }
+        } else if ended.is_none() && driver.exit().is_none() {
+            self.drain(&driver).await;
+        }
+        let exit = self.end(removed || ended.is_none() && driver.exit().is_none()).await;
+        let fatal = fatal.borrow().clone();
+        match (fatal, exit) {
+            (Some(Fatal::Removed), _) => End::Removed,
+            (_, Some(DriverExit::Panicked(why))) => End::Panicked(why),
+            // The next start finds a damaged entry again and repairs it.
+            (_, Some(DriverExit::Poisoned(error))) => End::Poisoned(with_causes(&error)),
+            (Some(fatal @ Fatal::Storage), _) => End::Poisoned(fatal.to_string()),
+            (Some(fatal @ Fatal::Corrupt(_)), _) => End::Damaged(fatal.to_string()).fatal_if_alone(self.alone),
+            (Some(fatal @ Fatal::Faulty(_)), _) => unrepairable(&fatal.to_string()),
+            (Some(fatal), _) => End::Refused(fatal.into()),
+            (None, _) => End::Stopped,
+        }
+    }
+
+    /// Reports "not ready", stops accepting connections and transfers leadership.
+    async fn drain(&self, driver: &DriverHandle<Request>) {
+        tracing::info!("shutting down: transferring leadership and finishing requests");
+        self.host.bridge.begin_closing();
+        self.host.closing.send_replace(true);
+        self.host.residents.iter().for_each(|resident| resident.begin_stop());
+        if driver.request_wait(Request::Drain).await.is_err() {
+            return;
+        }
+        let began = Instant::now();
+        while driver.exit().is_none() {
+            let is_drained = *self.signals.drained.borrow();
+            let mut departure = Departure::Idle;
+            for resident in &self.host.residents {
+                departure = departure.max(resident.departure().await);
+            }
+            let limit = match departure {
+                Departure::Stranded => return tracing::info!("no other member takes over; keeping the leadership"),
+                Departure::Idle if is_drained => return,
+                Departure::Idle => DRAIN_TIMEOUT,
+                Departure::Busy => HANDOVER_TIMEOUT,
+            };
+            if began.elapsed() > limit {
+                return tracing::warn!("timed out transferring leadership; shutting down anyway");
+            }
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Marks the directory as removed. Clients get "server stopped" for a moment instead of a broken connection.
+    async fn leave(&mut self) -> anyhow::Result<()> {
+        let disk = Arc::clone(&self.host.disk);
+        tokio::task::spawn_blocking(move || data_dir::mark_removed(&*disk)).await??;
+        tracing::info!("this member was removed from the cluster; shutting down");
+        self.host.bridge.begin_closing();
+        let _stopped = timeout(LEAVE_DELAY, self.stop.wait_for(|stop| *stop)).await;
+        Ok(())
+    }
+
+    /// Stops all parts. A graceful shutdown makes accepted writes durable; any other writes nothing.
+    async fn end(&mut self, graceful: bool) -> Option<DriverExit> {
+        self.host.bridge.begin_closing();
+        self.host.closing.send_replace(true);
+        if graceful {
+            let closed = async { while self.host.servers.join_next().await.is_some() {} };
+            let _late = timeout(CLOSE_TIMEOUT, closed).await;
+        }
+        for resident in &mut self.host.residents {
+            resident.close(graceful.then(|| Arc::clone(&self.host.disk))).await;
+        }
+        let exit = match &self.driver {
+            Some(driver) => {
+                if graceful {
+                    driver.stop()
+                } else {
+                    driver.abort()
+                }
+                Some(driver.exited().await)
+            }
+            None => None,
+        };
+        if let Some(mut store) = self.store.take() {
+            let stopping = tokio::task::spawn_blocking(move || store.stop(graceful));
+            let _panicked = stopping.await;
+        }
+        self.host.bridge.close();
+        self.host.servers.shutdown().await;
+        self.transport.shutdown(if graceful { FLUSH_MS } else { 0 }).await;
+        self.tasks.shutdown().await;
+        exit
+    }
+}
+
+/// Every second, sends the time of day to the member and disconnects removed peers.
+async fn send_wall_clock(port: MemberPort, peers: Arc<Peers>) {
+    let mut ticks = interval(Duration::from_secs(1));
+    loop {
+        ticks.tick().await;
+        // A busy member skips this update and gets the next one.
+        let _busy = port.request(Request::WallClock { ms: wall_ms(), at: boot_time() });
+        peers.expire();
+    }
+}
+
+/// Calls `ready` when the member serves. Until then, periodically logs why it does not.
+async fn watch_ready(bridge: Arc<Bridge>, transport: Arc<dyn Transport>, ready: OnReady) {
+    let mut ticks = interval(READY_POLL_INTERVAL);
+    let mut log = interval(READY_LOG_INTERVAL);
+    log.tick().await;
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {
+                if bridge.not_ready().await.is_none()
+                    && let Some((header, _)) = bridge.status().await
+                {
+                    return ready(ClusterId(header.cluster_id));
+                }
+            }
+            _ = log.tick() => {
+                let reason = bridge.not_ready().await.unwrap_or("ready");
+                let lost = transport.peers().into_iter().filter(|peer| !peer.connected);
+                let lost = lost.map(|peer| match peer.last_error {
+                    Some(error) => format!("{} ({error})", peer.addr),
+                    None => peer.addr,
+                });
+                tracing::info!(reason, unreachable = lost.collect::<Vec<_>>().join(", "), "not ready yet");
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Translates the settings and the recovered data into the configuration of the member's state machine.
+
+use triune_consensus::{Config, Configuration, Recovered};
+use triune_storage::Identity;
+use triune_transport::{ClusterId, Nanos, NodeId};
+
+use super::data_dir::{self, Logs};
+use super::settings::Settings;
+use super::setup::Host;
+use super::state_files::StateFiles;
+use crate::handle::clock::wall_ms;
+use crate::ids::FIRST_GROUP;
+use crate::limits;
+use crate::machine::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
+use crate::system::FormedMember;
+
+pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<FormedMember> {
+    let addrs = &settings.initial_cluster;
+    let listed = identity.listed.iter().map(|member| FormedMember {
+        name: member.name.clone(),
+        disk: NodeId(member.disk),
+        peer_addr: addrs.iter().find(|(name, _)| *name == member.name).map_or_else(String::new, |(_, a)| a.clone()),
+    });
+    listed.collect()
+}
+
+pub(super) fn member_config(
+    host: &Host,
+    identity: &Identity,
+    boot: u64,
+    logs: Logs,
+    files: &StateFiles,
+) -> MemberConfig {
+    let (settings, node) = (&host.settings, NodeId(identity.disk));
+    let consensus = &settings.consensus;
+    let defaults = Config::new(FIRST_GROUP, node, boot);
+    let replica = Config {
+        heartbeat: Nanos::from_millis(consensus.heartbeat_ms.into()),
+        election_min: Nanos::from_millis(consensus.election_ms_min.into()),
+        election_max: Nanos::from_millis(consensus.election_ms_max.into()),
+        priority: consensus.priority,
+        keep_entries: consensus.snapshot_entries,
+        keep_bytes: data_dir::log_share(&*host.disk, settings).keep_bytes,
+        snapshot_bytes_per_s: consensus.snapshot_bytes_per_s,
+        read: consensus.read,
+        drift_ppm: consensus.drift_ppm,
+        // A follower with a higher request limit forwards its writes here.
+        uncommitted_bytes_max: backlog_bytes_max(defaults.uncommitted_bytes_max, REQUEST_BYTES_CEILING),
+        ..defaults
+    };
+    let formed = formed_members(identity, settings);
+    let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
+    let limits = MemberLimits {
+        request_bytes_max: settings.request_bytes_max,
+        waiting_max: settings.limits.len(limits::WAITING_REQUESTS),
+        waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), settings.request_bytes_max),
+        quota_bytes: settings.quota_bytes,
+        free_bytes_min: settings.free_bytes_min,
+        hands_over: true,
+        member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
+        shared: settings.limits.clone(),
+        ..MemberLimits::default()
+    };
+    let mut rows = files.iter().map(|file| file.clone() as _);
+    let store = rows.next().expect("group 0 has a file");
+    MemberConfig {
+        cluster: ClusterId(identity.cluster),
+        node,
+        boot,
+        formed,
+        peer_addr: settings.peer_addr.clone(),
+        client_urls: host.client_urls.clone(),
+        addrs: host.client_addrs.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        wall_ms: wall_ms(),
+        stores: host.stores.clone(),
+        limits,
+        protocols: consensus.protocols.clone(),
+        first: FirstGroup { replica, recovered: Recovered { formed: voters, ..logs.first }, store },
+        others: OtherGroups { streams: logs.others, stores: rows.collect() },
+    }
+}

@@ -1,0 +1,46 @@
+//! Runs a [`Member`](crate::Member) on threads, files, a network and a clock. It makes no protocol decisions.
+//!
+//! ```text
+//! Host::open ─ add stores, serve ports ─ Host::start ─ form or join ─ ready ─ Running::stop ─ leadership transferred
+//! ```
+//! | module | responsibility |
+//! |---|---|
+//! | `setup`, `lifecycle`, `end` | one run of a member, and why it ended |
+//! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
+//! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
+//! | `port`, `outputs` | requests to the member, and its outputs |
+//! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag` | background work on the state files |
+//! | `local` | a whole cluster in one process, for tests |
+//! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
+
+mod bootstrap;
+mod data_dir;
+mod defrag;
+mod end;
+mod free_space;
+mod group_stores;
+mod lifecycle;
+mod local;
+mod member_config;
+mod metrics;
+mod outputs;
+mod peers;
+mod port;
+pub mod recover;
+pub mod restore;
+mod running;
+mod settings;
+mod setup;
+mod snapshot_receiver;
+mod snapshot_sender;
+mod state_files;
+mod store_thread;
+
+pub use self::data_dir::{lock, retire};
+pub use self::end::End;
+pub use self::local::LocalCluster;
+pub use self::metrics::Metrics;
+pub use self::running::Running;
+pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
+pub use self::setup::{Departure, Host, Resident};
+pub use self::state_files::StateFiles;

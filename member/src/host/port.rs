@@ -1,0 +1,61 @@
+//! Passes requests from the bridge and the store thread to the member's driver.
+//!
+//! The ports open before the member runs. Until then, calls fail with `Refusal::NoLeader`, as they do without a
+//! quorum.
+
+use std::sync::{Arc, OnceLock};
+
+use triune_consensus::driver::{DriverHandle, DriverStats, RequestError};
+
+use crate::api::Request;
+use crate::handle::{Bridge, Port, PortError};
+
+/// A handle to a driver that may not be running yet. Clones refer to the same driver.
+#[derive(Clone, Debug)]
+pub(super) struct MemberPort {
+    driver: Arc<OnceLock<DriverHandle<Request>>>,
+}
+
+impl MemberPort {
+    /// Connects `bridge` now; [`Self::set`] supplies the driver later.
+    pub(super) fn connect(bridge: &Bridge) -> Self {
+        let port = Self { driver: Arc::default() };
+        bridge.connect(Box::new(port.clone()));
+        port
+    }
+
+    pub(super) fn set(&self, driver: DriverHandle<Request>) {
+        let first = self.driver.set(driver);
+        assert!(first.is_ok(), "a port leads to one driver");
+    }
+}
+
+impl Port for MemberPort {
+    fn request(&self, request: Request) -> Result<(), PortError> {
+        self.driver.get().ok_or(PortError::NotStarted)?.request(request).map_err(|error| match error {
+            RequestError::Busy(_) => PortError::Busy,
+            _ => PortError::Stopped,
+        })
+    }
+
+    fn request_wait(&self, request: Request) -> Result<(), PortError> {
+        self.driver.wait().request_blocking(request).map_err(|_| PortError::Stopped)
+    }
+
+    fn stats(&self) -> Option<DriverStats> {
+        self.driver.get().map(DriverHandle::stats)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::{Call, Refusal};
+
+    #[tokio::test]
+    async fn calls_get_no_leader_before_the_member_starts() {
+        let bridge = Bridge::default();
+        let _port = MemberPort::connect(&bridge);
+        assert_eq!(bridge.ask(Call::Health).await, Err(Refusal::NoLeader));
+    }
+}

@@ -1,0 +1,400 @@
+//! `triune recover --force-new-cluster`: turns a stopped member's directory into a one-member cluster, after the
+//! majority of its cluster is permanently lost.
+//!
+//! ```text
+//! lock ─ read the log ─ save the new IDs ─ append the new configuration ─ save the new identity
+//!                       └──────────── `triune start` fails ─────────────┘
+//! ```
+//!
+//! 1. The whole log and state are kept. The cluster and the disk get new IDs, so the old cluster rejects them.
+//! 2. After an interruption, the directory either still belongs to the old cluster, or does not start until the command
+//!    is run again. A damaged log is rejected before the identity changes.
+//! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail};
+use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
+use triune_storage::{
+    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, OpenError, RecoveredStream, StreamId, Wal, WalConfig,
+    layout,
+};
+use triune_transport::{ClusterId, GroupId, NodeId};
+
+use super::data_dir;
+use super::state_files::StateFiles;
+use crate::api::FIRST_GROUP;
+use crate::format::mark::applied_mark;
+use crate::formation::protocols;
+use crate::list::StoreList;
+use crate::machine::forced_context;
+use crate::protocols::Protocols;
+use crate::system::MemberRecord;
+
+/// The options of `triune recover`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recover {
+    /// The stopped member's directory.
+    pub data_dir: PathBuf,
+    /// If set, the directory must belong to the member with this name.
+    pub name: Option<String>,
+    /// Report what would be done without changing anything.
+    pub dry_run: bool,
+}
+
+/// Recovers the directory of a member that has these `stores`, and returns what was done.
+///
+/// # Errors
+/// If the directory is in use, is damaged, or holds no member of a cluster.
+pub fn recover(Recover { data_dir, name, dry_run }: &Recover, stores: &StoreList) -> anyhow::Result<Report> {
+    let dir = data_dir.display();
+    if !data_dir.is_dir() {
+        bail!("there is no data directory {dir}: check --data-dir");
+    }
+    let disk =
+        FileDisk::open(data_dir).with_context(|| format!("cannot lock data directory {dir}; stop the member first"))?;
+    let mut disk: Arc<dyn Disk> = Arc::new(disk);
+    if *dry_run {
+        disk = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(disk);
+    }
+    let new_ids = Forcing { disk: data_dir::random_id()?, cluster: data_dir::random_id()? };
+    force(&disk, stores, name.as_deref(), new_ids, *dry_run).with_context(|| format!("data directory {dir}"))
+}
+
+/// Performs the recovery with `new_ids`, or with the IDs of an interrupted earlier attempt.
+fn force(
+    disk: &Arc<dyn Disk>,
+    stores: &StoreList,
+    name: Option<&str>,
+    new_ids: Forcing,
+    dry_run: bool,
+) -> anyhow::Result<Report> {
+    let Some(identity) = Identity::load(&**disk)? else {
+        bail!("it holds no member, so there is nothing to recover");
+    };
+    if let Some(name) = name
+        && name != identity.name
+    {
+        bail!("it belongs to member {}, not {name}: check --name and --data-dir", identity.name);
+    }
+    if !identity.formed {
+        bail!("member {} never joined a cluster, so there is nothing to recover", identity.name);
+    }
+    let forcing = identity.forcing.unwrap_or(new_ids);
+    let begun = identity.forcing.is_some();
+    let begin = || {
+        if begun || dry_run {
+            return Ok(());
+        }
+        Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)
+    };
+    let (groups, members) = force_log(disk, stores, &identity, NodeId(forcing.disk), begin)?;
+    if !dry_run {
+        identity.forced(forcing).save(&**disk)?;
+    }
+    Ok(Report { identity, forcing, groups, members, begun, dry_run })
+}
+
+/// What was forced in each group.
+type Groups = Vec<(GroupId, Forced)>;
+
+/// Makes `node` the only voter of every group, in one write. Calls `begin` after all checks and before that write.
+fn force_log(
+    disk: &Arc<dyn Disk>,
+    stores: &StoreList,
+    identity: &Identity,
+    node: NodeId,
+    begin: impl FnOnce() -> Result<(), DiskError>,
+) -> anyhow::Result<(Groups, Vec<MemberRecord>)> {
+    let config = WalConfig { segment_bytes: SEGMENT_BYTES, salt: identity.log_salt(), ..WalConfig::default() };
+    let opened = Wal::open(Arc::clone(disk), layout::WAL, config);
+    let (mut wal, found) = opened.map_err(|error: OpenError| anyhow::anyhow!("the log cannot be opened: {error}"))?;
+    if found.is_doubtful() {
+        bail!("the log has lost whole writes: {DAMAGED}");
+    }
+    let protocols = protocols(identity);
+    let protocols: Protocols = protocols.parse().map_err(|why| anyhow::anyhow!("protocols {protocols:?}: {why}"))?;
+    let voters = (!identity.listed.is_empty())
+        .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
+    // This checks the files of every group, because the only member of the new cluster could not start without them.
+    let files = StateFiles::open(disk, stores, found.streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1))
+        .context("the state cannot be opened; restore a copy of the directory, or recover another member")?;
+    let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP))?;
+    let mut marks = BTreeMap::new();
+    for (group, file) in (0..).map(GroupId).zip(files.iter()) {
+        marks.extend(applied_mark(&*file.view()?)?.map(|mark| (group, mark)));
+    }
+    let mut streams = found.streams;
+    streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
+    let mut groups = Vec::new();
+    for (stream, recovered) in &streams {
+        let group = GroupId(stream.0);
+        let from =
+            Recovered { applied: marks.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
+        let context = forced_context(&identity.name, NodeId(identity.disk));
+        let forced = protocols.of(group).force_sole_voter(group, from, node, context);
+        let forced = forced.map_err(|error| match error {
+            RecoverError::Faulty { .. } => anyhow::anyhow!("{error}: {DAMAGED}"),
+            error => error.into(),
+        });
+        groups.push((group, forced.with_context(|| format!("group {group}"))?));
+    }
+    begin()?;
+    let batches: Vec<_> = groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
+    if !batches.is_empty() {
+        wal.append_reserved(&batches)?;
+        wal.sync()?;
+    }
+    wal.close()?;
+    Ok((groups, members))
+}
+
+/// What was done, or would be. Its `Display` is a text for the operator.
+#[derive(Debug)]
+pub struct Report {
+    /// The identity before the recovery.
+    identity: Identity,
+    forcing: Forcing,
+    groups: Groups,
+    members: Vec<MemberRecord>,
+    begun: bool,
+    dry_run: bool,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { identity, forcing, groups, members, .. } = self;
+        let name = &identity.name;
+        if self.dry_run {
+            writeln!(f, "dry run: nothing was written. This would be done:")?;
+        }
+        if self.begun {
+            writeln!(f, "completing an interrupted recovery")?;
+        }
+        writeln!(
+            f,
+            "{name} leaves cluster {} and creates cluster {}",
+            ClusterId(identity.cluster),
+            ClusterId(forcing.cluster)
+        )?;
+        writeln!(f, "{name} gets disk ID {} (previously {})", NodeId(forcing.disk), NodeId(identity.disk))?;
+        for (group, forced) in groups {
+            let voters = forced.was.voters.union(&forced.was.outgoing).count();
+            let unconfirmed = forced.at.index.0.saturating_sub(forced.commit.0 + 1);
+            writeln!(
+                f,
+                "group {group}: {name} becomes the only voter (previously {voters}); all {} entries stay, including \
+                 {unconfirmed} that were not known to be committed",
+                forced.at.index.0 - 1,
+            )?;
+        }
+        // An unstarted member has neither a name nor a directory.
+        let others = members.iter().map(|member| member.name.as_str());
+        let gone: Vec<_> = others.filter(|other| other != name && !other.is_empty()).collect();
+        if !gone.is_empty() {
+            writeln!(f, "no longer members: {}. Never start their old directories again", gone.join(", "))?;
+        }
+        if identity.removed {
+            writeln!(f, "{name} was removed from its cluster, so writes made after the removal are missing")?;
+        }
+        let next = if self.dry_run { "without --dry-run, then start" } else { "start" };
+        write!(
+            f,
+            "next: {next} {name} as before, without --initial-cluster and --join; then add members with `triune member add`"
+        )
+    }
+}
+
+const DAMAGED: &str = "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
+
+/// The size of a segment that the recovery creates. Later segments use the member's own setting.
+const SEGMENT_BYTES: u64 = 8 << 20;
+
+#[cfg(test)]
+mod tests {
+    use triune_consensus::paxos::Paxos;
+    use triune_consensus::raft::Raft;
+    use triune_consensus::zab::Zab;
+    use triune_consensus::{Config, Effect, Effects, Input, Position, Proposal, ProposalId, Protocol, SnapshotMark};
+    use triune_storage::{Fate, ListedMember, MemDisk, OpenMode};
+    use triune_transport::Nanos;
+
+    use super::*;
+    use crate::format::mark::Mark;
+
+    const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
+
+    fn force(disk: &Arc<dyn Disk>, name: Option<&str>, ids: Forcing, dry_run: bool) -> anyhow::Result<Report> {
+        super::force(disk, &StoreList::default(), name, ids, dry_run)
+    }
+
+    /// The directory of m1, one of three, that holds `ENTRIES` entries of its leader.
+    fn survivor() -> MemDisk {
+        survivor_with::<Raft>(&[FIRST_GROUP])
+    }
+
+    /// The same with these groups, each with as many entries.
+    fn survivor_with<P: Protocol>(groups: &[GroupId]) -> MemDisk {
+        let disk = MemDisk::new();
+        let listed =
+            [("m1", 1), ("m2", 2), ("m3", 3)].map(|(name, disk)| ListedMember { name: name.to_owned(), disk }).to_vec();
+        let protocols = P::NAME.to_owned();
+        let identity = Identity { cluster: 5, formed: true, listed, protocols, ..Identity::blank("m1", 1) };
+        identity.save(&disk).unwrap();
+        let config = WalConfig { segment_bytes: 64 << 10, salt: 1, ..WalConfig::default() };
+        let (mut wal, _) = Wal::open(Arc::new(disk.clone()), layout::WAL, config).unwrap();
+        for group in groups {
+            // A cluster of one writes a log whose entries and hard state belong together.
+            let formed = Some(Configuration::of([NodeId(1)]));
+            let from = Recovered { formed, ..Recovered::default() };
+            let mut replica = P::recover(Config::new(*group, NodeId(1), 3), Nanos::ZERO, from).unwrap();
+            let proposal = |n| Proposal { id: ProposalId(n), head: vec![7; 100].into(), sections: Vec::new() };
+            let mut out = Effects::default();
+            for n in 0..ENTRIES {
+                replica.step(Nanos::from_secs(n), Input::Timeout, &mut out);
+                replica.step(Nanos::from_secs(n), Input::Propose(vec![proposal(n)]), &mut out);
+                let batches: Vec<_> =
+                    out.drain().filter_map(|e| if let Effect::Persist(b) = e { Some(b) } else { None }).collect();
+                if let Some(last) = batches.last() {
+                    let seq = last.seq;
+                    wal.append(&batches).unwrap();
+                    wal.sync().unwrap();
+                    replica.step(Nanos::from_secs(n), Input::Persisted(seq), &mut out);
+                }
+            }
+            assert!(replica.view().last.index.0 >= ENTRIES - 2);
+        }
+        drop(wal);
+        disk
+    }
+
+    const ENTRIES: u64 = 40;
+
+    fn dyn_disk(disk: &MemDisk) -> Arc<dyn Disk> {
+        Arc::new(disk.clone())
+    }
+
+    /// The log of group 0 as the next start finds it.
+    fn log_of(disk: &MemDisk) -> RecoveredStream {
+        let identity = Identity::load(disk).unwrap().unwrap();
+        let config = WalConfig { segment_bytes: 64 << 10, salt: identity.log_salt(), ..WalConfig::default() };
+        let (_, found) = Wal::open(dyn_disk(disk), layout::WAL, config).unwrap();
+        assert!(!found.is_faulty());
+        found.streams.get(&StreamId(0)).cloned().unwrap()
+    }
+
+    #[test]
+    fn every_entry_stays_and_the_new_cluster_is_of_one() {
+        survivor_goes_on::<Raft>();
+        survivor_goes_on::<Paxos>();
+        survivor_goes_on::<Zab>();
+    }
+
+    fn survivor_goes_on<P: Protocol>() {
+        let disk = survivor_with::<P>(&[FIRST_GROUP]);
+        let before = log_of(&disk);
+        let report = force(&dyn_disk(&disk), Some("m1"), IDS, false).unwrap();
+        let text = report.to_string();
+        assert!(text.contains("entries stay") && !text.contains("m2"), "{text}");
+        let identity = Identity::load(&disk).unwrap().unwrap();
+        assert_eq!((identity.disk, identity.cluster, identity.forcing), (0x77, 0x99, None));
+        let after = log_of(&disk);
+        assert_eq!((before.base, after.base), (before.base, before.base));
+        assert_eq!(after.last.index, before.last.index.next(), "one entry more, none less");
+        let from = Recovered::from_log(&after);
+        let replica = P::recover(Config::new(FIRST_GROUP, NodeId(0x77), 4), Nanos::ZERO, from).unwrap();
+        assert_eq!(replica.view().config, Configuration::of([NodeId(0x77)]));
+    }
+
+    #[test]
+    fn every_group_is_forced_from_its_own_state() {
+        let disk = survivor_with::<Raft>(&[FIRST_GROUP, GroupId(1), GroupId(2)]);
+        let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
+        let shared: Arc<dyn triune_storage::OrderedStore> =
+            super::super::state_files::open_rows(&dyn_disk(&disk), layout::SHARED_STATE).unwrap();
+        let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
+        crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
+        drop(shared);
+        let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();
+        let commits: Vec<u64> = report.groups.iter().map(|(_, forced)| forced.commit.0).collect();
+        assert_eq!(commits.len(), 3);
+        assert!(commits[1] < 20 && commits[2] == 20, "{commits:?}");
+        let own = layout::group_state(1);
+        assert!(disk.open(&own, OpenMode::Read).is_err(), "they have no files of their own");
+    }
+
+    #[test]
+    fn interrupted_anywhere_it_is_the_old_member_or_ends_when_run_again() {
+        for fate in [Fate::Lost, Fate::Kept, Fate::Torn] {
+            let finished = (0..200).any(|stop| {
+                let disk = survivor();
+                let last = log_of(&disk).last.index;
+                disk.cut_power_after(stop);
+                let done = force(&dyn_disk(&disk), None, IDS, false).is_ok();
+                let disk = disk.power_loss(&mut |_| fate);
+                let identity = Identity::load(&disk).unwrap().expect("an identity, old or new");
+                match (identity.disk, identity.forcing) {
+                    (1, None) => assert_eq!(log_of(&disk).last.index, last, "stop {stop}: the old member is untouched"),
+                    (1, Some(begun)) => {
+                        assert!(!done, "stop {stop}");
+                        let other = Forcing { disk: 0x78, cluster: 0x98 };
+                        force(&dyn_disk(&disk), None, other, false).unwrap();
+                        let identity = Identity::load(&disk).unwrap().unwrap();
+                        assert_eq!((identity.disk, identity.cluster), (begun.disk, begun.cluster), "stop {stop}");
+                        assert_eq!(log_of(&disk).last.index, last.next(), "stop {stop}: forced once");
+                    }
+                    (disk_id, forcing) => assert_eq!((disk_id, forcing), (0x77, None), "stop {stop}"),
+                }
+                done
+            });
+            assert!(finished, "the recovery takes more than 200 disk operations");
+        }
+    }
+
+    #[test]
+    fn a_log_that_is_refused_leaves_the_old_member() {
+        let disk = survivor();
+        let before = Identity::load(&disk).unwrap();
+        let path = disk.list(layout::WAL).unwrap().into_iter().map(|name| format!("{}/{name}", layout::WAL));
+        let damaged = path.filter(|path| {
+            let file = disk.open(path, OpenMode::Read).unwrap();
+            let mut bytes = vec![0; usize::try_from(file.len().unwrap()).unwrap()];
+            file.read_at(0, &mut bytes).unwrap();
+            let at = bytes.windows(100).position(|window| window == [7; 100]);
+            at.is_some_and(|at| disk.flip(path, at, 1))
+        });
+        assert!(damaged.count() > 0);
+        let message = format!("{:#}", force(&dyn_disk(&disk), None, IDS, false).unwrap_err());
+        assert!(message.contains("damaged") && message.contains("restore a copy"), "{message}");
+        assert_eq!(Identity::load(&disk).unwrap(), before);
+    }
+
+    #[test]
+    fn a_dry_run_changes_nothing_and_reports_the_same() {
+        let disk = survivor();
+        let before = log_of(&disk);
+        let overlay = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(dyn_disk(&disk));
+        let printed = force(&overlay, None, IDS, true).unwrap().to_string();
+        drop(overlay);
+        assert!(printed.starts_with("dry run"), "{printed}");
+        assert_eq!(log_of(&disk).last, before.last);
+        assert_eq!(Identity::load(&disk).unwrap().unwrap().disk, 1);
+        let done = force(&dyn_disk(&disk), None, IDS, false).unwrap().to_string();
+        let group = |text: &str| text.lines().find(|line| line.starts_with("group")).map(str::to_owned);
+        assert_eq!(group(&printed), group(&done));
+    }
+
+    #[test]
+    fn an_unformed_or_foreign_directory_is_rejected() {
+        let blank = MemDisk::new();
+        assert!(force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string().contains("holds no member"));
+        Identity::blank("m1", 4).save(&blank).unwrap();
+        let message = force(&dyn_disk(&blank), None, IDS, false).unwrap_err().to_string();
+        assert!(message.contains("m1 never joined"), "{message}");
+        let message = force(&dyn_disk(&survivor()), Some("m2"), IDS, false).unwrap_err().to_string();
+        assert!(message.contains("belongs to member m1"), "{message}");
+    }
+}

@@ -1,0 +1,79 @@
+//! Starts a member, and stops it again.
+
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use triune_transport::{ClusterId, Network};
+
+use super::end::End;
+use super::lifecycle;
+use super::setup::Host;
+use crate::handle::Bridge;
+
+impl Host {
+    /// Runs the member in a task of its own. It forms or joins its cluster there.
+    pub fn start(self, network: impl Network + 'static) -> Running {
+        let (bridge, (stop, stopped), (ready, is_ready)) =
+            (Arc::clone(self.bridge()), watch::channel(false), watch::channel(false));
+        let task = tokio::spawn(async move { self.run(&network, stopped, move |_| _ = ready.send(true)).await });
+        Running { bridge, stop, is_ready, task }
+    }
+
+    /// Runs the member until `stop` becomes true or it fails. Calls `ready` once, when it starts serving.
+    ///
+    /// When this returns, all tasks and threads of the member have ended and its directory is unlocked.
+    pub async fn run(
+        self,
+        network: &dyn Network,
+        stop: watch::Receiver<bool>,
+        ready: impl FnOnce(ClusterId) + Send + 'static,
+    ) -> End {
+        lifecycle::run(self, network, stop, Box::new(ready)).await
+    }
+}
+
+/// A member that runs in the background. Dropping this begins a graceful shutdown without waiting for it.
+#[derive(Debug)]
+#[must_use = "dropping it stops the member"]
+pub struct Running {
+    bridge: Arc<Bridge>,
+    stop: watch::Sender<bool>,
+    is_ready: watch::Receiver<bool>,
+    task: JoinHandle<End>,
+}
+
+impl Running {
+    /// Waits until the member has a leader and has caught up. A new cluster needs all its founders to be started.
+    ///
+    /// # Errors
+    /// Why the member has ended before that.
+    pub async fn ready(mut self) -> Result<Self, End> {
+        if self.is_ready.wait_for(|ready| *ready).await.is_ok() { Ok(self) } else { Err(self.ended().await) }
+    }
+
+    /// Like [`Self::ready`], for several members of one process.
+    ///
+    /// # Errors
+    /// Why the first of them has ended. The others then stop too.
+    pub async fn all_ready(members: impl IntoIterator<Item = Self>) -> Result<Vec<Self>, End> {
+        try_join_all(members.into_iter().map(Self::ready)).await
+    }
+
+    /// Returns the way to all stores, and to the member itself.
+    pub const fn bridge(&self) -> &Arc<Bridge> {
+        &self.bridge
+    }
+
+    /// Transfers the member's leaderships, makes its writes durable, and waits until it has ended.
+    pub async fn stop(self) -> End {
+        self.stop.send_replace(true);
+        self.ended().await
+    }
+
+    /// Waits until the member ends by itself.
+    pub async fn ended(self) -> End {
+        self.task.await.unwrap_or_else(|error| End::Panicked(error.to_string()))
+    }
+}

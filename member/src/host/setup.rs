@@ -1,0 +1,196 @@
+//! A member before its start: its directory is locked, and its stores and ports are being added.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use triune_storage::{Disk, Identity};
+use triune_transport::{NodeId, Service, ServiceId};
+
+use super::end::End;
+use super::metrics::Metrics;
+use super::port::MemberPort;
+use super::settings::Settings;
+use super::{data_dir, restore};
+use crate::handle::{Bridge, Handle};
+use crate::list::StoreList;
+use crate::store::LeaderState;
+use crate::system::ClientAddrs;
+
+/// A member that is about to start. Add its stores and ports, then call [`Host::start`] or [`Host::run`].
+///
+/// Until the member runs, calls fail with `Refusal::NoLeader`, as they do without a quorum.
+pub struct Host {
+    /// The URLs that the member table lists for this member.
+    pub client_urls: Vec<String>,
+    /// Its other addresses for clients.
+    pub client_addrs: ClientAddrs,
+    pub(super) settings: Settings,
+    pub(super) stores: StoreList,
+    /// Held for its lock.
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) identity: Identity,
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) port: MemberPort,
+    pub(super) metrics: Arc<Metrics>,
+    /// Sending `true` closes the client ports.
+    pub(super) closing: watch::Sender<bool>,
+    pub(super) servers: JoinSet<()>,
+    /// The lock only lets a reference to the host cross threads.
+    pub(super) tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
+    pub(super) services: Vec<(ServiceId, Arc<dyn Service>)>,
+    pub(super) residents: Vec<Box<dyn Resident>>,
+}
+
+impl Host {
+    /// Locks the data directory, and waits up to 15 s if another process still has it.
+    ///
+    /// # Errors
+    /// If the directory is in use, is damaged, or belongs to another member.
+    pub async fn open(settings: Settings) -> Result<Self, End> {
+        Self::open_until(settings, &watch::channel(false).1).await
+    }
+
+    /// Like [`Self::open`], but gives up when `stop` becomes true.
+    ///
+    /// # Errors
+    /// Also [`End::Stopped`].
+    pub async fn open_until(settings: Settings, stop: &watch::Receiver<bool>) -> Result<Self, End> {
+        let disk = data_dir::with_disk_mode(data_dir::lock(&settings.data_dir, stop).await?, &settings);
+        let identity = data_dir::identity(&*disk, &settings)?;
+        let bridge = Arc::new(Bridge::new(settings.limits.clone()));
+        Ok(Self {
+            client_urls: Vec::new(),
+            client_addrs: ClientAddrs::default(),
+            settings,
+            stores: StoreList::default(),
+            disk,
+            identity,
+            port: MemberPort::connect(&bridge),
+            bridge,
+            metrics: Arc::default(),
+            closing: watch::Sender::new(false),
+            servers: JoinSet::new(),
+            tasks: Mutex::default(),
+            services: Vec::new(),
+            residents: Vec::new(),
+        })
+    }
+
+    /// Adds the store `E`, and returns the way to call it. All members of a cluster must add the same stores.
+    ///
+    /// # Panics
+    /// As [`StoreList::with`].
+    pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
+        self.stores = self.stores.clone().with::<E>(settings);
+        Handle::new(Arc::clone(&self.bridge))
+    }
+
+    /// Runs the server of a client port from now on. It should end soon after [`Self::closing`], or it is dropped.
+    pub fn serve(&mut self, server: impl Future<Output = ()> + Send + 'static) {
+        self.servers.spawn(server);
+    }
+
+    /// Runs `task` while the member runs.
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.get_mut().push(Box::pin(task));
+    }
+
+    /// Passes the frames that other members send under `id` to `service`, without the log.
+    pub fn route(&mut self, id: ServiceId, service: Arc<dyn Service>) {
+        self.services.push((id, service));
+    }
+
+    /// Makes the member's start and shutdown wait for `resident`.
+    pub fn add_resident(&mut self, resident: Box<dyn Resident>) {
+        self.residents.push(resident);
+    }
+
+    /// Becomes `true` when the ports must stop accepting connections and finish their requests.
+    pub fn closing(&self) -> watch::Receiver<bool> {
+        self.closing.subscribe()
+    }
+
+    /// Returns the way to all stores, and to the member itself.
+    pub const fn bridge(&self) -> &Arc<Bridge> {
+        &self.bridge
+    }
+
+    /// Returns what the member was opened with.
+    pub const fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the stores that were added so far.
+    pub const fn stores(&self) -> &StoreList {
+        &self.stores
+    }
+
+    /// Returns the disk ID, under which this member votes.
+    pub const fn node(&self) -> NodeId {
+        NodeId(self.identity.disk)
+    }
+
+    /// Returns the figures of its disk.
+    pub const fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    /// Describes the backup, if the directory was restored from one and has not run yet. See [`restore`].
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn restored_from(&self) -> Result<Option<String>, End> {
+        restore::pending(&*self.disk)
+    }
+
+    /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.
+    pub async fn abandon(mut self) {
+        for resident in &mut self.residents {
+            resident.close(None).await;
+        }
+        self.bridge.close();
+        self.servers.shutdown().await;
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host").field("name", &self.settings.name).finish_non_exhaustive()
+    }
+}
+
+/// A part of the process that holds data outside the log, and so takes part in the member's start and shutdown.
+#[async_trait]
+pub trait Resident: Send + Sync {
+    /// Reads what [`Self::close`] has saved. The member starts after this.
+    async fn load(&mut self, disk: Arc<dyn Disk>);
+
+    /// Completes if it has failed, with the reason. The member then stops as after a panic.
+    async fn failure(&self) -> String;
+
+    /// A graceful shutdown has begun.
+    fn begin_stop(&self);
+
+    /// Asked every few milliseconds during that shutdown.
+    async fn departure(&self) -> Departure;
+
+    /// Ends all its work. It gets the disk only if the shutdown is graceful, and must not keep it.
+    async fn close(&mut self, disk: Option<Arc<dyn Disk>>);
+}
+
+/// How far a [`Resident`] is in handing its data to another member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Departure {
+    /// It has nothing more to hand over.
+    #[default]
+    Idle,
+    /// It is copying. The shutdown waits up to five minutes.
+    Busy,
+    /// No member takes the data, so the member stops without transferring its leadership.
+    Stranded,
+}

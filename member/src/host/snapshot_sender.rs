@@ -1,0 +1,102 @@
+//! The snapshot thread: reads the snapshots that this member sends, so that flushes never wait for them.
+//!
+//! A snapshot is a view of the store, encoded as the receiver asks for it. Nothing is written to this member's disk.
+//! An open view keeps the store from reusing space, so one that nobody reads is closed. If its receiver comes back, the
+//! read fails and the protocol asks for a new snapshot.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use triune_consensus::{Index, Position, SnapshotEvent, SnapshotMeta, SnapshotOp};
+use triune_storage::{StateView, StoreError, Table};
+use triune_transport::GroupId;
+
+use super::metrics::Metrics;
+use crate::api::Request;
+use crate::format::transfer::Outgoing;
+
+pub(super) enum Job {
+    Take {
+        view: Result<Box<dyn StateView>, StoreError>,
+        at_least: Index,
+    },
+    /// A read or a drop.
+    Use(SnapshotOp),
+}
+
+pub(super) struct SnapshotSender {
+    /// Each with the time of its last use.
+    open: BTreeMap<(GroupId, Position), (Outgoing, Instant)>,
+    tables: BTreeSet<Table>,
+    metrics: Arc<Metrics>,
+}
+
+impl SnapshotSender {
+    pub(super) const fn new(tables: BTreeSet<Table>, metrics: Arc<Metrics>) -> Self {
+        Self { open: BTreeMap::new(), tables, metrics }
+    }
+
+    /// Works until `jobs` is closed or `answer` returns false.
+    pub(super) fn run(mut self, jobs: &Receiver<(GroupId, Job)>, answer: impl Fn(Request) -> bool) {
+        loop {
+            // After a slow job, a snapshot may seem idle only because its next read is waiting.
+            let job = jobs.try_recv().or_else(|_| {
+                self.close_idle(Instant::now());
+                jobs.recv_timeout(IDLE_MAX / 2)
+            });
+            match job {
+                Ok((group, job)) => {
+                    let event = self.execute(group, job);
+                    if event.is_some_and(|event| !answer(Request::Snapshot { group, event, state: None })) {
+                        return;
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+        }
+    }
+
+    pub(super) fn execute(&mut self, group: GroupId, job: Job) -> Option<SnapshotEvent> {
+        match job {
+            Job::Take { view, at_least } => {
+                let taken = self.take(group, view, at_least);
+                let taken = taken.inspect_err(|error| tracing::warn!(%group, %error, "cannot take a snapshot"));
+                Some(SnapshotEvent::Taken(taken.ok()))
+            }
+            Job::Use(SnapshotOp::Read { req, position, offset, len_max }) => {
+                let data = self.open.get_mut(&(group, position)).and_then(|(stream, used_at)| {
+                    let read = stream.read(offset, len_max);
+                    *used_at = Instant::now();
+                    read.inspect_err(|error| tracing::warn!(%group, %error, "cannot read a snapshot")).ok()
+                });
+                Some(SnapshotEvent::Chunk { req, offset, data })
+            }
+            Job::Use(SnapshotOp::Drop { position }) => self.open.remove(&(group, position)).and(None),
+            Job::Use(_) => None,
+        }
+    }
+
+    pub(super) fn close_idle(&mut self, now: Instant) {
+        self.open.retain(|_, (_, used_at)| now.duration_since(*used_at) < IDLE_MAX);
+    }
+
+    fn take(
+        &mut self,
+        group: GroupId,
+        view: Result<Box<dyn StateView>, StoreError>,
+        at_least: Index,
+    ) -> anyhow::Result<SnapshotMeta> {
+        let began = Instant::now();
+        let stream = Outgoing::new(view?, self.tables.clone())?;
+        let meta = stream.meta().clone();
+        anyhow::ensure!(meta.mark.position.index >= at_least, "the store is behind the start of the log");
+        self.open.insert((group, meta.mark.position), (stream, Instant::now()));
+        self.metrics.snapshot.observe(began.elapsed().as_secs_f64());
+        Ok(meta)
+    }
+}
+
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(20);

@@ -1,0 +1,135 @@
+//! The state files of all groups, as the store thread uses them, and their replacement by a snapshot.
+
+use std::sync::Arc;
+
+use triune_storage::{Disk, DiskError, RedbConfig, RedbStore, StateFile, StoreError, layout};
+use triune_transport::GroupId;
+
+use super::group_stores::{GroupStore, GroupStores};
+use crate::api::{FIRST_GROUP, Flush, StoreFile};
+use crate::error::StateError;
+use crate::format::shared;
+use crate::format::transfer::StorePair;
+use crate::list::StoreList;
+
+/// The open state files of a member, and the disk they are on.
+#[derive(Debug)]
+pub struct StateFiles {
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) stores: StoreList,
+    /// The state file of group 0, and the store file that has its rows.
+    first: Arc<dyn StateFile>,
+    pub(super) first_rows: Arc<RedbStore>,
+    /// A cluster of one group has no such file.
+    shared: Option<GroupStores>,
+}
+
+/// A state file that is being filled to replace a group's. A group has at most one.
+pub(super) enum Successor {
+    First(Arc<dyn StateFile>),
+    Shared(GroupId, GroupStore),
+}
+
+impl StateFiles {
+    /// Opens or creates the files of `groups` groups in a locked data directory.
+    ///
+    /// # Errors
+    /// If the disk fails, or a file is damaged.
+    pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
+        disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
+        let first_rows = open_rows(disk, &layout::group_state(FIRST_GROUP.0))?;
+        let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
+        let mut files = Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None };
+        if groups > 1 {
+            let rows = open_rows(disk, layout::SHARED_STATE)?;
+            shared::upgrade(&rows)?;
+            files.shared = Some(GroupStores::open(disk, stores, rows, groups)?);
+        }
+        Ok(files)
+    }
+
+    /// Lists the files in the order of their groups.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
+        [&self.first].into_iter().chain(self.shared.iter().flat_map(GroupStores::iter))
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> &Arc<dyn StateFile> {
+        if group == FIRST_GROUP { &self.first } else { &self.shared().get(group).file }
+    }
+
+    /// Takes one step in the first group that has unused space, and returns whether there was one.
+    pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
+        self.iter().try_fold(false, |stepped, file| Ok(stepped || file.reclaim()?))
+    }
+
+    pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
+        match flush.file {
+            StoreFile::First => flush.batches.iter().try_for_each(|(_, batch)| self.first.commit(batch.clone())),
+            StoreFile::Shared => self.shared().commit(&flush.batches),
+        }
+    }
+
+    /// Returns a blank file. Pass it to [`Self::replace`] or to [`Self::abandon`].
+    pub(super) fn successor(&self, group: GroupId) -> Result<Successor, StoreError> {
+        if group != FIRST_GROUP {
+            return Ok(Successor::Shared(group, self.shared().successor(group)?));
+        }
+        self.remove_successor_file()?;
+        Ok(Successor::First(self.first.successor(open_rows(&self.disk, &layout::group_successor(group.0))?)?))
+    }
+
+    pub(super) fn pair<'a>(&'a self, successor: &'a Successor) -> StorePair<'a> {
+        match successor {
+            Successor::First(successor) => StorePair { old: &*self.first, successor: &**successor },
+            Successor::Shared(group, next) => StorePair { old: &**self.get(*group), successor: &*next.file },
+        }
+    }
+
+    /// Replaces a group's rows atomically, and removes the chunks that only the old ones list.
+    pub(super) fn replace(&mut self, successor: Successor) -> Result<(), StoreError> {
+        match successor {
+            Successor::First(successor) => drop(successor),
+            Successor::Shared(group, successor) => {
+                return self.shared.as_mut().expect("the successor came from there").replace(group, successor);
+            }
+        }
+        // If a later step fails, it is unknown which store a restart finds. The next flush then stops the member.
+        self.first.poison();
+        let path = layout::group_state(FIRST_GROUP.0);
+        self.disk.rename(&layout::group_successor(FIRST_GROUP.0), &path)?;
+        self.disk.sync_dir(&layout::group_dir(FIRST_GROUP.0))?;
+        let rows = open_rows(&self.disk, &path)?;
+        self.first = self.stores.open_file(FIRST_GROUP, rows.clone(), &self.disk)?;
+        self.first_rows = rows;
+        Ok(())
+    }
+
+    /// Frees the successor's disk space.
+    pub(super) fn abandon(&self, successor: Successor) {
+        let freed = match successor {
+            Successor::First(successor) => {
+                drop(successor);
+                self.remove_successor_file().and_then(|()| self.first.clean_up())
+            }
+            Successor::Shared(group, successor) => self.shared().abandon(group, &successor),
+        };
+        if let Err(error) = freed {
+            tracing::warn!(%error, "cannot remove the files of an unfinished snapshot; the next start does it");
+        }
+    }
+
+    pub(super) fn remove_successor_file(&self) -> Result<(), StoreError> {
+        match self.disk.remove(&layout::group_successor(FIRST_GROUP.0)) {
+            Ok(()) | Err(DiskError::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn shared(&self) -> &GroupStores {
+        self.shared.as_ref().expect("a member with several groups has the shared file")
+    }
+}
+
+pub(super) fn open_rows(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
+    Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
+}

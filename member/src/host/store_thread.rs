@@ -1,0 +1,349 @@
+//! The store thread: commits flushes and installs snapshots, off the member's thread.
+//!
+//! One thread does both, in order, so an install never meets a flush of the state that it replaces. For a snapshot to
+//! send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that view.
+//!
+//! ```text
+//! groups/<id>/state              the store
+//! groups/<id>/state.new          a snapshot that is being received; renamed over `state` when whole
+//! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
+//! groups/light                   the store of the groups beside 0
+//! ```
+//! Between jobs it also returns unused space to the disk.
+//!
+//! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
+//! 2. A partial snapshot does not survive a start: it can be asked for again.
+//! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
+use triune_storage::{DiskError, StoreError, layout};
+use triune_transport::GroupId;
+
+use super::defrag::{Caller, Defragmenter};
+use super::metrics::Metrics;
+use super::snapshot_receiver::SnapshotReceiver;
+use super::snapshot_sender::{self, SnapshotSender};
+use super::state_files::StateFiles;
+use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
+use crate::handle::{FileJob, FileJobs, Port, View};
+use crate::list::StoredState;
+
+/// Jobs that may wait before snapshot chunks are dropped; a sender's window is far smaller.
+const JOBS_MAX: usize = 4_096;
+/// The same for the stores' own work. It is lower, so that it cannot displace snapshot chunks.
+const WORK_JOBS_MAX: usize = 256;
+/// How often stalled and paused snapshots are looked at.
+const TICK: Duration = Duration::from_millis(200);
+
+#[derive(Debug)]
+pub(super) enum Job {
+    Flush(Flush),
+    /// Do something with snapshots.
+    Snapshot {
+        group: GroupId,
+        op: SnapshotOp,
+    },
+    /// Defragment the store of group 0.
+    Defragment(Caller),
+    Files(FileJob),
+}
+
+/// The thread, and the way to it.
+#[derive(Debug)]
+pub(super) struct StoreThread {
+    jobs: Option<Arc<Jobs>>,
+    abandon: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+/// The way to the thread. It ends when the last of them is dropped.
+#[derive(Clone, Debug)]
+pub(super) struct Jobs {
+    jobs: Sender<Job>,
+    sender: Sender<(GroupId, snapshot_sender::Job)>,
+    waiting: Arc<AtomicUsize>,
+}
+
+impl Jobs {
+    /// Queues a job; never waits. When the disk stands still and too many wait, chunks of snapshots and the
+    /// stores' own work are dropped: they are asked for again, like a lost message. A flush, an install, a snapshot to take are
+    /// asked for once at a time and never dropped.
+    pub(super) fn push(&self, job: Job) {
+        if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
+            let _ended = self.sender.send((group, snapshot_sender::Job::Use(op)));
+            return;
+        }
+        if matches!(job, Job::Files(FileJob::Run(_))) && self.waiting.load(Ordering::Relaxed) >= WORK_JOBS_MAX {
+            return tracing::debug!("store thread is behind, a store's own work is dropped");
+        }
+        let again = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
+        if again && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
+            return tracing::warn!("store thread is behind, a snapshot chunk is dropped");
+        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _ended = self.jobs.send(job);
+    }
+}
+
+impl StoreThread {
+    /// Starts the thread. Its answers go to `port`.
+    ///
+    /// # Errors
+    /// When the thread cannot be spawned, or the disk fails.
+    pub(super) fn spawn(
+        name: &str,
+        files: StateFiles,
+        port: Arc<dyn Port>,
+        metrics: Arc<Metrics>,
+    ) -> anyhow::Result<Self> {
+        metrics.store_bytes.store(files.first_rows.bytes()?, Ordering::Relaxed);
+        files.remove_successor_file()?;
+        // Earlier versions received snapshots there.
+        files.disk.remove_dir_all(&format!("{}/snap", layout::group_dir(FIRST_GROUP.0)))?;
+        let (jobs, inbox) = channel();
+        let waiting = Arc::new(AtomicUsize::new(0));
+        let abandon = Arc::new(AtomicBool::new(false));
+        let (sender, sender_inbox) = channel();
+        let (snapshots, answers) =
+            (SnapshotSender::new(files.stores.state_tables(), Arc::clone(&metrics)), Arc::clone(&port));
+        let send = move || snapshots.run(&sender_inbox, |answer| answers.request_wait(answer).is_ok());
+        let worker = Worker {
+            files,
+            sender: sender.clone(),
+            receiver: SnapshotReceiver::default(),
+            defragmenter: Defragmenter::default(),
+            flush_errors: [None, None],
+            metrics,
+            port: Arc::clone(&port),
+            abandon: Arc::clone(&abandon),
+            waiting: Arc::clone(&waiting),
+        };
+        let threads = vec![
+            spawn_thread(format!("{name}-snapshot"), Arc::clone(&port), send)?,
+            spawn_thread(format!("{name}-store"), port, move || worker.run(&inbox))?,
+        ];
+        Ok(Self { jobs: Some(Arc::new(Jobs { jobs, sender, waiting })), abandon, threads })
+    }
+
+    /// The way to it.
+    ///
+    /// # Panics
+    /// After [`StoreThread::stop`].
+    pub(super) fn jobs(&self) -> Jobs {
+        self.jobs.as_deref().cloned().expect("it was not stopped")
+    }
+
+    /// Unlike [`Jobs`], the result does not keep the thread running.
+    pub(super) fn file_jobs(&self) -> FileJobs {
+        let jobs = self.jobs.as_ref().map(Arc::downgrade).unwrap_or_default();
+        Box::new(move |job| _ = jobs.upgrade().inspect(|jobs| jobs.push(Job::Files(job))))
+    }
+
+    /// Lets it finish what was asked, or (not in good `order`) only what it is at, and waits for it. All other ways to
+    /// it must be dropped before.
+    pub(super) fn stop(&mut self, order: bool) {
+        self.jobs = None;
+        self.abandon.store(!order, Ordering::Release);
+        for thread in self.threads.drain(..) {
+            if thread.join().is_err() {
+                tracing::error!("the store thread panicked");
+            }
+        }
+    }
+}
+
+/// A panic in `work` stops the member.
+fn spawn_thread(
+    name: String,
+    port: Arc<dyn Port>,
+    work: impl FnOnce() + Send + 'static,
+) -> std::io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name).spawn(move || {
+        if catch_unwind(AssertUnwindSafe(work)).is_err() {
+            let _ended = port.request_wait(Request::StoreFailed { group: FIRST_GROUP, corrupt: false });
+        }
+    })
+}
+
+struct Worker {
+    files: StateFiles,
+    sender: Sender<(GroupId, snapshot_sender::Job)>,
+    receiver: SnapshotReceiver,
+    defragmenter: Defragmenter,
+    /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
+    /// consistent state.
+    flush_errors: [Option<StoreError>; 2],
+    metrics: Arc<Metrics>,
+    port: Arc<dyn Port>,
+    abandon: Arc<AtomicBool>,
+    waiting: Arc<AtomicUsize>,
+}
+
+impl Worker {
+    fn run(mut self, jobs: &Receiver<Job>) {
+        let (mut tick_at, mut reclaiming) = (Instant::now(), false);
+        loop {
+            // The steps of background work alternate with the jobs.
+            let is_busy = reclaiming || self.defragmenter.is_running();
+            let job = jobs.recv_timeout(if is_busy {
+                Duration::ZERO
+            } else {
+                tick_at.saturating_duration_since(Instant::now())
+            });
+            if self.abandon.load(Ordering::Acquire) {
+                return;
+            }
+            match job {
+                Ok(job) => {
+                    self.waiting.fetch_sub(1, Ordering::Relaxed);
+                    let answer = self.execute(job);
+                    self.publish_size();
+                    if let Some(answer) = answer {
+                        self.answer(answer);
+                    }
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if Instant::now() >= tick_at {
+                self.tick();
+                tick_at = Instant::now() + TICK;
+            }
+            // A failed commit also poisons the store, so the next flush stops the member.
+            let reclaimed = self.files.reclaim();
+            reclaiming = reclaimed
+                .inspect_err(|error| tracing::warn!(%error, "cannot return unused space to the disk"))
+                == Ok(true);
+            if self.defragmenter.is_running() {
+                self.defragmenter.step(&self.metrics.defragmentation);
+                self.publish_size();
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        self.receiver.discard_stalled(&self.files, Instant::now());
+        self.metrics.snapshot_lacks_space.store(self.receiver.lacks_space(Instant::now()), Ordering::Relaxed);
+        for (group, event) in self.receiver.end_pauses(Instant::now()) {
+            self.answer(Request::Snapshot { group, event, state: None });
+        }
+    }
+
+    fn execute(&mut self, job: Job) -> Option<Request> {
+        match job {
+            Job::Flush(flush) => Some(match self.commit(&flush) {
+                Ok(()) => Request::Flushed(flush.file),
+                Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused(flush),
+                Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
+            }),
+            Job::Snapshot { group, op } => self.snapshot(group, op),
+            Job::Files(FileJob::View(count, sender)) => {
+                let views = || self.files.iter().take(count).map(|file| file.pinned_view()).collect();
+                let groups = self.flush_errors.iter().take(count).flatten().next().cloned().map_or_else(views, Err);
+                let disk = Arc::clone(&self.files.disk);
+                let _cancelled = sender.send(groups.map(|groups| View { groups, disk }));
+                None
+            }
+            Job::Files(FileJob::Run(work)) => {
+                work(&self.files.iter().map(Arc::as_ref).collect::<Vec<_>>());
+                None
+            }
+            Job::Defragment(caller) => {
+                self.defragmenter.request(caller, &self.files.first_rows, &self.files.disk);
+                None
+            }
+        }
+    }
+
+    fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
+        let (began, [first, shared]) = (Instant::now(), &mut self.flush_errors);
+        let last_error = if flush.file == StoreFile::First { first } else { shared };
+        let result = match self.files.commit(flush) {
+            // A refused flush can stop writes, so the copy gives up its space first.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
+                self.defragmenter.fail("the disk has no room for both the copy and new writes");
+                self.files.commit(flush)
+            }
+            // So do the snapshots that are arriving.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.receiver.discard_all(&self.files) => {
+                self.files.commit(flush)
+            }
+            // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
+            Err(StoreError::Disk(DiskError::NoSpace { .. })) if last_error.is_none() => self.files.commit(flush),
+            result => result,
+        };
+        *last_error = result.clone().err();
+        result?;
+        self.metrics.store_commit.observe(began.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
+        let job = match op {
+            SnapshotOp::Write { meta, offset, data } => {
+                let event = self.receiver.write(&self.files, group, meta, (offset, &data))?;
+                return Some(Request::Snapshot { group, event, state: None });
+            }
+            SnapshotOp::Install { meta } => return Some(self.install(group, meta)),
+            SnapshotOp::Take { at_least } => {
+                snapshot_sender::Job::Take { view: self.files.get(group).pinned_view(), at_least }
+            }
+            SnapshotOp::Drop { position } => {
+                self.receiver.discard(&self.files, group, position);
+                snapshot_sender::Job::Use(op)
+            }
+            _ => return None,
+        };
+        let _ended = self.sender.send((group, job));
+        None
+    }
+
+    fn install(&mut self, group: GroupId, meta: SnapshotMeta) -> Request {
+        if group == FIRST_GROUP {
+            self.defragmenter.fail("the store is being replaced by a snapshot from the leader");
+        }
+        let event = match self.receiver.install(&mut self.files, group, meta) {
+            Ok(event @ SnapshotEvent::Installed(_)) => event,
+            Ok(event) => return Request::Snapshot { group, event, state: None },
+            Err(error) => {
+                tracing::error!(%group, %error, "cannot install a snapshot, because the stored records are damaged");
+                return Request::StoreFailed { group, corrupt: true };
+            }
+        };
+        match StoredState::read(&self.files.stores, group, self.files.get(group).clone()) {
+            Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
+            Err(error) => {
+                tracing::error!(%group, %error, "an installed snapshot cannot be read");
+                Request::StoreFailed { group, corrupt: true }
+            }
+        }
+    }
+
+    fn publish_size(&self) {
+        if let Ok(bytes) = self.files.first_rows.bytes() {
+            self.metrics.store_bytes.store(bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Answers must arrive: a full inbox is waited for, an ended member is not.
+    fn answer(&self, answer: Request) {
+        if self.port.request_wait(answer).is_err() {
+            tracing::debug!("the member ended before an answer of the store thread");
+        }
+    }
+}
+
+fn failed(group: GroupId, error: &StoreError) -> Request {
+    tracing::error!(%group, %error, "flush failed");
+    Request::StoreFailed { group, corrupt: matches!(error, StoreError::Corrupt { .. }) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,265 @@
+//! Snapshots between two stores on disks in memory.
+
+use bytes::Bytes;
+use triune_consensus::{FetchId, Index};
+use triune_mq::SegmentStore;
+use triune_mq::tables::{RECORDS, SEGMENTS, TOPICS};
+use triune_storage::{Disk, MemDisk, OrderedStore, StateFile, StoreBatch, Table};
+
+use super::*;
+use crate::format::mark::Mark;
+use crate::host::group_stores::GroupStores;
+use crate::host::snapshot_receiver::{COMMIT_BYTES, PAUSE, STALL_MAX};
+use crate::host::snapshot_sender::IDLE_MAX;
+use crate::host::state_files::open_rows;
+use crate::list::StoreList;
+use crate::store::{
+    Body, CommandError, Context, Deferrable, Engine, LeaderState, Operation, Origin, Outcome, Payload, Setup,
+    StateError, Step, Ticket, Weight,
+};
+
+/// A store that does nothing but give its groups the queue's kind of state file.
+#[derive(Clone, Debug, PartialEq)]
+struct Chunks;
+
+impl Operation for Chunks {
+    const NUMBERS: std::ops::RangeInclusive<u32> = 1_000..=1_000;
+
+    fn encode(self, _: &mut Body) {}
+
+    fn decode(_: u32, _: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        Ok(Self)
+    }
+
+    fn weight(&self) -> Weight {
+        Weight::Neutral
+    }
+}
+
+impl Engine for Chunks {
+    type Op = Self;
+    type Query = ();
+    type Answer = ();
+    type Input = ();
+    type Event = ();
+    type Settings = ();
+    type Stored = ();
+
+    const TABLES: &'static [Table] = &[RECORDS, TOPICS];
+    const FILE_TABLES: &'static [Table] = &[SEGMENTS];
+
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        let dir = if group == FIRST_GROUP { "mq".into() } else { format!("mq/{}", group.0) };
+        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
+    }
+
+    fn load(_: &Arc<dyn OrderedStore>) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn new((): (), (): &(), _: &Setup) -> Self {
+        Self
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, (): ()) {}
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Self, _: bool) -> Outcome<()> {
+        Ok(Step::Done(()))
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, (): ()) -> Deferrable<()> {
+        Ok(Some(()))
+    }
+
+    fn take_rows(&mut self, _: Index, _: &mut StoreBatch) {}
+
+    fn digest(&self) -> u64 {
+        0
+    }
+}
+
+impl LeaderState for Chunks {
+    type Request = ();
+    type Response = ();
+}
+
+fn list() -> StoreList {
+    StoreList::default().with::<Chunks>(())
+}
+
+fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
+    (RECORDS, Bytes::copy_from_slice(&topic.to_be_bytes()), (bytes > 0).then(|| vec![7; bytes].into()))
+}
+
+fn stores(topics: u64, bytes: usize) -> (StateFiles, MemDisk) {
+    let memory = MemDisk::new();
+    let disk: Arc<dyn Disk> = Arc::new(memory.clone());
+    let files = StateFiles::open(&disk, &list(), 1).unwrap();
+    let ops = (0..topics).map(|topic| chunk(topic, bytes)).chain([Mark::default().row()]).collect();
+    files.get(FIRST_GROUP).commit(StoreBatch { ops }).unwrap();
+    (files, memory)
+}
+
+fn take(stores: &StateFiles) -> (SnapshotSender, SnapshotMeta) {
+    let mut sender = SnapshotSender::new(list().state_tables(), Arc::default());
+    let job = snapshot_sender::Job::Take { view: stores.get(FIRST_GROUP).pinned_view(), at_least: Index::ZERO };
+    let Some(SnapshotEvent::Taken(Some(meta))) = sender.execute(FIRST_GROUP, job) else { panic!("no snapshot") };
+    (sender, meta)
+}
+
+fn read_all(sender: &mut SnapshotSender, meta: &SnapshotMeta) -> Option<Vec<u8>> {
+    let mut all = Vec::new();
+    while (all.len() as u64) < meta.bytes {
+        let (position, offset) = (meta.mark.position, all.len() as u64);
+        let job = snapshot_sender::Job::Use(SnapshotOp::Read { req: FetchId(0), position, offset, len_max: 1 << 20 });
+        let SnapshotEvent::Chunk { data, .. } = sender.execute(FIRST_GROUP, job)? else { return None };
+        all.extend_from_slice(&data.filter(|data| !data.is_empty())?);
+    }
+    Some(all)
+}
+
+fn install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> bool {
+    matches!(try_install(stores, meta, bytes), Ok(SnapshotEvent::Installed(_)))
+}
+
+fn try_install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> Result<SnapshotEvent, StoreError> {
+    let mut receiver = SnapshotReceiver::default();
+    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        receiver.write(stores, FIRST_GROUP, meta.clone(), (offset, piece));
+    }
+    receiver.install(stores, FIRST_GROUP, meta)
+}
+
+fn flush(stores: &StateFiles, row: (Table, Bytes, Option<Bytes>)) {
+    stores
+        .commit(&Flush { file: StoreFile::First, batches: vec![(FIRST_GROUP, StoreBatch { ops: vec![row] })] })
+        .unwrap();
+}
+
+fn sizes(stores: &StateFiles) -> [usize; 3] {
+    [0_u64, 1, 2]
+        .map(|topic| stores.get(FIRST_GROUP).get(RECORDS, &topic.to_be_bytes()).unwrap().unwrap_or_default().len())
+}
+
+#[test]
+fn a_snapshot_needs_no_disk_space_and_outlives_later_flushes() {
+    let ((leader, disk), (mut follower, _)) = (stores(2, 1000), stores(3, 5));
+    disk.set_capacity(Some(disk.used()));
+    let (mut sender, meta) = take(&leader);
+    disk.set_capacity(None);
+    flush(&leader, chunk(0, 0));
+    flush(&leader, chunk(2, 9));
+    let bytes = read_all(&mut sender, &meta).unwrap();
+    assert!(install(&mut follower, meta, &bytes));
+    assert_eq!(sizes(&follower), [1000, 1000, 0]);
+    flush(&follower, chunk(2, 9));
+    assert_eq!((sizes(&follower), follower.disk.list(layout::MQ).unwrap().len()), ([1000, 1000, 9], 3));
+}
+
+#[test]
+fn taking_a_snapshot_reads_no_records() {
+    let (leader, disk) = stores(1, 1000);
+    assert!(disk.flip("mq/000000-0000000000.log", 3, 1));
+    let (mut sender, meta) = take(&leader);
+    assert_eq!(read_all(&mut sender, &meta), None);
+}
+
+#[test]
+fn a_snapshot_that_nobody_reads_releases_its_files() {
+    let (leader, disk) = stores(1, 1000);
+    let (mut sender, meta) = take(&leader);
+    flush(&leader, chunk(0, 0));
+    assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
+    sender.close_idle(Instant::now() + IDLE_MAX);
+    assert_eq!((disk.list(layout::MQ).unwrap().len(), read_all(&mut sender, &meta)), (0, None));
+}
+
+#[test]
+fn a_failed_import_leaves_the_old_store_and_no_other_files() {
+    let ((leader, _), (mut follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (mut bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    *bytes.last_mut().unwrap() ^= 1;
+    assert!(!install(&mut follower, meta, &bytes));
+    assert_eq!(disk.used(), used);
+    flush(&follower, chunk(1, 9));
+    assert_eq!(sizes(&follower), [5, 9, 0]);
+}
+
+#[test]
+fn a_snapshot_does_not_keep_a_file_that_is_gone() {
+    let ((leader, _), (mut follower, disk)) = (stores(1, 1000), stores(1, 1000));
+    let (mut sender, meta) = take(&leader);
+    let bytes = read_all(&mut sender, &meta).unwrap();
+    disk.remove("mq/000000-0000000000.log").unwrap();
+    assert!(matches!(try_install(&mut follower, meta, &bytes), Err(StoreError::Corrupt { .. })));
+}
+
+#[test]
+fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
+    let ((leader, _), (follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    let (mut receiver, position) = (SnapshotReceiver::default(), meta.mark.position);
+    let begin = |receiver: &mut SnapshotReceiver| {
+        let event = receiver.write(&follower, FIRST_GROUP, meta.clone(), (0, &bytes[..bytes.len() - 1]));
+        matches!(event, Some(SnapshotEvent::Written { .. })) && disk.used() >= used + COMMIT_BYTES
+    };
+    assert!(begin(&mut receiver));
+    receiver.write(&follower, FIRST_GROUP, SnapshotMeta { crc: !meta.crc, ..meta.clone() }, (0, &bytes[..1]));
+    assert_eq!(disk.list(layout::MQ).unwrap().len(), 1);
+    assert!(begin(&mut receiver));
+    receiver.discard(&follower, FIRST_GROUP, position);
+    assert_eq!(disk.used(), used);
+    assert!(begin(&mut receiver));
+    receiver.discard_stalled(&follower, Instant::now() + STALL_MAX);
+    assert_eq!(disk.used(), used);
+    assert!(begin(&mut receiver));
+    assert!(receiver.discard_all(&follower) && !receiver.discard_all(&follower));
+    assert_eq!(disk.used(), used);
+    disk.set_capacity(Some(used + COMMIT_BYTES));
+    assert!(!begin(&mut receiver));
+    assert_eq!(disk.used(), used);
+    flush(&follower, chunk(1, 9));
+    assert_eq!(sizes(&follower), [5, 9, 0]);
+}
+
+#[test]
+fn a_snapshot_that_does_not_fit_stops_at_its_list_and_fails_after_a_pause() {
+    let ((leader, _), (mut follower, disk)) = (stores(3, COMMIT_BYTES as usize), stores(1, 5));
+    let (mut sender, meta) = take(&leader);
+    let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
+    let (mut receiver, began) = (SnapshotReceiver::default(), Instant::now());
+    disk.set_capacity(Some(used + 2 * COMMIT_BYTES));
+    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        assert!(receiver.write(&follower, FIRST_GROUP, meta.clone(), (offset, piece)).is_none());
+    }
+    assert!(receiver.end_pauses(began).is_empty());
+    assert!(matches!(receiver.end_pauses(Instant::now() + PAUSE)[..], [(FIRST_GROUP, SnapshotEvent::Failed { .. })]));
+    disk.set_capacity(None);
+    assert!(install(&mut follower, meta, &bytes));
+}
+
+#[test]
+fn another_group_has_its_own_segments_through_imports_and_restarts() {
+    let (StateFiles { disk, .. }, _) = stores(1, 5);
+    let file = open_rows(&disk, layout::SHARED_STATE).unwrap();
+    let mut groups = GroupStores::open(&disk, &list(), file.clone(), 3).unwrap();
+    let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
+    groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();
+    for bytes in [11, 12] {
+        let next = groups.successor(GroupId(1)).unwrap();
+        next.file.commit(batch(bytes)).unwrap();
+        groups.replace(GroupId(1), next).unwrap();
+    }
+    let interrupted = groups.successor(GroupId(2)).unwrap();
+    interrupted.file.commit(batch(21)).unwrap();
+    groups.abandon(GroupId(2), &interrupted).unwrap();
+    assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
+    let groups = GroupStores::open(&disk, &list(), file, 3).unwrap();
+    assert!(groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
+}

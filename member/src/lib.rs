@@ -1,0 +1,58 @@
+//! A member of a cluster: it replicates the stores that you give it, and knows none of them.
+//!
+//! A store says how an operation changes its state. The member does the rest: it forms the cluster, sends each write to
+//! the leader and applies it exactly once, serves linearizable reads, writes the state to disk, brings lagging members
+//! up to date, changes the membership, and keeps users and their rights.
+//!
+//! ```text
+//! your code ─ Handle, Bridge ─▶ Member ◀─ host: data directory, log, state files, transport
+//!                                 │
+//!                      groups, each with your stores
+//! ```
+//! | to | read |
+//! |---|---|
+//! | write a store | [`store`], and `examples/counter.rs` |
+//! | run a member | [`host`] |
+//! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
+//! | simulate it | [`Member`], which has no thread, socket, file or clock |
+//!
+//! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
+
+mod accounts;
+pub mod api;
+mod error;
+pub mod format;
+pub mod formation;
+#[doc(hidden)]
+pub mod fuzz;
+mod handle;
+pub mod host;
+mod ids;
+pub mod limits;
+mod list;
+mod machine;
+mod protocols;
+mod replica;
+mod rng;
+pub mod sizes;
+mod status;
+pub mod store;
+pub mod system;
+mod time;
+pub mod users;
+mod value;
+
+pub use triune_storage as storage;
+pub use triune_transport as transport;
+
+pub use handle::{
+    Bridge, CallError, ClientStream, Gauges, Handle, Observer, Port, PortError, Presence, Topology, View, clock,
+};
+pub use list::{StoreList, StoredState};
+pub use machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
+pub use protocols::{ProtocolKind, Protocols};
+pub use replica::Replica;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -1,0 +1,164 @@
+//! The limits that all clients share, and how much of each is in use.
+//!
+//! Each crate declares its limits with [`limits!`](crate::limits!). A row gives a limit its setting, its metrics and
+//! its warning. `docs/limits.md` says what a client sees at each.
+//!
+//! 1. A limit with a number decides the result of entries, so it is *replicated*: the leader of each group logs its own
+//!    value, and stores see only the logged one. The number is never reused.
+//! 2. A replicated limit that was never logged has its default. So that default is part of the log's format.
+//! 3. The other limits are local to a member.
+
+use std::collections::BTreeMap;
+
+/// Declares a constant for each row, and the list `ALL` of them.
+///
+/// A row is `NAME [number] "setting" "flag" default unit, "help";`. The number and the unit may be left out.
+#[macro_export]
+macro_rules! limits {
+    ($($name:ident [$($number:literal)?] $setting:literal $flag:literal $default:literal $($unit:ident)?, $help:literal;)*) => {
+        $(
+            #[doc = $help]
+            pub const $name: $crate::limits::Limit = $crate::limits::Limit {
+                number: $crate::limits!(@number $($number)?),
+                setting: $setting,
+                flag: $flag,
+                default: $default $(* $crate::limits!(@bytes $unit))?,
+                default_text: concat!($default $(, stringify!($unit))?),
+                help: $help,
+            };
+        )*
+
+        /// Every limit of this module, in the order of `--help`.
+        pub const ALL: &[$crate::limits::Limit] = &[$($name,)*];
+    };
+    (@number) => { None };
+    (@number $number:literal) => { Some($number) };
+    (@bytes KiB) => { (1 << 10) };
+    (@bytes MiB) => { (1 << 20) };
+    (@bytes GiB) => { (1 << 30) };
+}
+
+// The member's own numbers are 1 to 9.
+limits! {
+    WAITING_REQUESTS [] "node.waiting_requests_max" "waiting-requests-max" 20_000,
+        "Maximum number of requests of all stores that wait for a leader or a quorum";
+    WAITING_BYTES [] "node.waiting_bytes_max" "waiting-bytes-max" 64 MiB,
+        "Maximum size of the writes of all stores that wait; one write may take half";
+    AUTH_RECORDS [1] "auth.records_max" "auth-records-max" 10_000, "Maximum number of users, and of roles";
+}
+
+/// A limit that all clients share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limit {
+    /// Names a replicated limit in the log. No two limits of a member may have the same; those from 1,000 on are free.
+    pub number: Option<u32>,
+    /// Its name in a configuration file and in metrics. A name that contains `bytes` takes a size.
+    pub setting: &'static str,
+    /// Its name on a command line, without dashes in front.
+    pub flag: &'static str,
+    /// A count, or a size in bytes.
+    pub default: u64,
+    /// The default as a person would write it.
+    pub default_text: &'static str,
+    /// One sentence, without a full stop.
+    pub help: &'static str,
+}
+
+/// A value for each [`Limit`]: the default, unless another was set.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LimitValues {
+    replicated: LoggedLimits,
+    local: BTreeMap<&'static str, u64>,
+}
+
+impl LimitValues {
+    /// Returns a count, or a size in bytes.
+    pub fn get(&self, limit: Limit) -> u64 {
+        let value = limit.number.map_or_else(|| self.local.get(limit.setting), |n| self.replicated.values.get(&n));
+        value.copied().unwrap_or(limit.default)
+    }
+
+    /// Like [`get`](Self::get), for comparison with a length.
+    pub fn len(&self, limit: Limit) -> usize {
+        self.get(limit).try_into().unwrap_or(usize::MAX)
+    }
+
+    /// Replaces one value.
+    pub fn set(&mut self, limit: Limit, value: u64) {
+        match limit.number {
+            // A default is never logged, so members that differ only in how they spell it agree.
+            Some(number) if value == limit.default => self.replicated.values.remove(&number),
+            Some(number) => self.replicated.values.insert(number, value),
+            None => self.local.insert(limit.setting, value),
+        };
+    }
+
+    pub(crate) const fn replicated(&self) -> &LoggedLimits {
+        &self.replicated
+    }
+}
+
+/// The replicated limits that differ from their defaults, by number.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct LoggedLimits {
+    #[prost(btree_map = "uint32, uint64", tag = "1")]
+    values: BTreeMap<u32, u64>,
+}
+
+impl LoggedLimits {
+    /// Returns these values, and the defaults of all other limits.
+    pub(crate) fn values(&self) -> LimitValues {
+        LimitValues { replicated: self.clone(), local: BTreeMap::new() }
+    }
+}
+
+/// How much of each limit is in use, by the name of its setting.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage(BTreeMap<&'static str, Level>);
+
+/// The use of one limit, in its own unit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Level {
+    /// May exceed `max`, for example after the limit was lowered.
+    pub used: u64,
+    /// The limit in effect.
+    pub max: u64,
+}
+
+impl Level {
+    /// Whether at least this share is in use.
+    pub const fn reaches_percent(self, percent: u8) -> bool {
+        self.used as u128 * 100 >= self.max as u128 * percent as u128
+    }
+}
+
+impl Usage {
+    /// Records the use of a limit. If each group has its own, the fullest group counts.
+    pub fn record(&mut self, setting: &'static str, used: u64, max: u64) {
+        let level = self.0.entry(setting).or_insert(Level { used, max });
+        if u128::from(used) * u128::from(level.max) > u128::from(level.used) * u128::from(max) {
+            *level = Level { used, max };
+        }
+    }
+
+    /// Lists the limits by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, Level)> + '_ {
+        self.0.iter().map(|(setting, level)| (*setting, *level))
+    }
+}
+
+/// One taker of a shared resource may hold this many times what is still free. So the one that takes most is refused
+/// first, and room remains for the others (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+pub const SHARE: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fullest_group_is_reported() {
+        let mut usage = Usage::default();
+        [(5, 10), (7, 100), (3, 4)].into_iter().for_each(|(used, max)| usage.record("x", used, max));
+        assert_eq!(usage.iter().collect::<Vec<_>>(), [("x", Level { used: 3, max: 4 })]);
+    }
+}

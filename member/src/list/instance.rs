@@ -1,0 +1,242 @@
+//! One store in one group, behind a pointer. `Engine` and `LeaderState` document the calls.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_storage::{Epoch, Index, StoreBatch, StoreError};
+use triune_transport::Nanos;
+
+use crate::accounts::Account;
+use crate::ids::{CommandId, Ticket};
+use crate::limits::LimitValues;
+use crate::status::Status;
+use crate::store::{
+    Context, Deferrable, Effect, Engine, Event, Failure, Input, LeaderReply, LeaderState, Notice, Op, Origin, Outcome,
+    Query, Question, Reply, Setup, Step, id_of,
+};
+
+/// Collects the effects of all stores until the group executes them.
+#[derive(Debug, Default)]
+pub(crate) struct Outbox {
+    pub(crate) now: Nanos,
+    pub(crate) effects: Vec<Effect<Reply, Op, Event, Input>>,
+}
+
+impl Outbox {
+    /// Calls a store, and takes over its effects.
+    pub(super) fn run<E: Engine, R>(&mut self, call: impl FnOnce(&mut Context<E>) -> R) -> R {
+        let mut cx = Context::new(self.now);
+        let result = call(&mut cx);
+        if !cx.effects.is_empty() {
+            self.take(cx);
+        }
+        result
+    }
+
+    fn take<E: Engine>(&mut self, cx: Context<E>) {
+        self.effects.extend(cx.effects.into_iter().map(|effect| match effect {
+            Effect::Answer(ticket, result) => Effect::Answer(ticket, result.map(Reply::of)),
+            Effect::Emit(event) => Effect::Emit(Event::new::<E>(event)),
+            Effect::Propose(op) => Effect::Propose(op.into()),
+            Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),
+            Effect::Flush { urgent } => Effect::Flush { urgent },
+            Effect::Chain(result) => Effect::Chain(result),
+            Effect::Offload(job) => Effect::Offload(job.map(Input::new::<E>)),
+        }));
+    }
+}
+
+/// What one store has read from disk.
+pub(super) trait Loaded: fmt::Debug + Send {
+    fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>);
+    fn install(self: Box<Self>, into: &mut dyn Instance, outbox: &mut Outbox);
+}
+
+#[derive(Debug)]
+pub(super) struct Rows<E: Engine> {
+    pub(super) stored: E::Stored,
+    pub(super) settings: Arc<E::Settings>,
+}
+
+impl<E: LeaderState> Loaded for Rows<E> {
+    fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>) {
+        (id_of::<E>(), Box::new(E::new(self.stored, &self.settings, setup)))
+    }
+
+    fn install(self: Box<Self>, into: &mut dyn Instance, outbox: &mut Outbox) {
+        let store: &mut E = (into as &mut dyn Any).downcast_mut().expect("a snapshot has the stores of its group");
+        outbox.run(|cx| store.install(cx, self.stored));
+    }
+}
+
+pub(super) trait Instance: Any + fmt::Debug + Send {
+    fn set_limits(&mut self, limits: &LimitValues);
+    fn may_apply(&self, account: &Account, op: &Op) -> bool;
+    fn may_read(&self, account: &Account, query: &Query) -> bool;
+    fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply>;
+    fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
+    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure>;
+    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply>;
+    fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply>;
+    fn awaits_input(&self) -> bool;
+    fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply>;
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>);
+    fn input(&mut self, outbox: &mut Outbox, input: Input);
+    fn notice(&mut self, outbox: &mut Outbox, notice: Notice);
+    fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError>;
+    /// The earlier of `next_turn` and, if the member `leads`, `next_tick`.
+    fn next_deadline(&self, leads: bool) -> Option<Nanos>;
+    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
+    fn rows_done(&mut self, outbox: &mut Outbox, durable: bool);
+    fn digest(&self) -> u64;
+    fn report(&self, status: &mut Status);
+    fn revision(&self) -> i64;
+    fn quota_bytes(&self) -> u64;
+    fn is_removing_rows(&self) -> bool;
+
+    fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
+    fn end(&mut self, outbox: &mut Outbox);
+    fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes>;
+    /// Does nothing before `next_tick`.
+    fn tick(&mut self, outbox: &mut Outbox);
+    fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op>;
+    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool);
+}
+
+impl<E: LeaderState> Instance for E {
+    fn set_limits(&mut self, limits: &LimitValues) {
+        Engine::set_limits(self, limits);
+    }
+
+    fn may_apply(&self, account: &Account, op: &Op) -> bool {
+        op.get().is_some_and(|op| Engine::may_apply(self, account, op))
+    }
+
+    fn may_read(&self, account: &Account, query: &Query) -> bool {
+        query.get::<E>().is_some_and(|query| Engine::may_read(self, account, query))
+    }
+
+    fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
+        outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE))).map(lift::<E>)
+    }
+
+    fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {
+        Engine::compares_hold(self, origin, op.get().expect(WRONG_TYPE))
+    }
+
+    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        Engine::check(self, origin, op.get().expect(WRONG_TYPE), held)
+    }
+
+    fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply> {
+        outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), held)).map(lift::<E>)
+    }
+
+    fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
+        outbox.run(|cx| Engine::resume(self, cx)).map(lift::<E>)
+    }
+
+    fn awaits_input(&self) -> bool {
+        Engine::awaits_input(self)
+    }
+
+    fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply> {
+        let query = query.value.take().expect(WRONG_TYPE);
+        Ok(outbox.run(|cx| Engine::read(self, cx, ticket, query))?.map(Reply::of))
+    }
+
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        Engine::cancel(self, tickets);
+    }
+
+    fn input(&mut self, outbox: &mut Outbox, input: Input) {
+        if let Some(input) = input.take::<E>() {
+            outbox.run(|cx| Engine::input(self, cx, input));
+        }
+    }
+
+    fn notice(&mut self, outbox: &mut Outbox, notice: Notice) {
+        outbox.run(|cx| Engine::notice(self, cx, notice));
+    }
+
+    fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
+        outbox.run(|cx| Engine::turn(self, cx))
+    }
+
+    fn next_deadline(&self, leads: bool) -> Option<Nanos> {
+        self.next_turn().into_iter().chain(if leads { self.next_tick() } else { None }).min()
+    }
+
+    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
+        Engine::take_rows(self, upto, batch);
+    }
+
+    fn rows_done(&mut self, outbox: &mut Outbox, durable: bool) {
+        outbox.run(|cx| Engine::rows_done(self, cx, durable));
+    }
+
+    fn digest(&self) -> u64 {
+        Engine::digest(self)
+    }
+
+    fn report(&self, status: &mut Status) {
+        Engine::report(self, status);
+    }
+
+    fn revision(&self) -> i64 {
+        Engine::revision(self)
+    }
+
+    fn quota_bytes(&self) -> u64 {
+        Engine::quota_bytes(self)
+    }
+
+    fn is_removing_rows(&self) -> bool {
+        Engine::is_removing_rows(self)
+    }
+
+    fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch) {
+        outbox.run(|cx| LeaderState::begin(self, cx, epoch));
+    }
+
+    fn end(&mut self, outbox: &mut Outbox) {
+        outbox.run(|cx| LeaderState::end(self, cx));
+    }
+
+    fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
+        // A question that does not decode may come from a newer version, which a later leader has.
+        let Some(request) = question.decode::<E>() else { return LeaderReply::Retry };
+        match outbox.run(|cx| LeaderState::request(self, cx, request)) {
+            LeaderReply::Now(response) => LeaderReply::Now(response.encode_to_vec().into()),
+            LeaderReply::Retry => LeaderReply::Retry,
+        }
+    }
+
+    fn tick(&mut self, outbox: &mut Outbox) {
+        if self.next_tick().is_some_and(|due| due <= outbox.now) {
+            outbox.run(|cx| LeaderState::tick(self, cx));
+        }
+    }
+
+    fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
+        outbox.run(|cx| LeaderState::prepare(self, cx, id, op.take().expect(WRONG_TYPE))).map(Op::from)
+    }
+
+    fn conclude(&mut self, outbox: &mut Outbox, id: CommandId, executed: bool) {
+        outbox.run(|cx| LeaderState::conclude(self, cx, id, executed));
+    }
+}
+
+fn lift<E: Engine>(step: Step<E::Answer>) -> Step<Reply> {
+    match step {
+        Step::Done(answer) => Step::Done(Reply::of(answer)),
+        Step::Deferred => Step::Deferred,
+        Step::Paused => Step::Paused,
+    }
+}
+
+const WRONG_TYPE: &str = "the store has admitted or decoded the message";

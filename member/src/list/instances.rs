@@ -1,0 +1,206 @@
+//! Passes each call of a group to the store it concerns, or to all stores.
+
+use std::any::Any;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use triune_storage::{Epoch, Index, StoreBatch, StoreError};
+use triune_transport::Nanos;
+
+use super::instance::{Instance, Loaded, Outbox};
+use crate::accounts::{Account, Principal};
+use crate::error::{AuthError, Refusal};
+use crate::ids::{CommandId, Ticket};
+use crate::limits::LimitValues;
+use crate::status::Status;
+use crate::store::{
+    Context, Deferrable, Engine, Failure, Input, LeaderReply, Notice, Op, Origin, Outcome, Query, Question, Reply,
+    Setup, id_of,
+};
+use crate::users::UserStore;
+
+/// The stores of one group, each with its id.
+#[derive(Debug)]
+pub(crate) struct Stores(Vec<(u32, Box<dyn Instance>)>);
+
+/// What the stores of one group have read from disk.
+#[derive(Debug)]
+pub(crate) struct LoadedStores(pub(super) Vec<Box<dyn Loaded>>);
+
+impl Stores {
+    pub(crate) fn new(loaded: LoadedStores, setup: &Setup) -> Self {
+        Self(loaded.0.into_iter().map(|store| store.start(setup)).collect())
+    }
+
+    pub(crate) fn get<E: Engine>(&self) -> Option<&E> {
+        (self.find(id_of::<E>()).ok()? as &dyn Any).downcast_ref()
+    }
+
+    /// Calls one store, if the group has it.
+    pub(crate) fn with<E: Engine, R>(
+        &mut self,
+        outbox: &mut Outbox,
+        call: impl FnOnce(&mut E, &mut Context<E>) -> R,
+    ) -> Option<R> {
+        let store = (self.find_mut(id_of::<E>()).ok()? as &mut dyn Any).downcast_mut()?;
+        Some(outbox.run(|cx| call(store, cx)))
+    }
+
+    pub(crate) fn install(&mut self, outbox: &mut Outbox, loaded: LoadedStores) {
+        self.all_mut().zip(loaded.0).for_each(|(store, loaded)| loaded.install(store, outbox));
+    }
+
+    pub(crate) fn set_limits(&mut self, limits: &LimitValues) {
+        self.all_mut().for_each(|store| store.set_limits(limits));
+    }
+
+    /// A write is checked when it is applied, so a revocation also stops the requests that are already on their way.
+    pub(crate) fn authorize_ops(&self, principal: &Principal, ops: &[Op]) -> Result<(), Refusal> {
+        let may_apply = |account: &Account, op: &Op| self.find(op.store()).is_ok_and(|it| it.may_apply(account, op));
+        self.authorize(principal, |account| ops.iter().all(|op| may_apply(account, op)))
+    }
+
+    pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {
+        // Only an authorized query yields a continuation.
+        if query.is_continuation() {
+            return Ok(());
+        }
+        self.authorize(principal, |account| self.find(query.store).is_ok_and(|store| store.may_read(account, query)))
+    }
+
+    pub(crate) fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
+        self.find_mut(op.store())?.apply(outbox, origin, op)
+    }
+
+    /// Evaluates all compares, then checks the selected branch in every store. Returns whether the compares hold.
+    pub(crate) fn decide(&self, origin: &Origin, ops: &[Op]) -> Result<bool, Failure> {
+        let mut held = true;
+        for op in ops {
+            held &= self.find(op.store())?.compares_hold(origin, op)?;
+        }
+        for op in ops {
+            self.find(op.store())?.check(origin, op, held)?;
+        }
+        Ok(held)
+    }
+
+    pub(crate) fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, held: bool) -> Outcome<Reply> {
+        self.find_mut(op.store())?.execute(outbox, origin, op, held)
+    }
+
+    pub(crate) fn resume(&mut self, outbox: &mut Outbox, store: u32) -> Outcome<Reply> {
+        self.find_mut(store).expect("only a store of the group can pause").resume(outbox)
+    }
+
+    pub(crate) fn read(&mut self, outbox: &mut Outbox, ticket: Ticket, query: Query) -> Deferrable<Reply> {
+        self.find_mut(query.store)?.read(outbox, ticket, query)
+    }
+
+    pub(crate) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.all_mut().for_each(|store| store.cancel(tickets));
+    }
+
+    pub(crate) fn input(&mut self, outbox: &mut Outbox, input: Input) {
+        if let Ok(store) = self.find_mut(input.store()) {
+            store.input(outbox, input);
+        }
+    }
+
+    pub(crate) fn notice(&mut self, outbox: &mut Outbox, notice: Notice) {
+        self.all_mut().for_each(|store| store.notice(outbox, notice));
+    }
+
+    pub(crate) fn turn(&mut self, outbox: &mut Outbox) -> Result<(), StoreError> {
+        self.all_mut().try_for_each(|store| store.turn(outbox))
+    }
+
+    pub(crate) fn awaits_input(&self) -> bool {
+        self.all().any(Instance::awaits_input)
+    }
+
+    pub(crate) fn next_deadline(&self, leads: bool) -> Option<Nanos> {
+        self.all().filter_map(|store| store.next_deadline(leads)).min()
+    }
+
+    pub(crate) fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch) {
+        self.all_mut().for_each(|store| store.take_rows(upto, batch));
+    }
+
+    pub(crate) fn rows_done(&mut self, outbox: &mut Outbox, durable: bool) {
+        self.all_mut().for_each(|store| store.rows_done(outbox, durable));
+    }
+
+    pub(crate) fn digest(&self) -> u64 {
+        self.all().fold(0, |digest, store| digest ^ store.digest())
+    }
+
+    pub(crate) fn report(&self, status: &mut Status) {
+        self.all().for_each(|store| store.report(status));
+    }
+
+    pub(crate) fn revision(&self) -> i64 {
+        self.all().map(Instance::revision).find(|revision| *revision != 0).unwrap_or(0)
+    }
+
+    pub(crate) fn quota_bytes(&self) -> u64 {
+        self.all().map(Instance::quota_bytes).sum()
+    }
+
+    pub(crate) fn is_removing_rows(&self) -> bool {
+        self.all().any(Instance::is_removing_rows)
+    }
+
+    pub(crate) fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch) {
+        self.all_mut().for_each(|store| store.begin(outbox, epoch));
+    }
+
+    pub(crate) fn end(&mut self, outbox: &mut Outbox) {
+        self.all_mut().for_each(|store| store.end(outbox));
+    }
+
+    pub(crate) fn request(&mut self, outbox: &mut Outbox, question: &Question) -> LeaderReply<Bytes> {
+        self.find_mut(question.store).map_or(LeaderReply::Retry, |store| store.request(outbox, question))
+    }
+
+    pub(crate) fn tick(&mut self, outbox: &mut Outbox) {
+        self.all_mut().for_each(|store| store.tick(outbox));
+    }
+
+    pub(crate) fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
+        match self.find_mut(op.store()) {
+            Ok(store) => store.prepare(outbox, id, op),
+            // It is refused when it is applied.
+            Err(_) => Some(op),
+        }
+    }
+
+    pub(crate) fn conclude(&mut self, outbox: &mut Outbox, store: u32, id: CommandId, executed: bool) {
+        if let Ok(store) = self.find_mut(store) {
+            store.conclude(outbox, id, executed);
+        }
+    }
+
+    fn authorize(&self, principal: &Principal, allowed: impl FnOnce(&Account) -> bool) -> Result<(), Refusal> {
+        Ok(self.get::<UserStore>().ok_or(AuthError::PermissionDenied)?.accounts.authorize(principal, allowed)?)
+    }
+
+    fn find(&self, store: u32) -> Result<&dyn Instance, Refusal> {
+        self.0.iter().find(|(id, _)| *id == store).map(|(_, store)| &**store).ok_or_else(absent)
+    }
+
+    fn find_mut(&mut self, store: u32) -> Result<&mut dyn Instance, Refusal> {
+        self.0.iter_mut().find(|(id, _)| *id == store).map(|(_, store)| &mut **store).ok_or_else(absent)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &dyn Instance> {
+        self.0.iter().map(|(_, store)| &**store)
+    }
+
+    fn all_mut(&mut self) -> impl Iterator<Item = &mut dyn Instance> {
+        self.0.iter_mut().map(|(_, store)| &mut **store)
+    }
+}
+
+fn absent() -> Refusal {
+    Refusal::Invalid("this store exists only in group 0".into())
+}

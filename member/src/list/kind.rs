@@ -1,0 +1,163 @@
+//! A store's type together with its settings: everything that needs no instance, or all of them.
+
+use std::any::type_name;
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_storage::{Disk, OrderedStore, StateFile, StoreError, Table};
+use triune_transport::{GroupId, Nanos};
+
+use super::instance::{Loaded, Outbox, Rows};
+use super::instances::Stores;
+use crate::error::{Refusal, StateError};
+use crate::format::command::{CommandError, Payload};
+use crate::rng::Rng;
+use crate::store::{Context, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
+
+/// The constants of an `Engine`.
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) name: &'static str,
+    pub(super) id: u32,
+    pub(super) numbers: RangeInclusive<u32>,
+    pub(super) tables: &'static [Table],
+    pub(super) file_tables: &'static [Table],
+    pub(super) in_every_group: bool,
+    pub(super) wait_max: Nanos,
+    pub(super) is_multiplexed: bool,
+    pub(super) defers_only_reads: bool,
+    pub(super) leased_groups: u32,
+}
+
+/// The functions of `Engine` that have no `self`, for any store.
+pub(super) trait Kind: fmt::Debug + Send + Sync {
+    fn facts(&self) -> &Facts;
+    fn open_file(
+        &self,
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError>;
+    fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError>;
+    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), Refusal>;
+    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal>;
+    fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError>;
+    fn decode_response(&self, response: Bytes) -> Option<Reply>;
+    fn is_full<'a>(&self, group: &dyn Fn(GroupId) -> Option<&'a Stores>) -> bool;
+    fn coordinate(&self, groups: &mut dyn AllGroups);
+}
+
+#[derive(Debug)]
+pub(super) struct Typed<E: LeaderState> {
+    facts: Facts,
+    settings: Arc<E::Settings>,
+}
+
+impl<E: LeaderState> Typed<E> {
+    pub(super) fn new(settings: E::Settings) -> Self {
+        let facts = Facts {
+            name: type_name::<E>(),
+            id: id_of::<E>(),
+            numbers: E::Op::NUMBERS,
+            tables: E::TABLES,
+            file_tables: E::FILE_TABLES,
+            in_every_group: E::IN_EVERY_GROUP,
+            wait_max: E::WAIT_MAX,
+            is_multiplexed: E::IS_MULTIPLEXED,
+            defers_only_reads: E::DEFERS_ONLY_READS,
+            leased_groups: E::LEASED_GROUPS,
+        };
+        Self { facts, settings: Arc::new(settings) }
+    }
+}
+
+impl<E: LeaderState> Kind for Typed<E> {
+    fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    fn open_file(
+        &self,
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        E::open_file(group, rows, disk)
+    }
+
+    fn load(&self, rows: &Arc<dyn OrderedStore>) -> Result<Box<dyn Loaded>, StateError> {
+        Ok(Box::new(Rows::<E> { stored: E::load(rows)?, settings: Arc::clone(&self.settings) }))
+    }
+
+    fn admit(&self, op: &mut Op, rng: &mut Rng) -> Result<(), Refusal> {
+        E::admit(op.get_mut().ok_or_else(no_such_store)?, &self.settings, rng)
+    }
+
+    fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal> {
+        E::admit_query(query.get::<E>().ok_or_else(no_such_store)?, &self.settings, corrupt)
+    }
+
+    fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError> {
+        E::Op::decode(number, field, payload).map(Op::from)
+    }
+
+    fn decode_response(&self, response: Bytes) -> Option<Reply> {
+        Some(Reply::of(Into::<E::Answer>::into(E::Response::decode(response).ok()?)))
+    }
+
+    fn is_full<'a>(&self, group: &dyn Fn(GroupId) -> Option<&'a Stores>) -> bool {
+        E::is_full((0..).map_while(|id| group(GroupId(id))?.get()))
+    }
+
+    fn coordinate(&self, groups: &mut dyn AllGroups) {
+        E::coordinate(&mut GroupsOf(groups, PhantomData));
+    }
+}
+
+/// The caller may also have used a store that only shares its numbers with one of the member's.
+pub(super) fn no_such_store() -> Refusal {
+    Refusal::Invalid("this member does not have the store".into())
+}
+
+/// [`Groups`] for any store. The state machine implements it.
+pub(crate) trait AllGroups {
+    fn now(&self) -> Nanos;
+    fn count(&self) -> u32;
+    fn stores(&self, group: GroupId) -> Option<&Stores>;
+    fn leads(&self, group: GroupId) -> bool;
+    fn propose(&mut self, group: GroupId, op: Op);
+    fn update(&mut self, group: GroupId, change: &mut dyn FnMut(&mut Stores, &mut Outbox));
+}
+
+struct GroupsOf<'a, E>(&'a mut dyn AllGroups, PhantomData<E>);
+
+impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
+    fn now(&self) -> Nanos {
+        self.0.now()
+    }
+
+    fn count(&self) -> u32 {
+        self.0.count()
+    }
+
+    fn get(&self, group: GroupId) -> Option<&E> {
+        self.0.stores(group)?.get()
+    }
+
+    fn leads(&self, group: GroupId) -> bool {
+        self.0.leads(group)
+    }
+
+    fn propose(&mut self, group: GroupId, op: E::Op) {
+        self.0.propose(group, op.into());
+    }
+
+    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>)) {
+        let mut change = Some(change);
+        self.0.update(group, &mut |stores, outbox| _ = change.take().map(|change| stores.with(outbox, change)));
+    }
+}

@@ -1,0 +1,42 @@
+//! A group's state as it is read from disk, at startup or after a snapshot.
+
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+
+use triune_consensus::session::SessionTable;
+use triune_storage::OrderedStore;
+use triune_transport::GroupId;
+
+use super::StoreList;
+use super::instances::LoadedStores;
+use crate::error::StateError;
+use crate::format::mark::{Mark, SESSION_TABLE};
+use crate::ids::FIRST_GROUP;
+
+/// Everything that a group's rows hold.
+#[derive(Debug)]
+pub struct StoredState {
+    pub(crate) mark: Mark,
+    pub(crate) sessions: SessionTable,
+    pub(crate) stores: LoadedStores,
+}
+
+impl StoredState {
+    /// Reads every row, which takes about a second for a million keys. Do not call it in a serving member's turn.
+    ///
+    /// # Errors
+    /// If a row cannot be read, or the rows are not the state after one index.
+    pub fn read(list: &StoreList, group: GroupId, rows: Arc<dyn OrderedStore>) -> Result<Self, StateError> {
+        let view = rows.view()?;
+        let mark = Mark::read(&*view)?.unwrap_or_default();
+        let mut sessions = Vec::new();
+        view.scan(SESSION_TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
+            sessions.push((key.to_vec(), value.to_vec()));
+            true
+        })?;
+        let sessions = SessionTable::from_rows(sessions)?;
+        let kinds = list.0.iter().filter(|kind| kind.facts().in_every_group || group == FIRST_GROUP);
+        let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
+        Ok(Self { mark, sessions, stores })
+    }
+}

@@ -1,0 +1,108 @@
+//! What a member is started with: its identity, the contents of its disk, and its limits.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use triune_consensus::{Config, Recovered};
+use triune_storage::OrderedStore;
+use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
+
+use crate::limits::{self, LimitValues};
+use crate::list::StoreList;
+use crate::protocols::Protocols;
+use crate::system::{ClientAddrs, FormedMember};
+
+/// Everything that a [`super::Member`] knows at its start.
+#[derive(Debug)]
+pub struct MemberConfig {
+    /// A hash of the list that the cluster was formed from.
+    pub cluster: ClusterId,
+    /// The disk id, under which this member votes.
+    pub node: NodeId,
+    /// A new random number at every start. It identifies this run's sessions and seeds its random numbers.
+    pub boot: u64,
+    /// The list that the cluster was formed from, sorted by name. Empty on a disk that joined later.
+    pub formed: Vec<FormedMember>,
+    /// The `host:port` advertised to peers.
+    pub peer_addr: String,
+    /// The URLs advertised to etcd clients.
+    pub client_urls: Vec<String>,
+    /// The addresses advertised to other clients.
+    pub addrs: ClientAddrs,
+    /// The version of this binary, for the member table.
+    pub version: String,
+    /// The current time in ms since 1970.
+    pub wall_ms: u64,
+    /// The stores, with their local settings.
+    pub stores: StoreList,
+    /// These may differ between members.
+    pub limits: MemberLimits,
+    /// Must match the cluster's, or the member stops.
+    pub protocols: Protocols,
+    /// Group 0's log and rows.
+    pub first: FirstGroup,
+    /// The logs and rows of all other groups.
+    pub others: OtherGroups,
+}
+
+/// What the disk holds of group 0.
+#[derive(Debug)]
+pub struct FirstGroup {
+    /// The settings of its replica. Those of the other replicas are derived from them.
+    pub replica: Config,
+    /// The log and the hard state. `applied` must be the [`crate::format::mark::applied_mark`] of `store`.
+    pub recovered: Recovered,
+    /// The group's store file.
+    pub store: Arc<dyn OrderedStore>,
+}
+
+/// What the disk holds of the groups other than 0.
+#[derive(Debug)]
+pub struct OtherGroups {
+    /// Their logs and hard states. The member fills in `applied` and `formed`.
+    pub streams: BTreeMap<GroupId, Recovered>,
+    /// Their rows, from group 1 on. The number must match the cluster's, or the member stops.
+    pub stores: Vec<Arc<dyn OrderedStore>>,
+}
+
+/// Bounds on what a member accepts and holds.
+#[derive(Clone, Debug)]
+pub struct MemberLimits {
+    /// The largest write, not counting its payload sections. Default 1.5 MiB, as in etcd.
+    pub request_bytes_max: usize,
+    /// The size of the data under `Space::Quota` at which the NOSPACE alarm is raised. Default 2 GiB, as in etcd.
+    pub quota_bytes: u64,
+    /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
+    pub free_bytes_min: u64,
+    /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 20,000.
+    pub waiting_max: usize,
+    /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
+    pub waiting_bytes_max: usize,
+    /// The longest that a change waits for a flush. Default 100 ms.
+    pub flush_every: Nanos,
+    /// A file is flushed early once its groups have applied this much. Default 16 MiB.
+    pub flush_bytes: usize,
+    /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
+    pub member_stable_for: Nanos,
+    /// Whether a transfer of the leadership begins with `Output::HandOver`. It applies to leased groups only. Default false.
+    pub hands_over: bool,
+    /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
+    pub shared: LimitValues,
+}
+
+impl Default for MemberLimits {
+    fn default() -> Self {
+        Self {
+            request_bytes_max: 3 << 19,
+            quota_bytes: 2 << 30,
+            free_bytes_min: 4 << 30,
+            waiting_max: LimitValues::default().len(limits::WAITING_REQUESTS),
+            waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),
+            flush_every: Nanos::from_millis(100),
+            flush_bytes: 16 << 20,
+            member_stable_for: Nanos::ZERO,
+            hands_over: false,
+            shared: LimitValues::default(),
+        }
+    }
+}

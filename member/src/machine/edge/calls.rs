@@ -1,0 +1,283 @@
+//! Admits an API's call and turns it into a command, a read or an administrative request.
+
+use triune_consensus::{AdminOp, Configuration, Index};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::timing::WAIT_MAX;
+use super::window::{Pending, Waiter};
+use super::{AdminWait, Edge};
+use crate::accounts::Principal;
+use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
+use crate::format::command::{ControlOp, Probe};
+use crate::ids::Ticket;
+use crate::limits::{self, SHARE, Usage};
+use crate::machine::queues::{Read, ReadKind, ToGroup, ToOrder, ToState, Turn};
+use crate::sizes::REQUEST_BYTES_CEILING;
+use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
+use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
+use crate::system::{self, Intent, MemberRecord, SystemStore, alarm_number};
+
+/// The fields of `Request::Call` that say how its client waits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Caller {
+    pub(super) id: RequestId,
+    pub(super) within: Option<Nanos>,
+    pub(super) needs_leader: bool,
+}
+
+impl Edge {
+    pub(super) fn on_call(&mut self, turn: &mut Turn<'_>, caller: Caller, call: Call) -> Result<(), Refusal> {
+        let (principal, call) = match call {
+            Call::By { principal, call } => (Some(principal), *call),
+            call => (None, call),
+        };
+        self.check_serving(caller, &call)?;
+        let now = turn.now;
+        self.check_stable_quorum(now, &call)?;
+        self.check_multiplexed_room(&call)?;
+        match self.to_store_call(call)? {
+            Call::Write { group, ops } => {
+                let command = self.admit(now, caller, ops, principal.as_ref())?;
+                self.enqueue(group, command)?;
+            }
+            Call::Read { group, query, linearizable } => {
+                self.config.stores.admit_query(&query, self.state.corrupt)?;
+                let wait_max = self.config.stores.wait_max([query.store]);
+                let read = self.new_read(now, caller, wait_max, ReadKind::Query(query, principal));
+                self.read(turn, group, read, linearizable)?;
+            }
+            Call::Ask { group, request } => self.ask(now, caller, group, request)?,
+            Call::Health => {
+                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), true)?
+            }
+            Call::CatchUp(group) => {
+                self.read(turn, group, self.new_read(now, caller, WAIT_MAX, ReadKind::Health), true)?
+            }
+            Call::Digest => {
+                self.read(turn, FIRST_GROUP, self.new_read(now, caller, WAIT_MAX, ReadKind::Digest), false)?
+            }
+            Call::Probe { group } => {
+                let (probe, deadline) = (ControlOp::Probe(Probe::default()), self.deadline(now, caller, WAIT_MAX));
+                self.enqueue(GroupId(group), Pending::new(Waiter::Call(caller.id), probe.encode(), deadline))?;
+            }
+            Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
+            Call::Status => turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(self.status()))),
+            Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
+            Call::Defragment => turn.queues.state.push_back(ToState::Defragment(caller.id)),
+            Call::By { .. } => return Err(Refusal::Invalid("a call has at most one principal".into())),
+            call => unreachable!("{call:?} is a call to the system tables"),
+        }
+        Ok(())
+    }
+
+    fn check_serving(&self, caller: Caller, call: &Call) -> Result<(), Refusal> {
+        let (group, survives_drain) = match call {
+            Call::Read { group, query, .. } => (group.0, query.is_continuation()),
+            Call::Write { group: GroupId(group), .. }
+            | Call::Ask { group: GroupId(group), .. }
+            | Call::CatchUp(GroupId(group))
+            | Call::Probe { group } => (*group, false),
+            call => (0, matches!(call, Call::Status)),
+        };
+        match self.lanes.get(group as usize) {
+            _ if self.duties.is_stopping() && !survives_drain => Err(Refusal::Stopped),
+            None => Err(Refusal::NoSuchGroup { group, count: self.config.form.groups }),
+            Some(lane) if caller.needs_leader && lane.role.leader.is_none() => Err(Refusal::NoLeader),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// etcd's strict reconfiguration check: a voter that keeps restarting must not be what a change relies on.
+    fn check_stable_quorum(&self, now: Nanos, call: &Call) -> Result<(), Refusal> {
+        let period = self.config.limits.member_stable_for;
+        let leaving = match call {
+            _ if period == Nanos::ZERO => return Ok(()),
+            Call::MemberAdd { .. } => None,
+            Call::MemberRemove { member } => self.state.members.iter().find(|record| record.member_id == *member),
+            _ => return Ok(()),
+        };
+        let mut rest = Configuration::clone(&self.state.config);
+        rest.voters.retain(|node| Some(*node) != leaving.map(MemberRecord::node));
+        let is_stable =
+            |node| node == self.config.node || self.links.get(&node).is_some_and(|since| now >= since.after(period));
+        // Removing the last voter has an error of its own.
+        if rest.voters.is_empty() || rest.is_commit_quorum(is_stable) { Ok(()) } else { Err(Refusal::Unhealthy) }
+    }
+
+    /// Rewrites a call about members or alarms as a read or write of the system tables. Other calls stay as they are.
+    fn to_store_call(&self, call: Call) -> Result<Call, Refusal> {
+        let change = |member, intent: Intent| system::Op::MemberChange(MemberChange { member, intent: intent.into() });
+        Ok(Call::write(match call {
+            Call::MemberList { linearizable } => {
+                return Ok(Call::read::<SystemStore>(system::Query::MemberList, linearizable));
+            }
+            Call::Alarm { action: AlarmAction::Get, member, alarm } => {
+                return Ok(Call::read::<SystemStore>(system::Query::Alarms { member, alarm }, true));
+            }
+            Call::Alarm { action, member, alarm } => {
+                let clear = action == AlarmAction::Deactivate;
+                system::Op::Alarm(AlarmOp { clear, member, alarm: alarm.map_or(0, alarm_number) })
+            }
+            Call::MemberAdd { peer_addr, name, learner } => {
+                system::Op::MemberAdd(MemberAdd { peer_addr: checked_addr(peer_addr)?, name, learner })
+            }
+            Call::MemberRemove { member } => change(member, Intent::Remove),
+            Call::MemberPromote { member } => change(member, Intent::Promote),
+            Call::MemberUpdate { member, peer_addr } => {
+                system::Op::MemberAddress(MemberAddress { member, peer_addr: checked_addr(peer_addr)? })
+            }
+            Call::Join { name, disk, peer_addr } => {
+                system::Op::MemberBind(MemberBind { name, disk: disk.0, peer_addr: checked_addr(peer_addr)? })
+            }
+            Call::Replace { name, disk, peer_addr } => {
+                let over = self.disks_to_replace(&name, disk)?;
+                system::Op::MemberJoin(MemberJoin { name, disk: disk.0, peer_addr, over })
+            }
+            call => return Ok(call),
+        }))
+    }
+
+    fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, Refusal> {
+        let record = self.state.members.iter().find(|record| record.name == name);
+        let mut disks = record.filter(|record| record.node() != new).into_iter().flat_map(MemberRecord::peers);
+        if disks.any(|(disk, _)| disk != new && self.is_reachable(disk)) {
+            return Err(Refusal::StillHere { name: name.to_owned() });
+        }
+        Ok(record.map(MemberRecord::standing_disks).unwrap_or_default())
+    }
+
+    fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
+        let (limits, stores) = (&self.config.limits, &self.config.stores);
+        stores.admit(&mut ops, &mut self.rng)?;
+        // This raises no alarm: the other stores continue, and retention may make room.
+        if (self.state.spare_is_used || self.room.quorum >= DiskLevel::Low) && ops.needs(Space::Spare) {
+            return Err(Refusal::NoSpace);
+        }
+        let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
+        let (weight, deadline) = (ops.weight(), self.deadline(now, caller, wait_max));
+        let has_quota = ops.needs(Space::Quota);
+        let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
+        let head_bytes = pending.command.head.len();
+        check_size(head_bytes, limits.request_bytes_max)?;
+        if !pending.command.sections.is_empty() {
+            check_size(pending.command.bytes(), (limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
+        }
+        if weight > Weight::Essential && self.state.corrupt {
+            return Err(Refusal::Corrupt);
+        }
+        if weight == Weight::Growing && (self.state.no_space || self.room.quorum >= DiskLevel::Full) {
+            return Err(Refusal::NoSpace);
+        }
+        if has_quota && (self.state.quota_alarm || self.state.bytes + head_bytes as u64 > limits.quota_bytes) {
+            self.duties.needs_alarm |= !self.state.quota_alarm;
+            return Err(Refusal::NoSpace);
+        }
+        Ok(pending)
+    }
+
+    /// Most connections have one call at a time, but a single multiplexed one could fill the member.
+    fn check_multiplexed_room(&self, call: &Call) -> Result<(), Refusal> {
+        let stores = &self.config.stores;
+        let is_multiplexed = match call {
+            Call::Write { ops, .. } => ops.as_slice().iter().any(|op| stores.is_multiplexed(op.store())),
+            Call::Read { query, linearizable, .. } => *linearizable && stores.is_multiplexed(query.store),
+            Call::Ask { request, .. } => stores.is_multiplexed(request.question.store),
+            _ => false,
+        };
+        let max = self.config.limits.waiting_max;
+        if is_multiplexed && self.waiting() >= max - max / 5 { Err(Refusal::Busy) } else { Ok(()) }
+    }
+
+    fn enqueue(&mut self, group: GroupId, pending: Pending) -> Result<(), Refusal> {
+        self.check_room()?;
+        let free = self.config.limits.waiting_bytes_max.checked_sub(self.waiting_bytes() + pending.command.bytes());
+        let own = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum::<usize>();
+        if free.is_none_or(|free| own / SHARE > free) || self.lane(group).window.span() > SPAN_MAX {
+            return Err(Refusal::Busy);
+        }
+        self.proposals += 1;
+        self.lane(group).push(pending);
+        Ok(())
+    }
+
+    fn read(&mut self, turn: &mut Turn<'_>, group: GroupId, read: Read, linearizable: bool) -> Result<(), Refusal> {
+        if linearizable {
+            self.check_room()?;
+            self.lane(group).reads.push(read);
+        } else {
+            turn.push_group(group, ToGroup::Read { index: Index::ZERO, reads: vec![read] });
+        }
+        Ok(())
+    }
+
+    fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), Refusal> {
+        self.check_room()?;
+        let LeaderRequest { question, wait_max } = request;
+        self.config.stores.require(question.store)?;
+        check_size(question.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
+        let read = self.new_read(now, caller, wait_max, ReadKind::Question(question));
+        let lane = self.lane(group);
+        if lane.role.leads() {
+            lane.reads.push(read);
+        } else {
+            lane.reads.push_remote(read);
+        }
+        Ok(())
+    }
+
+    fn move_leader(&mut self, turn: &mut Turn<'_>, id: RequestId, member: u64) -> Result<(), Refusal> {
+        if !self.first().role.leads() {
+            return Err(Refusal::NotLeader);
+        }
+        let to = self.state.members.iter().find(|r| r.member_id == member).ok_or(Refusal::BadTransferee)?.node();
+        if to == self.config.node {
+            turn.reply(id, self.state.header, Ok(Reply::MoveLeader));
+        } else {
+            let deadline = turn.now.after(self.time_limit(WAIT_MAX));
+            self.request_admin(turn, AdminWait::Move { id, deadline }, AdminOp::Transfer { to: Some(to) });
+        }
+        Ok(())
+    }
+
+    fn waiting_bytes(&self) -> usize {
+        self.busy_lanes().map(|lane| lane.window.bytes()).sum()
+    }
+
+    fn status(&self) -> Status {
+        let (mut usage, limits) = (Usage::default(), &self.config.limits);
+        usage.record(limits::WAITING_REQUESTS.setting, self.waiting() as u64, limits.waiting_max as u64);
+        usage.record(limits::WAITING_BYTES.setting, self.waiting_bytes() as u64, limits.waiting_bytes_max as u64);
+        Status {
+            usage,
+            pending: self.waiting() as u64,
+            leader_changes: self.leader_changes,
+            proposals: (self.proposals, self.lanes.iter().map(|lane| lane.failed).sum()),
+            quota_bytes: self.config.limits.quota_bytes,
+            ..Status::default()
+        }
+    }
+
+    fn new_read(&self, now: Nanos, caller: Caller, wait_max: Nanos, kind: ReadKind) -> Read {
+        Read { ticket: Ticket::Call(caller.id), kind, deadline: self.deadline(now, caller, wait_max) }
+    }
+
+    fn deadline(&self, now: Nanos, caller: Caller, wait_max: Nanos) -> Nanos {
+        now.after(caller.within.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
+    }
+}
+
+const fn check_size(bytes: usize, bytes_max: usize) -> Result<(), Refusal> {
+    if bytes > bytes_max { Err(Refusal::TooLarge { bytes, bytes_max }) } else { Ok(()) }
+}
+
+/// Accepts exactly one `host:port`.
+fn checked_addr(addr: String) -> Result<String, Refusal> {
+    let port = addr.rsplit_once(':').filter(|(host, _)| !host.is_empty()).and_then(|(_, port)| port.parse().ok());
+    if port.is_none_or(|port: u16| port == 0) || addr.contains(['/', ' ', ',']) {
+        return Err(Refusal::BadPeerUrl);
+    }
+    Ok(addr)
+}
+
+/// The sequence numbers that a window may span. The session table can tell far more apart.
+const SPAN_MAX: usize = 1 << 18;

@@ -1,0 +1,358 @@
+//! One group as the edge sees it: its leader, this member's session there, and the commands and reads in flight.
+//!
+//! 1. A command is sent again only under its own sequence number, so it is executed at most once.
+//! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
+//!    apply, or an error that leaves the outcome open.
+//! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
+//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait for
+//!    the session, the API is first asked whether the client still waits. Otherwise the command could take effect after
+//!    that client's next one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::BytesMut;
+use triune_consensus::session::{Seq, SessionId, SessionTable, SessionTag, Verdict};
+use triune_consensus::{Index, MachineEffect};
+use triune_transport::{Channel, GroupId, Nanos};
+
+use super::reads::Reads;
+use super::timing::{RESEND_FIRST, TICK};
+use super::window::{Duty, Pending, Waiter, Window};
+use crate::api::{FIRST_GROUP, Header, Output, Refusal, Reply, Resend};
+use crate::format::command::{Command, ControlOp, Envelope, OpenSession};
+use crate::ids::{CommandId, RequestId, Ticket};
+use crate::machine::forward::{Rejection, put_command};
+use crate::machine::queues::{RoleState, ToGroup, ToReplica, Turn};
+
+#[derive(Debug)]
+pub(super) struct Lane {
+    group: GroupId,
+    pub(super) role: RoleState,
+    /// Accompanies the replies that the lane makes itself.
+    pub(super) header: Header,
+    identity: OpenSession,
+    pub(super) session: Option<SessionId>,
+    /// The session is not requested again before this.
+    open_at: Nanos,
+    pub(super) window: Window,
+    /// The call and the deadline of each applied command whose answer is deferred. In the window, one slow answer would
+    /// hold back the acknowledgement of all later commands.
+    deferred: BTreeMap<u64, (RequestId, Nanos)>,
+    /// The commands to send at the end of this turn.
+    unsent: Vec<u64>,
+    /// The leader or the session has changed, so the whole window must be sent.
+    resend_all: bool,
+    /// Since then, commands have been waiting for a session or a leader.
+    blocked_at: Option<Nanos>,
+    /// The duties that have a command in the window.
+    duties: BTreeSet<Duty>,
+    /// Clients' commands that were given up.
+    pub(super) failed: u64,
+    pub(super) reads: Reads,
+    buf: BytesMut,
+}
+
+impl Lane {
+    pub(super) fn new(group: GroupId, identity: OpenSession) -> Self {
+        Self {
+            group,
+            role: RoleState::default(),
+            header: Header::default(),
+            identity,
+            session: None,
+            open_at: Nanos::ZERO,
+            window: Window::new(),
+            deferred: BTreeMap::new(),
+            unsent: Vec::new(),
+            resend_all: false,
+            blocked_at: None,
+            duties: BTreeSet::new(),
+            failed: 0,
+            reads: Reads::new(group, identity.boot),
+            buf: BytesMut::new(),
+        }
+    }
+
+    /// Queues a command and returns its sequence number.
+    pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
+        pending.wanted_in = self.role.leader.map(|_| self.role.epoch);
+        if let Waiter::Duty(duty) = pending.waiter {
+            self.duties.insert(duty);
+        }
+        let seq = self.window.push(pending);
+        self.unsent.push(seq);
+        seq
+    }
+
+    pub(super) fn is_pending(&self, duty: Duty) -> bool {
+        self.duties.contains(&duty)
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.window.len() + self.deferred.len() + self.reads.len()
+    }
+
+    pub(super) fn needs_ticks(&self) -> bool {
+        self.waiting() > 0 || self.needs_session()
+    }
+
+    /// Whether something can be sent at once.
+    pub(super) fn wants_turn(&self) -> bool {
+        let can_send = self.session.is_some() && self.role.leader.is_some();
+        (can_send && (self.resend_all || !self.unsent.is_empty())) || self.reads.wants_turn()
+    }
+
+    /// Sends everything that this turn has gathered.
+    pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>) {
+        if self.needs_session() && turn.now >= self.open_at {
+            self.open_at = turn.now.after(RESEND_FIRST);
+            let envelope = Envelope { group: self.group, ..Envelope::default() };
+            self.forward(turn, vec![Command::new(envelope, ControlOp::OpenSession(self.identity).encode())]);
+        }
+        self.send_commands(turn);
+        self.reads.end_turn(turn, self.role);
+    }
+
+    /// Gives up what has expired, and repeats what may be lost.
+    pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        self.expire(turn, now);
+        // The local replica loses nothing while it leads. Frames to another member may be lost.
+        let is_late = |pending: &Pending| !self.role.leads() && pending.tries > 0 && now >= resend_at(pending);
+        self.unsent.extend(self.window.find(|pending| pending.rejected || is_late(pending)));
+        self.reads.retry_failed();
+    }
+
+    /// Gives up everything whose deadline is not after `until`.
+    pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
+        self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &Refusal::TimedOut);
+        self.give_up(turn, |pending| pending.deadline <= until, &Refusal::NeverProposed);
+        self.abandon(turn, |_, deadline| deadline <= until, Some(&Refusal::TimedOut));
+        let expired = self.reads.remove(|read| read.deadline <= until);
+        self.refuse_reads(turn, expired, &Refusal::TimedOut);
+    }
+
+    pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {
+        let is_cancelled = |p: &Pending| matches!(p.waiter, Waiter::Call(id) if tickets.contains(&Ticket::Call(id)));
+        for seq in self.window.find(is_cancelled) {
+            self.take(seq);
+        }
+        self.abandon(turn, |id, _| tickets.contains(&Ticket::Call(id)), None);
+        self.reads.remove(|read| tickets.contains(&read.ticket));
+    }
+
+    /// Answers everything, because the member has left its cluster.
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        self.abandon(turn, |_, _| true, Some(&Refusal::Ended));
+        self.give_up(turn, |pending| pending.tries > 0, &Refusal::Ended);
+        self.give_up(turn, |_| true, &Refusal::Stopped);
+        let all = self.reads.remove(|_| true);
+        self.refuse_reads(turn, all, &Refusal::Stopped);
+    }
+
+    pub(super) fn on_answer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        id: CommandId,
+        header: Header,
+        result: Result<Reply, Refusal>,
+    ) {
+        if !self.is_own(id) {
+            return;
+        }
+        if let Some((call, _)) = self.take(id.seq).or_else(|| self.deferred.remove(&id.seq)) {
+            turn.reply(call, header, result);
+        }
+    }
+
+    pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+        match self.is_own(id).then(|| self.take(id.seq)).flatten() {
+            Some(call) => _ = self.deferred.insert(id.seq, call),
+            None => turn.push_group(self.group, ToGroup::Abandon(id.seq)),
+        }
+    }
+
+    pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+        let is_own = self.is_own(id);
+        self.on_deferred(turn, id);
+        if let Some((_, deadline)) = self.deferred.get_mut(&id.seq).filter(|_| is_own) {
+            *deadline = Nanos::MAX;
+        }
+    }
+
+    pub(super) fn on_rejected(&mut self, turn: &mut Turn<'_>, id: CommandId, why: Rejection) {
+        if id.session == 0 {
+            // Not at once: the member that rejected the opening may remain the leader known here for a while.
+            self.open_at = turn.now.after(TICK);
+        }
+        let Some(pending) = self.is_own(id).then(|| self.window.get_mut(id.seq)).flatten() else { return };
+        // If the only copy was rejected, the command is in no log.
+        if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
+            self.fail(turn, id.seq, Refusal::Busy);
+        } else {
+            pending.rejected = true;
+        }
+    }
+
+    pub(super) fn on_resend(&mut self, resend: &Resend) {
+        for (_, seq) in &resend.calls {
+            // The API may have been asked twice.
+            if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.rejected) {
+                (pending.wanted_in, pending.rejected) = (Some(resend.epoch), false);
+                self.unsent.push(*seq);
+            }
+        }
+    }
+
+    pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
+        let before = std::mem::replace(&mut self.role, role);
+        if (before.role, before.leader, before.epoch) == (role.role, role.leader, role.epoch) {
+            return;
+        }
+        self.give_up(turn, |pending| pending.only_in.is_some_and(|epoch| !role.leads_in(epoch)), &Refusal::Unknown);
+        if role.leader.is_some() {
+            (self.resend_all, self.open_at) = (true, Nanos::ZERO);
+            self.reads.on_new_leader();
+        }
+    }
+
+    pub(super) fn on_session(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>) {
+        if self.session != session {
+            // These took effect in the old session. The others did not, or the local apply would have answered them.
+            self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
+            (self.session, self.resend_all, self.open_at) = (session, true, Nanos::ZERO);
+        }
+    }
+
+    /// The results of the commands inside a snapshot are lost.
+    pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
+        self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
+        let same_session = session.filter(|_| self.session == session);
+        for seq in self.window.find(|pending| pending.tries > 0) {
+            let tag = same_session.map(|session| SessionTag { session, seq: Seq(seq), acked_below: Seq(0) });
+            if tag.is_none_or(|tag| sessions.check(Index(u64::MAX), tag) != Verdict::Fresh) {
+                self.fail(turn, seq, Refusal::Unknown);
+            }
+        }
+        self.on_session(turn, session);
+    }
+
+    fn is_own(&self, id: CommandId) -> bool {
+        self.session == Some(SessionId(id.session))
+    }
+
+    /// Group 0's session is opened at startup. The others are opened on first use, so that idle groups stay asleep.
+    fn needs_session(&self) -> bool {
+        self.session.is_none() && self.role.leader.is_some() && (self.group == FIRST_GROUP || self.window.len() > 0)
+    }
+
+    /// Removes a command from the window. Returns its call and deadline, if a client waits for it.
+    fn take(&mut self, seq: u64) -> Option<(RequestId, Nanos)> {
+        let Pending { waiter, deadline, .. } = self.window.take(seq)?;
+        match waiter {
+            Waiter::Call(id) => return Some((id, deadline)),
+            Waiter::Duty(duty) => _ = self.duties.remove(&duty),
+            Waiter::Nobody => {}
+        }
+        None
+    }
+
+    /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
+    fn abandon(&mut self, turn: &mut Turn<'_>, which: impl Fn(RequestId, Nanos) -> bool, refusal: Option<&Refusal>) {
+        for (seq, (id, _)) in self.deferred.extract_if(.., |_, (id, deadline)| which(*id, *deadline)) {
+            turn.push_group(self.group, ToGroup::Abandon(seq));
+            if let Some(refusal) = refusal {
+                turn.reply(id, self.header, Err(refusal.clone()));
+            }
+        }
+    }
+
+    fn fail(&mut self, turn: &mut Turn<'_>, seq: u64, refusal: Refusal) {
+        if let Some((id, _)) = self.take(seq) {
+            self.failed += 1;
+            turn.reply(id, self.header, Err(refusal));
+        }
+    }
+
+    fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, refusal: &Refusal) {
+        self.window.find(which).into_iter().for_each(|seq| self.fail(turn, seq, refusal.clone()));
+    }
+
+    fn refuse_reads(&self, turn: &mut Turn<'_>, tickets: Vec<Ticket>, refusal: &Refusal) {
+        for ticket in tickets {
+            if let Ticket::Call(id) = ticket {
+                turn.reply(id, self.header, Err(refusal.clone()));
+            }
+        }
+    }
+
+    fn send_commands(&mut self, turn: &mut Turn<'_>) {
+        let (Some(session), Some(_)) = (self.session, self.role.leader) else {
+            if !self.unsent.is_empty() {
+                (self.resend_all, self.blocked_at) = (true, self.blocked_at.or(Some(turn.now)));
+            }
+            return self.unsent.clear();
+        };
+        // A session that opens promptly must not cost the write of a client that sends and closes, like `nc`.
+        let has_waited = self.blocked_at.take().is_some_and(|at| turn.now >= at.after(RESEND_FIRST));
+        if std::mem::take(&mut self.resend_all) {
+            self.unsent = self.window.find(|_| true);
+        }
+        let (group, acked_below) = (self.group, self.window.acked_below());
+        let mut commands = Vec::with_capacity(self.unsent.len());
+        let mut held = Resend { group, epoch: self.role.epoch, calls: Vec::new() };
+        // A tick and the API's answer can name the same command.
+        self.unsent.sort_unstable();
+        self.unsent.dedup();
+        for seq in self.unsent.drain(..) {
+            let Some(pending) = self.window.get_mut(seq) else { continue };
+            if let Waiter::Call(id) = pending.waiter
+                && (pending.wanted_in.take() != Some(held.epoch) || has_waited)
+            {
+                pending.rejected = true;
+                // After a pause, the tick that ends the call may still be to come.
+                held.calls.extend((turn.now < pending.deadline).then_some((id, seq)));
+                continue;
+            }
+            (pending.sent_at, pending.tries, pending.rejected) = (turn.now, pending.tries + 1, false);
+            let id = CommandId { session: session.0, seq };
+            pending.command.envelope = Envelope { group, id, acked_below, ..pending.command.envelope };
+            commands.push(pending.command.clone());
+        }
+        if !commands.is_empty() {
+            self.forward(turn, commands);
+        }
+        if !held.calls.is_empty() {
+            turn.output(Output::Resend(held));
+        }
+    }
+
+    /// Passes commands to the leader, which may be the local replica.
+    fn forward(&mut self, turn: &mut Turn<'_>, commands: Vec<Command>) {
+        if self.role.leads() {
+            return turn.push_replica(self.group, ToReplica::Propose { from: None, commands });
+        }
+        let Some(to) = self.role.leader else { return };
+        let mut send = |buf: &mut BytesMut| {
+            turn.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: buf.split().freeze() });
+        };
+        for command in &commands {
+            if !self.buf.is_empty() && self.buf.len() + command.bytes() > FRAME_BYTES {
+                send(&mut self.buf);
+            }
+            put_command(&mut self.buf, command);
+        }
+        send(&mut self.buf);
+    }
+}
+
+/// A large command gets more time: the leader appends every copy to its log, which delays all other writes.
+fn resend_at(pending: &Pending) -> Nanos {
+    let first = RESEND_FIRST.0 * (1 + pending.command.bytes() / RESEND_STEP_BYTES) as u64;
+    pending.sent_at.after(Nanos(first << pending.tries.saturating_sub(1).min(3)))
+}
+
+/// A command waits another [`RESEND_FIRST`] for each multiple of this size.
+const RESEND_STEP_BYTES: usize = 4 << 20;
+/// Bytes of commands in one frame. A larger command travels alone.
+const FRAME_BYTES: usize = 1 << 20;

@@ -1,0 +1,308 @@
+//! The edge machine: the APIs' side of a member. It keeps each call until it is answered or its time is up.
+//!
+//! ```text
+//!         ┌─ refused: breaks a rule, an alarm is active, or too many calls wait            calls.rs
+//! call ───┼─ local read ─▶ state machine
+//!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
+//!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
+//! ```
+//! The edge also makes the member's own commands (`duties.rs`) and changes group 0's configuration (`steps.rs`).
+
+mod calls;
+mod duties;
+mod lane;
+mod reads;
+mod steps;
+mod timing;
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_consensus::{AdminError, AdminId, AdminOp};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::config::MemberLimits;
+use super::forward::Forward;
+use super::queues::{Progress, Read, ReadKind, RoleState, ToEdge, ToLane, ToReplica, ToState, Turn};
+use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
+use crate::format::command::OpenSession;
+use crate::ids::Ticket;
+use crate::list::StoreList;
+use crate::rng::{Rng, mix};
+use crate::store::{Ops, Question};
+use crate::system::Intent;
+use crate::system::op::{FormCluster, MemberUpdate};
+use duties::Duties;
+use lane::Lane;
+use steps::Steps;
+use timing::{PEER_WAIT_MAX, TICK};
+use window::{Pending, Waiter};
+
+#[derive(Debug, Default)]
+pub(super) struct EdgeConfig {
+    pub(super) node: NodeId,
+    pub(super) boot: u64,
+    /// What the first leader logs. It has no members on a disk that joined later.
+    pub(super) form: FormCluster,
+    /// This member's own entry in the member table.
+    pub(super) announce: MemberUpdate,
+    pub(super) stores: StoreList,
+    pub(super) limits: MemberLimits,
+    pub(super) election_min: Nanos,
+    pub(super) election_max: Nanos,
+}
+
+#[derive(Debug)]
+pub(super) struct Edge {
+    config: EdgeConfig,
+    rng: Rng,
+    state: Progress,
+    room: Room,
+    /// The peers that are connected, and since when.
+    links: BTreeMap<NodeId, Nanos>,
+    /// Indexed by group number.
+    lanes: Vec<Lane>,
+    /// The lanes in which something may wait. The others are never visited.
+    busy: BTreeSet<GroupId>,
+    /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
+    cancelled: BTreeSet<Ticket>,
+    last_admin: u64,
+    admin: BTreeMap<AdminId, AdminWait>,
+    steps: Steps,
+    duties: Duties,
+    tick_at: Option<Nanos>,
+    leader_changes: u64,
+    proposals: u64,
+}
+
+/// The purpose of an administrative request to group 0's replica.
+#[derive(Clone, Copy, Debug)]
+enum AdminWait {
+    /// A client's transfer of the leadership.
+    Move { id: RequestId, deadline: Nanos },
+    /// A transfer that the member makes by itself.
+    Resign,
+    /// A step of the configuration, requested at `at`. `intent` is set if a client waits for it.
+    Reconcile { intent: Option<(u64, Intent)>, at: Nanos },
+}
+
+impl Edge {
+    pub(super) fn new(config: EdgeConfig) -> Self {
+        let identity = OpenSession { node: config.node.0, boot: config.boot };
+        Self {
+            rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
+            state: Progress::default(),
+            room: Room::default(),
+            links: BTreeMap::new(),
+            lanes: (0..config.form.groups).map(|group| Lane::new(GroupId(group), identity)).collect(),
+            busy: BTreeSet::from([FIRST_GROUP]),
+            cancelled: BTreeSet::new(),
+            last_admin: 0,
+            admin: BTreeMap::new(),
+            steps: Steps::default(),
+            duties: Duties::default(),
+            tick_at: None,
+            leader_changes: 0,
+            proposals: 0,
+            config,
+        }
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToEdge) {
+        match message {
+            ToEdge::Call { id, within, needs_leader, call } => {
+                let caller = calls::Caller { id, within, needs_leader };
+                if let Err(refusal) = self.on_call(turn, caller, call) {
+                    turn.reply(id, self.state.header, Err(refusal));
+                }
+            }
+            ToEdge::Lane(group, message) => self.step_lane(turn, group, message),
+            ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
+            ToEdge::Progress(progress) => self.state = progress,
+            ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
+            ToEdge::Room(room) => {
+                self.room = room;
+                if room.drops_behind() {
+                    self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX));
+                }
+            }
+            ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
+            ToEdge::Link { peer, up: true } => _ = self.links.insert(peer, turn.now),
+            ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
+            ToEdge::Timeout => self.on_timeout(turn),
+            ToEdge::Resign => self.resign(turn),
+            ToEdge::Drain => self.begin_drain(turn),
+        }
+    }
+
+    /// Ends a turn: everything that it has gathered leaves together.
+    pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
+        if !self.cancelled.is_empty() {
+            let cancelled = std::mem::take(&mut self.cancelled);
+            self.each_busy_lane(|lane| lane.cancel(turn, &cancelled));
+            turn.queues.state.push_back(ToState::Cancel(cancelled));
+        }
+        self.do_duties(turn);
+        self.each_busy_lane(|lane| lane.end_turn(turn));
+        let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
+            || !self.admin.is_empty()
+            || self.duties.is_draining()
+            || (self.state.established && !self.missing_steps().is_empty());
+        self.tick_at = needs_ticks.then(|| self.tick_at.unwrap_or(turn.now.after(TICK)));
+    }
+
+    /// Whether something has arrived since the turn ended that can leave at once.
+    pub(super) fn wants_turn(&self) -> bool {
+        self.busy_lanes().any(Lane::wants_turn)
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.tick_at.into_iter().chain(self.duties.next_deadline()).min()
+    }
+
+    /// Answers every call, because the member has left its cluster.
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        self.each_busy_lane(|lane| lane.stop(turn));
+        for wait in std::mem::take(&mut self.admin).into_values() {
+            if let AdminWait::Move { id, .. } = wait {
+                turn.reply(id, self.state.header, Err(Refusal::Ended));
+            }
+        }
+    }
+
+    fn step_lane(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToLane) {
+        match &message {
+            ToLane::Role(role) if group == FIRST_GROUP => self.on_first_role(*role),
+            ToLane::Answered { id, result: Ok(Reply::Probe { config, .. }), .. } => {
+                self.steps.on_probed(group, id.seq, config)
+            }
+            _ => {}
+        }
+        let lane = self.lane(group);
+        match message {
+            ToLane::Answered { id, header, result } => lane.on_answer(turn, id, header, result),
+            ToLane::Deferred(id) => lane.on_deferred(turn, id),
+            ToLane::Reading(id) => lane.on_reading(turn, id),
+            ToLane::Rejected(commands) => commands.into_iter().for_each(|(id, why)| lane.on_rejected(turn, id, why)),
+            ToLane::Resend(resend) => lane.on_resend(&resend),
+            ToLane::Role(role) => lane.on_role(turn, role),
+            ToLane::Session(session) => lane.on_session(turn, session),
+            ToLane::Installed { session, sessions } => lane.on_installed(turn, session, *sessions),
+            ToLane::ReadReady { id, outcome } => lane.reads.on_read_index(turn, id, outcome),
+            ToLane::Response { req, response } => {
+                let (stores, lane) = (self.config.stores.clone(), self.lane(group));
+                lane.reads.on_response(turn, &stores, lane.header, req, response);
+            }
+            ToLane::Retry(read) => lane.reads.push_remote(read),
+            ToLane::Question { from, req, question } => self.on_question(turn, group, (from, req), question),
+            ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
+                let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
+                let ops = Ops::One(op);
+                self.lane(group)
+                    .push(Pending { only_in: Some(epoch), ..Pending::of(Waiter::Nobody, ops, None, deadline) });
+            }
+            ToLane::Propose { .. } => {}
+        }
+    }
+
+    fn on_question(&mut self, turn: &mut Turn<'_>, group: GroupId, (node, req): (NodeId, u64), question: Question) {
+        if !self.lane(group).role.leads() || self.check_room().is_err() {
+            return turn.send(node, group, &Forward::Response { req, response: None });
+        }
+        let (ticket, deadline) = (Ticket::Peer { node, req }, turn.now.after(PEER_WAIT_MAX));
+        self.lane(group).reads.push(Read { ticket, kind: ReadKind::Question(question), deadline });
+    }
+
+    fn on_first_role(&mut self, role: RoleState) {
+        self.leader_changes += u64::from(role.leader.is_some() && role.leader != self.first().role.leader);
+        if !role.leads() {
+            // The outcome of this member's changes is unknown. The next leader starts from what it finds.
+            self.admin.retain(|_, wait| matches!(wait, AdminWait::Move { .. }));
+            self.forget_steps();
+        }
+    }
+
+    fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        if self.tick_at.take_if(|at| *at <= turn.now).is_none() {
+            return;
+        }
+        self.each_busy_lane(|lane| lane.tick(turn));
+        let is_late = |wait: &AdminWait| matches!(wait, AdminWait::Move { deadline, .. } if *deadline <= turn.now);
+        let late: Vec<_> = self.admin.iter().filter(|(_, wait)| is_late(wait)).map(|(id, _)| *id).collect();
+        late.into_iter().for_each(|id| self.on_admin(turn, id, &Err(AdminError::TimedOut)));
+        self.reconcile(turn);
+    }
+
+    fn request_admin(&mut self, turn: &mut Turn<'_>, wait: AdminWait, op: AdminOp) {
+        self.last_admin += 1;
+        self.admin.insert(AdminId(self.last_admin), wait);
+        turn.push_replica(FIRST_GROUP, ToReplica::Admin { id: AdminId(self.last_admin), op });
+    }
+
+    fn resign(&mut self, turn: &mut Turn<'_>) {
+        self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: None });
+    }
+
+    fn on_admin(&mut self, turn: &mut Turn<'_>, id: AdminId, outcome: &Result<(), AdminError>) {
+        match (self.admin.remove(&id), outcome) {
+            (Some(AdminWait::Move { id, .. }), _) => {
+                let result = match outcome {
+                    Ok(()) => Ok(Reply::MoveLeader),
+                    Err(AdminError::NotLeader { .. }) => Err(Refusal::NotLeader),
+                    Err(AdminError::Invalid(_)) => Err(Refusal::BadTransferee),
+                    Err(_) => Err(Refusal::TransferTimedOut),
+                };
+                turn.reply(id, self.state.header, result);
+            }
+            (Some(AdminWait::Reconcile { intent, at }), Err(error)) => self.steps.on_refused(intent, error, at),
+            // The request is repeated at a later tick if it is still needed.
+            _ => {}
+        }
+    }
+
+    fn first(&self) -> &Lane {
+        self.lanes.first().expect("group 0 exists")
+    }
+
+    /// Returns a lane and marks it as busy.
+    fn lane(&mut self, group: GroupId) -> &mut Lane {
+        self.busy.insert(group);
+        let lane = self.lanes.get_mut(group.0 as usize).expect("messages name existing groups");
+        lane.header = self.state.header;
+        lane
+    }
+
+    fn busy_lanes(&self) -> impl Iterator<Item = &Lane> {
+        self.busy.iter().filter_map(|group| self.lanes.get(group.0 as usize))
+    }
+
+    fn each_busy_lane(&mut self, mut work: impl FnMut(&mut Lane)) {
+        self.busy.retain(|group| {
+            let lane = self.lanes.get_mut(group.0 as usize).expect("only existing lanes are busy");
+            lane.header = self.state.header;
+            work(lane);
+            *group == FIRST_GROUP || lane.needs_ticks()
+        });
+    }
+
+    fn waiting(&self) -> usize {
+        self.busy_lanes().map(Lane::waiting).sum()
+    }
+
+    fn check_room(&self) -> Result<(), Refusal> {
+        // Waiting would only delay the client's move to another member.
+        if self.room.drops_behind() {
+            return Err(Refusal::NoLeader);
+        }
+        if self.waiting() < self.config.limits.waiting_max { Ok(()) } else { Err(Refusal::Busy) }
+    }
+
+    fn time_limit(&self, wait_max: Nanos) -> Nanos {
+        wait_max.after(self.config.election_min).after(self.config.election_min)
+    }
+
+    /// Whether the process with this disk is known to be running.
+    fn is_reachable(&self, node: NodeId) -> bool {
+        node == self.config.node || self.links.contains_key(&node)
+    }
+}

@@ -1,0 +1,127 @@
+//! A lane's linearizable reads and its questions to the leader, until the state machine or a peer answers them.
+//!
+//! ```text
+//! read, or question at the leader ─▶ batch ─ one read index for the turn ─▶ confirming ─▶ state machine
+//!                                      ▲────────── next tick ── failed ◀────────┘
+//! question at a follower ─▶ remote ─ frame, repeated ─▶ the leader's batch
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_consensus::{Index, ReadError, ReadId};
+use triune_transport::{GroupId, Nanos};
+
+use super::timing::{RESEND_FIRST, TICK};
+use crate::api::Header;
+use crate::ids::Ticket;
+use crate::list::StoreList;
+use crate::machine::forward::Forward;
+use crate::machine::queues::{Read, ReadKind, RoleState, ToGroup, ToReplica, Turn};
+use crate::rng::mix;
+
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    group: GroupId,
+    batch: Vec<Read>,
+    confirming: BTreeMap<ReadId, Vec<Read>>,
+    /// The number of reads in `confirming`.
+    confirming_len: usize,
+    failed: Vec<Read>,
+    last_read: u64,
+    /// Each question with the time at which it is sent next.
+    remote: BTreeMap<u64, (Read, Nanos)>,
+    last_question: u64,
+}
+
+impl Reads {
+    pub(super) fn new(group: GroupId, boot: u64) -> Self {
+        // A late response to a question from before a restart must not match a new question.
+        Self { group, last_question: mix(boot) >> 1, ..Self::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.batch.len() + self.confirming_len + self.failed.len() + self.remote.len()
+    }
+
+    pub(super) const fn wants_turn(&self) -> bool {
+        !self.batch.is_empty()
+    }
+
+    pub(super) fn push(&mut self, read: Read) {
+        self.batch.push(read);
+    }
+
+    /// Queues a question for the leader. If that turns out to be this member, it is asked at the next tick.
+    pub(super) fn push_remote(&mut self, read: Read) {
+        self.last_question += 1;
+        self.remote.insert(self.last_question, (read, Nanos::ZERO));
+    }
+
+    pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>, role: RoleState) {
+        if !self.batch.is_empty() {
+            self.last_read += 1;
+            self.confirming_len += self.batch.len();
+            self.confirming.insert(ReadId(self.last_read), std::mem::take(&mut self.batch));
+            turn.push_replica(self.group, ToReplica::Read(ReadId(self.last_read)));
+        }
+        let Some(leader) = role.leader.filter(|_| !self.remote.is_empty()) else { return };
+        if role.leads() {
+            return self.failed.extend(std::mem::take(&mut self.remote).into_values().map(|(read, _)| read));
+        }
+        for (req, (read, send_at)) in &mut self.remote {
+            if let (ReadKind::Question(question), true) = (&read.kind, *send_at <= turn.now) {
+                *send_at = turn.now.after(RESEND_FIRST);
+                turn.send(leader, self.group, &Forward::Question { req: *req, question: question.clone() });
+            }
+        }
+    }
+
+    pub(super) fn on_read_index(&mut self, turn: &mut Turn<'_>, id: ReadId, outcome: Result<Index, ReadError>) {
+        let Some(reads) = self.confirming.remove(&id) else { return };
+        self.confirming_len -= reads.len();
+        match outcome {
+            Ok(index) => turn.push_group(self.group, ToGroup::Read { index, reads }),
+            Err(_) => self.failed.extend(reads),
+        }
+    }
+
+    pub(super) fn on_response(
+        &mut self,
+        turn: &mut Turn<'_>,
+        stores: &StoreList,
+        header: Header,
+        req: u64,
+        response: Option<Bytes>,
+    ) {
+        let Some(response) = response else {
+            // Not at once: this member may not learn of the new leader for a while.
+            self.remote.entry(req).and_modify(|(_, send_at)| *send_at = turn.now.after(TICK));
+            return;
+        };
+        if let Some((Read { ticket: Ticket::Call(id), kind: ReadKind::Question(question), .. }, _)) =
+            self.remote.remove(&req)
+        {
+            turn.reply(id, header, stores.reply(&question, response));
+        }
+    }
+
+    pub(super) fn on_new_leader(&mut self) {
+        self.remote.values_mut().for_each(|(_, send_at)| *send_at = Nanos::ZERO);
+    }
+
+    pub(super) fn retry_failed(&mut self) {
+        self.batch.append(&mut self.failed);
+    }
+
+    /// Removes the selected reads and returns their tickets.
+    pub(super) fn remove(&mut self, which: impl Fn(&Read) -> bool) -> Vec<Ticket> {
+        let mut tickets = Vec::new();
+        for reads in self.confirming.values_mut().chain([&mut self.batch, &mut self.failed]) {
+            tickets.extend(reads.extract_if(.., |read| which(read)).map(|read| read.ticket));
+        }
+        self.confirming_len = self.confirming.values().map(Vec::len).sum();
+        tickets.extend(self.remote.extract_if(.., |_, (read, _)| which(read)).map(|(_, (read, _))| read.ticket));
+        tickets
+    }
+}

@@ -1,0 +1,290 @@
+//! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
+//!
+//! A step that changes a voter waits until a *survey* confirms that every other group has made the same change:
+//!
+//! ```text
+//! the local replicas show the change ──▶ probe each group's log, twice ──▶ all answers show the change ──▶ the step
+//!                                         ╰── starts over if the table or group 0's configuration changes
+//! ```
+//! 1. The local replicas may lag. A probe returns the active configuration at its own position in the log.
+//! 2. After the first probe, no leader of the group acts on a member table older than the one that requires the step
+//!    (`Probe::table_index_min`), so the change is not reverted.
+//! 3. The first probe shows that the change is committed, and the second is proposed only after that. Once the second is
+//!    committed, a quorum of the new voters has the change on disk and no longer needs the disk that it left out.
+//! 4. A promotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message as _;
+use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
+use triune_transport::{GroupId, Nanos};
+
+use super::window::{Duty, Pending, Waiter};
+use super::{AdminWait, Edge};
+use crate::format::command::{ControlOp, Probe};
+use crate::machine::queues::Turn;
+use crate::system::op::MemberChange;
+use crate::system::reconcile::{Step, steps_of_system};
+use crate::system::{Intent, MemberRecord, Op};
+
+/// The progress of the configuration changes that the leader of group 0 requests.
+#[derive(Debug, Default)]
+pub(super) struct Steps {
+    /// When group 0's next step began to wait for another group.
+    behind_since: Option<Nanos>,
+    /// Which of the steps to ask for next.
+    next: usize,
+    /// When the replica first refused a step that a client waits for.
+    refused_since: BTreeMap<(u64, Intent), Nanos>,
+    survey: Option<Survey>,
+}
+
+/// The configurations of the other groups, asked for through their logs.
+#[derive(Debug)]
+struct Survey {
+    /// The member table and group 0's configuration when the survey began.
+    members: Arc<Vec<MemberRecord>>,
+    config: Arc<Configuration>,
+    /// The sequence numbers of the unanswered probes.
+    open: BTreeMap<GroupId, u64>,
+    /// The answers of both passes.
+    found: Vec<Configuration>,
+    is_second: bool,
+}
+
+impl Steps {
+    /// A probe of the survey went through its group's log.
+    pub(super) fn on_probed(&mut self, group: GroupId, seq: u64, config: &Configuration) {
+        if let Some(survey) = self.survey.as_mut().filter(|survey| survey.open.get(&group) == Some(&seq)) {
+            survey.open.remove(&group);
+            survey.found.push(config.clone());
+        }
+    }
+
+    /// The replica refused a step that was asked for at `at`.
+    pub(super) fn on_refused(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
+        self.next = self.next.wrapping_add(1);
+        if let (Some(intent), AdminError::LearnerLags | AdminError::NoQuorum) = (intent, error) {
+            self.refused_since.entry(intent).or_insert(at);
+        }
+    }
+}
+
+impl Edge {
+    /// Steps that the configuration lacks.
+    pub(super) fn missing_steps(&self) -> Vec<Step> {
+        steps_of_system(&self.state.members, &self.state.config)
+    }
+
+    /// Discards the progress after a change of leader or term.
+    pub(super) fn forget_steps(&mut self) {
+        self.steps.refused_since.clear();
+        self.end_survey();
+    }
+
+    /// Moves the configuration a step towards what the member table asks for. Retried at every tick; the replica
+    /// refuses what cannot be done yet.
+    pub(super) fn reconcile(&mut self, turn: &mut Turn<'_>) {
+        let now = turn.now;
+        if !self.state.established || !self.first().role.leads() {
+            self.steps.behind_since = None;
+            return;
+        }
+        if self.duties.is_stopping() || !self.admin.is_empty() {
+            return;
+        }
+        let seems_done = |step: &Step| step.is_done_in(self.state.others.iter());
+        let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
+        self.withdraw_refused(now, &steps, &waiting);
+        // A request that is being withdrawn must not take effect afterwards.
+        let withdraws = self.first().is_pending(Duty::Withdraw);
+        steps.retain(|step| !(withdraws && step.intent.is_some()));
+        let changes_voters = steps.iter().any(Step::changes_voters);
+        let surveyed = changes_voters && self.survey();
+        if waiting.is_empty() && surveyed == changes_voters {
+            self.steps.behind_since = None;
+        } else {
+            // This member may be cut off from a group, so let another member take over.
+            let since = *self.steps.behind_since.get_or_insert(now);
+            if self.state.config.voters.len() > 1 && now >= since.after(BEHIND_PATIENCE) {
+                self.steps.behind_since = None;
+                return self.resign(turn);
+            }
+        }
+        steps.retain(|step| surveyed || !step.changes_voters());
+        if let Some(survey) = self.steps.survey.as_ref().filter(|_| surveyed) {
+            let count = steps.len();
+            steps.retain(|step| step.is_done_in(survey.found.iter()));
+            if steps.len() < count {
+                // The survey came too early for some step. Repeat it even if other steps remain: the replica may keep
+                // refusing those.
+                self.end_survey();
+            }
+        }
+        if steps.is_empty() {
+            return;
+        }
+        // Rotate through the steps, so that a refused one does not block the others.
+        let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
+        let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
+        self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
+    }
+
+    /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
+    /// `waiting` steps are not yet done in the other groups.
+    fn withdraw_refused(&mut self, now: Nanos, ready: &[Step], waiting: &[Step]) {
+        // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
+        let blocked: Vec<_> =
+            waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
+        let refused_since = &mut self.steps.refused_since;
+        refused_since
+            .retain(|intent, _| blocked.contains(intent) || ready.iter().any(|step| step.intent == Some(*intent)));
+        for intent in blocked {
+            refused_since.entry(intent).or_insert(now);
+        }
+        let given_up = |(member, intent): (u64, Intent), since: Nanos| {
+            let patience = if intent == Intent::Promote { PROMOTE_PATIENCE } else { self.config.election_max };
+            (now >= since.after(patience)).then_some(MemberChange { member, intent: intent.into() })
+        };
+        let given_up = self.steps.refused_since.iter().find_map(|(intent, since)| given_up(*intent, *since));
+        if let Some(op) = given_up.filter(|_| !self.first().is_pending(Duty::Withdraw)) {
+            self.steps.refused_since.remove(&(op.member, op.intent()));
+            self.propose_system(now, Duty::Withdraw, Op::MemberWithdraw(op));
+        }
+    }
+
+    /// Whether the step promotes an unreachable learner, or leaves too few reachable voters for a quorum.
+    fn lacks_members(&self, step: &Step) -> bool {
+        let is_reachable = |node| self.is_reachable(node);
+        match step.change {
+            ConfigChange::Promote(node) => !is_reachable(node),
+            ConfigChange::Remove(node) => {
+                let mut rest = Configuration::clone(&self.state.config);
+                rest.voters.remove(&node)
+                    && !(rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable))
+            }
+            _ => false,
+        }
+    }
+
+    /// Starts or continues the survey. Returns whether every other group has answered twice.
+    fn survey(&mut self) -> bool {
+        self.repeat_lost_probes();
+        let is_current = |survey: &Survey| {
+            Arc::ptr_eq(&survey.members, &self.state.members) && Arc::ptr_eq(&survey.config, &self.state.config)
+        };
+        let (is_second, found) = match &mut self.steps.survey {
+            Some(survey) if !is_current(survey) => (false, Vec::new()),
+            Some(survey) if !survey.open.is_empty() => return false,
+            Some(survey) if survey.is_second => return true,
+            Some(survey) => (true, std::mem::take(&mut survey.found)),
+            None => (false, Vec::new()),
+        };
+        self.end_survey();
+        let open: BTreeMap<_, _> =
+            (1..self.config.form.groups).map(GroupId).map(|group| (group, self.probe(group))).collect();
+        let (members, config) = (Arc::clone(&self.state.members), Arc::clone(&self.state.config));
+        let done = open.is_empty();
+        self.steps.survey = Some(Survey { members, config, open, found, is_second: is_second || done });
+        done
+    }
+
+    fn probe(&mut self, group: GroupId) -> u64 {
+        let probe = ControlOp::Probe(Probe { table_index_min: self.state.index.0 });
+        self.lane(group).push(Pending::new(Waiter::Nobody, probe.encode(), Nanos::MAX))
+    }
+
+    /// A probe that reaches this member inside a snapshot has no answer.
+    fn repeat_lost_probes(&mut self) {
+        let Some(mut survey) = self.steps.survey.take() else { return };
+        for (group, seq) in &mut survey.open {
+            if self.lane(*group).window.get_mut(*seq).is_none() {
+                *seq = self.probe(*group);
+            }
+        }
+        self.steps.survey = Some(survey);
+    }
+
+    fn end_survey(&mut self) {
+        for (group, seq) in self.steps.survey.take().into_iter().flat_map(|survey| survey.open) {
+            self.lane(group).window.take(seq);
+        }
+    }
+}
+
+/// How long a leader waits for the other groups before it transfers its leadership.
+const BEHIND_PATIENCE: Nanos = Nanos::from_secs(10);
+/// How long a manual promotion is retried before it fails. A new leader needs this time to learn the learner's
+/// progress.
+const PROMOTE_PATIENCE: Nanos = Nanos::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use triune_consensus::Role;
+    use triune_transport::NodeId;
+
+    use super::super::{EdgeConfig, FormCluster};
+    use super::*;
+    use crate::machine::queues::{Queues, ToOrder, ToReplica};
+
+    fn voters(disks: &[u64]) -> Configuration {
+        Configuration::of(disks.iter().copied().map(NodeId))
+    }
+
+    /// The leader of five members with two groups. Its replica of group 1 already lacks the disks that are `leaving`.
+    fn leader(leaving: &[u64]) -> Edge {
+        let mut edge = Edge::new(EdgeConfig {
+            node: NodeId(1),
+            form: FormCluster { groups: 2, ..FormCluster::default() },
+            election_max: Nanos::from_secs(2),
+            ..EdgeConfig::default()
+        });
+        let record = |disk| {
+            let intent = if leaving.contains(&disk) { Intent::Remove } else { Intent::None };
+            MemberRecord { disk, member_id: disk, intent: intent.into(), ..MemberRecord::default() }
+        };
+        (edge.lanes[0].role.role, edge.state.established) = (Role::Leader, true);
+        edge.state.members = Arc::new((1..=5).map(record).collect());
+        edge.state.config = Arc::new(voters(&[1, 2, 3, 4, 5]));
+        edge.state.others =
+            Arc::new([Configuration::of((1..=5).filter(|disk| !leaving.contains(disk)).map(NodeId))].into());
+        edge
+    }
+
+    /// One tick, in which group 1 answers probes with these voters and group 0 refuses any change. Returns the disk that
+    /// the leader tried to remove.
+    fn tick(edge: &mut Edge, group_1: &[u64]) -> Option<u64> {
+        let turn = &mut Turn { now: Nanos::ZERO, queues: &mut Queues::default(), out: &mut Vec::new() };
+        edge.reconcile(turn);
+        for seq in edge.lanes[1].window.find(|_| true) {
+            edge.steps.on_probed(GroupId(1), seq, &voters(group_1));
+        }
+        let Some(ToOrder::Replica(
+            _,
+            ToReplica::Admin { id, op: AdminOp::Change { change: ConfigChange::Remove(disk), .. } },
+        )) = turn.queues.order.pop_back()
+        else {
+            return None;
+        };
+        edge.on_admin(turn, id, &Err(AdminError::NoQuorum));
+        Some(disk.0)
+    }
+
+    #[test]
+    fn a_voter_is_removed_only_if_both_probes_show_it_removed() {
+        let (old, new): (&[u64], &[u64]) = (&[1, 2, 3, 4, 5], &[1, 2, 3, 4]);
+        for (first, second, removed) in [(old, old, None), (new, old, None), (old, new, None), (new, new, Some(5))] {
+            let mut edge = leader(&[5]);
+            let ticks = [first, second, new].map(|answer| tick(&mut edge, answer));
+            assert_eq!(ticks, [None, None, removed], "{first:?}, then {second:?}");
+        }
+    }
+
+    #[test]
+    fn a_refused_step_does_not_block_one_that_the_survey_missed() {
+        let mut edge = leader(&[4, 5]);
+        assert_eq!([(); 3].map(|()| tick(&mut edge, &[1, 2, 3, 4])), [None, None, Some(5)]);
+        assert!((0..10).any(|_| tick(&mut edge, &[1, 2, 3]) == Some(4)));
+    }
+}

@@ -1,0 +1,191 @@
+//! The unanswered commands of a lane, indexed by sequence number.
+//!
+//! ```text
+//!  acked below = base                     next
+//!        ├──┬──┬──┬──┬──┬──┬──┬──┬──┬──┬───┤
+//!        │▓▓│  │▓▓│▓▓│  │  │▓▓│▓▓│▓▓│▓▓│▓▓ │     ▓ waits   blank: answered, abandoned
+//! ```
+//! Sequence numbers are consecutive and continue across sessions. Every command below `base` was answered or abandoned,
+//! so the session table forgets it and skips late copies.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use triune_storage::Epoch;
+use triune_transport::Nanos;
+
+use crate::accounts::Principal;
+use crate::format::command::{Body, Command, Envelope};
+use crate::ids::RequestId;
+use crate::store::{Op, Ops};
+
+/// A command without an answer.
+#[derive(Debug)]
+pub(super) struct Pending {
+    pub(super) waiter: Waiter,
+    pub(super) command: Command,
+    /// The store of its first operation, or 0.
+    pub(super) store: u32,
+    pub(super) deadline: Nanos,
+    pub(super) sent_at: Nanos,
+    /// The number of copies sent.
+    pub(super) tries: u32,
+    /// The last copy was rejected, or held back. Another is due at the next tick.
+    pub(super) rejected: bool,
+    /// Its client is known to wait, so one copy may go to the leader of this epoch.
+    pub(super) wanted_in: Option<Epoch>,
+    /// The command is valid only while this member leads in this epoch.
+    pub(super) only_in: Option<Epoch>,
+}
+
+impl Pending {
+    pub(super) fn new(waiter: Waiter, body: Body, deadline: Nanos) -> Self {
+        let command = Command::new(Envelope::default(), body);
+        Self {
+            waiter,
+            command,
+            store: 0,
+            deadline,
+            sent_at: Nanos::ZERO,
+            tries: 0,
+            rejected: false,
+            wanted_in: None,
+            only_in: None,
+        }
+    }
+
+    pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
+        let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
+        let store = ops.as_slice().first().map_or(0, Op::store);
+        let mut pending = Self { store, ..Self::new(waiter, ops.encode(principal), deadline) };
+        pending.command.envelope.needs_prepare = needs_prepare;
+        pending
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Waiter {
+    Call(RequestId),
+    Duty(Duty),
+    Nobody,
+}
+
+/// A kind of command that a member proposes by itself, one at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Duty {
+    Form,
+    Announce,
+    Alarm,
+    Withdraw,
+    Settle,
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// The number of the first slot.
+    base: u64,
+    /// Invariant: the first slot is not blank.
+    slots: VecDeque<Option<Pending>>,
+    live: usize,
+    bytes_by_store: BTreeMap<u32, usize>,
+}
+
+impl Window {
+    pub(super) const fn new() -> Self {
+        Self { base: 1, slots: VecDeque::new(), live: 0, bytes_by_store: BTreeMap::new() }
+    }
+
+    /// Adds a command and returns its sequence number.
+    pub(super) fn push(&mut self, pending: Pending) -> u64 {
+        self.live += 1;
+        *self.bytes_by_store.entry(pending.store).or_default() += pending.command.bytes();
+        self.slots.push_back(Some(pending));
+        self.base + self.slots.len() as u64 - 1
+    }
+
+    /// Removes a command that was answered or abandoned.
+    pub(super) fn take(&mut self, seq: u64) -> Option<Pending> {
+        let pending = self.slot(seq)?.take()?;
+        self.live -= 1;
+        *self.bytes_by_store.entry(pending.store).or_default() -= pending.command.bytes();
+        while matches!(self.slots.front(), Some(None)) {
+            self.slots.pop_front();
+            self.base += 1;
+        }
+        Some(pending)
+    }
+
+    pub(super) fn get_mut(&mut self, seq: u64) -> Option<&mut Pending> {
+        self.slot(seq)?.as_mut()
+    }
+
+    /// The numbers for which `which` holds, ascending.
+    pub(super) fn find(&self, mut which: impl FnMut(&Pending) -> bool) -> Vec<u64> {
+        let slots = (self.base..).zip(&self.slots);
+        slots.filter(|(_, slot)| slot.as_ref().is_some_and(&mut which)).map(|(seq, _)| seq).collect()
+    }
+
+    /// Every smaller number was answered or abandoned.
+    pub(super) const fn acked_below(&self) -> u64 {
+        self.base
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.live
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes_by_store.values().sum()
+    }
+
+    pub(super) fn bytes_of(&self, store: u32) -> usize {
+        self.bytes_by_store.get(&store).copied().unwrap_or(0)
+    }
+
+    /// The number of slots, including empty ones. One stuck command makes it grow.
+    pub(super) fn span(&self) -> usize {
+        self.slots.len()
+    }
+
+    fn slot(&mut self, seq: u64) -> Option<&mut Option<Pending>> {
+        let at = usize::try_from(seq.checked_sub(self.base)?).ok()?;
+        self.slots.get_mut(at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pending(bytes: usize) -> Pending {
+        let mut body = Body::default();
+        body.sections.push(vec![0; bytes].into());
+        Pending::new(Waiter::Nobody, body, Nanos::ZERO)
+    }
+
+    #[test]
+    fn the_base_follows_the_oldest_that_waits() {
+        let mut window = Window::new();
+        assert_eq!([window.push(pending(1)), window.push(pending(2)), window.push(pending(4))], [1, 2, 3]);
+        assert!(window.take(2).is_some());
+        assert!(window.take(2).is_none());
+        assert_eq!((window.acked_below(), window.len(), window.bytes(), window.span()), (1, 2, 2 * 56 + 5, 3));
+        assert!(window.take(1).is_some());
+        assert_eq!((window.acked_below(), window.span()), (3, 1));
+        assert!(window.take(1).is_none());
+        assert!(window.take(3).is_some());
+        assert_eq!((window.acked_below(), window.len(), window.bytes(), window.span()), (4, 0, 0, 0));
+        assert_eq!(window.push(pending(1)), 4);
+        assert!(window.take(u64::MAX).is_none());
+    }
+
+    #[test]
+    fn only_what_waits_is_seen() {
+        let mut window = Window::new();
+        for bytes in 0..5 {
+            window.push(pending(bytes));
+        }
+        window.take(3);
+        assert_eq!(window.find(|_| true), [1, 2, 4, 5]);
+        assert_eq!(window.find(|p| p.command.sections[0].len() > 2), [4, 5]);
+    }
+}

@@ -1,0 +1,276 @@
+//! Messages between members outside the consensus protocol: commands and questions for a leader, and their answers.
+//!
+//! They travel on `Channel::Forward` behind the common frame header. Its `kind` is 0 in a replica's frames.
+//!
+//! ```text
+//! 0         2      4       8
+//! │ version │ kind │ group │ body …        little-endian
+//! ```
+//! The decoder never allocates by a length or a count before it has seen the bytes behind it.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
+use triune_transport::GroupId;
+
+use crate::api::DiskLevel;
+use crate::format::command::{Command, ControlOp, Envelope};
+use crate::ids::CommandId;
+use crate::list::StoreList;
+use crate::store::Question;
+use crate::time::{Report, Time};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Forward {
+    Propose(Vec<Command>),
+    /// These copies of the receiver's commands were not logged.
+    Rejected(Vec<(CommandId, Rejection)>),
+    Question {
+        req: u64,
+        question: Question,
+    },
+    /// `None` means that the question must be repeated, possibly to another leader.
+    Response {
+        req: u64,
+        response: Option<Bytes>,
+    },
+    /// A committed entry has replaced the receiver's disk.
+    Replaced,
+    /// A committed entry has removed the receiver from the cluster.
+    Removed,
+    /// The sender has no leader. It gets an answer only if it was removed or replaced. A learner never campaigns, so it
+    /// has no other way to find that out.
+    Leaderless,
+    /// The sender's disk space. It is repeated while it is short.
+    Disk(DiskLevel),
+    /// See `order/clock.rs`.
+    Time(Report),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rejection {
+    /// The receiver does not lead, is not ready to, or is handing over.
+    NotLeader,
+    Busy,
+}
+
+impl Rejection {
+    pub(crate) const fn of(error: &ProposeError) -> Self {
+        match error {
+            ProposeError::Busy => Self::Busy,
+            _ => Self::NotLeader,
+        }
+    }
+}
+
+/// The kind of a frame; 0 belongs to the replica.
+pub(crate) fn kind_of(frame: &[u8]) -> u16 {
+    frame.get(2..4).map_or(0, |mut two| two.get_u16_le())
+}
+
+/// Starts a frame in `buf`.
+fn header(buf: &mut BytesMut, kind: u16, group: GroupId) {
+    buf.put_u16_le(FRAME_VERSION);
+    buf.put_u16_le(kind);
+    buf.put_u32_le(group.0);
+}
+
+/// Appends a command to a frame of commands, and starts the frame if `buf` is empty.
+pub(crate) fn put_command(buf: &mut BytesMut, command: &Command) {
+    if buf.is_empty() {
+        header(buf, PROPOSE, command.envelope.group);
+    }
+    command.envelope.put(buf);
+    put_bytes(buf, &command.head);
+    buf.put_u32_le(u32::try_from(command.sections.len()).unwrap_or(u32::MAX));
+    command.sections.iter().for_each(|section| put_bytes(buf, section));
+}
+
+pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
+    let mut buf = BytesMut::new();
+    match message {
+        Forward::Propose(commands) => {
+            header(&mut buf, PROPOSE, group);
+            commands.iter().for_each(|command| put_command(&mut buf, command));
+        }
+        Forward::Rejected(commands) => {
+            header(&mut buf, REJECTED, group);
+            for (id, why) in commands {
+                buf.put_u64_le(id.session);
+                buf.put_u64_le(id.seq);
+                buf.put_u8(u8::from(*why == Rejection::Busy));
+            }
+        }
+        Forward::Question { req, question } => {
+            header(&mut buf, QUESTION, group);
+            buf.put_u64_le(*req);
+            buf.put_u32_le(question.store);
+            put_bytes(&mut buf, &question.body);
+        }
+        Forward::Response { req, response } => {
+            header(&mut buf, RESPONSE, group);
+            buf.put_u64_le(*req);
+            response.iter().for_each(|response| put_bytes(&mut buf, response));
+        }
+        Forward::Time(Report { wall_ms, time }) => {
+            header(&mut buf, TIME, group);
+            buf.put_u64_le(*wall_ms);
+            if let Some(time) = time {
+                buf.put_u64_le(time.log_ms);
+                buf.put_i64_le(time.day_offset_ms);
+            }
+        }
+        Forward::Replaced => header(&mut buf, REPLACED, group),
+        Forward::Removed => header(&mut buf, REMOVED, group),
+        Forward::Leaderless => header(&mut buf, LEADERLESS, group),
+        Forward::Disk(level) => {
+            header(&mut buf, DISK, group);
+            buf.put_u8(*level as u8);
+        }
+    }
+    buf.freeze()
+}
+
+pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, Forward)> {
+    if frame.len() < FRAME_HEADER_BYTES || frame.get_u16_le() != FRAME_VERSION {
+        return None;
+    }
+    let (kind, group) = (frame.get_u16_le(), GroupId(frame.get_u32_le()));
+    let message = match kind {
+        PROPOSE => Forward::Propose(take_all(frame, |frame| take_command(frame, stores))?),
+        REJECTED => Forward::Rejected(take_all(frame, take_rejection)?),
+        QUESTION => {
+            let (req, store) = (frame.try_get_u64_le().ok()?, frame.try_get_u32_le().ok()?);
+            Forward::Question { req, question: Question { store, body: take_bytes(&mut frame)? } }
+        }
+        RESPONSE => {
+            let req = frame.try_get_u64_le().ok()?;
+            Forward::Response { req, response: if frame.is_empty() { None } else { Some(take_bytes(&mut frame)?) } }
+        }
+        TIME => {
+            let wall_ms = frame.try_get_u64_le().ok()?;
+            Forward::Time(Report { wall_ms, time: if frame.is_empty() { None } else { Some(take_time(&mut frame)?) } })
+        }
+        REPLACED => Forward::Replaced,
+        REMOVED => Forward::Removed,
+        LEADERLESS => Forward::Leaderless,
+        DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
+        _ => return None,
+    };
+    Some((group, message))
+}
+
+fn take_all<T>(mut frame: Bytes, take: impl Fn(&mut Bytes) -> Option<T>) -> Option<Vec<T>> {
+    std::iter::from_fn(|| frame.has_remaining().then(|| take(&mut frame))).collect()
+}
+
+fn take_rejection(frame: &mut Bytes) -> Option<(CommandId, Rejection)> {
+    let id = CommandId { session: frame.try_get_u64_le().ok()?, seq: frame.try_get_u64_le().ok()? };
+    Some((id, if frame.try_get_u8().ok()? == 0 { Rejection::NotLeader } else { Rejection::Busy }))
+}
+
+fn take_time(frame: &mut Bytes) -> Option<Time> {
+    Some(Time { log_ms: frame.try_get_u64_le().ok()?, day_offset_ms: frame.try_get_i64_le().ok()? })
+}
+
+fn take_command(frame: &mut Bytes, stores: &StoreList) -> Option<Command> {
+    let envelope = Envelope::take(frame).ok()?;
+    let head = take_bytes(frame)?;
+    // In the log, a command that no member can read would stop them all.
+    if ControlOp::decode(&head).ok()?.is_none() {
+        stores.check_framing(head.clone()).ok()?;
+    }
+    let mut sections = Vec::new();
+    for _ in 0..frame.try_get_u32_le().ok()? {
+        sections.push(take_bytes(frame)?);
+    }
+    Some(Command { envelope, head, sections })
+}
+
+fn put_bytes(buf: &mut BytesMut, bytes: &Bytes) {
+    buf.put_u32_le(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
+    buf.put_slice(bytes);
+}
+
+fn take_bytes(frame: &mut Bytes) -> Option<Bytes> {
+    let len = frame.try_get_u32_le().ok()? as usize;
+    (len <= frame.len()).then(|| frame.split_to(len))
+}
+
+// Kinds 2 to 4 are retired.
+const PROPOSE: u16 = 1;
+const REPLACED: u16 = 5;
+const REMOVED: u16 = 6;
+const LEADERLESS: u16 = 7;
+const REJECTED: u16 = 8;
+const QUESTION: u16 = 9;
+const RESPONSE: u16 = 10;
+const DISK: u16 = 14;
+const TIME: u16 = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SYSTEM_OP: &[u8] = b"\x8a\x01\0";
+
+    fn decode(frame: Bytes) -> Option<(GroupId, Forward)> {
+        super::decode(frame, &StoreList::default())
+    }
+
+    #[test]
+    fn a_command_without_a_known_operation_is_dropped() {
+        for head in [&b""[..], b"\x8a\x01", b"\x82\x7f\0"] {
+            let command = Command { envelope: Envelope::default(), head: head.into(), sections: Vec::new() };
+            assert_eq!(decode(encode(GroupId(0), &Forward::Propose(vec![command]))), None);
+        }
+    }
+
+    fn samples() -> Vec<Forward> {
+        let id = CommandId { session: 9, seq: 4 };
+        let envelope = Envelope { id, acked_below: 2, ..Envelope::default() };
+        let command =
+            Command { envelope, head: SYSTEM_OP.into(), sections: vec![Bytes::new(), Bytes::from_static(b"payload")] };
+        vec![
+            Forward::Replaced,
+            Forward::Removed,
+            Forward::Leaderless,
+            Forward::Disk(DiskLevel::Stuck),
+            Forward::Time(Report { wall_ms: 1, time: None }),
+            Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
+            Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
+            Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
+            Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },
+            Forward::Response { req: 2, response: None },
+            Forward::Response { req: 2, response: Some(Bytes::new()) },
+        ]
+    }
+
+    #[test]
+    fn messages_read_as_written() {
+        for message in samples() {
+            let frame = encode(GroupId(2), &message);
+            assert_ne!(kind_of(&frame), 0);
+            assert_eq!(decode(frame), Some((GroupId(2), message)));
+        }
+    }
+
+    #[test]
+    fn cut_frames_never_panic_and_never_read_as_the_whole() {
+        for message in samples() {
+            let frame = encode(GroupId(2), &message);
+            for len in 0..frame.len() {
+                assert_ne!(decode(frame.slice(..len)), Some((GroupId(2), message.clone())));
+            }
+        }
+    }
+
+    #[test]
+    fn a_count_beyond_the_input_allocates_nothing() {
+        let mut buf = BytesMut::new();
+        header(&mut buf, PROPOSE, GroupId(0));
+        Envelope::default().put(&mut buf);
+        put_bytes(&mut buf, &SYSTEM_OP.into());
+        buf.put_u32_le(u32::MAX);
+        assert_eq!(decode(buf.freeze()), None);
+    }
+}

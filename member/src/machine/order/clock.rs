@@ -1,0 +1,237 @@
+//! The cluster's two clocks, as this member knows them. Leaders stamp every command with both.
+//!
+//! **Log time** measures elapsed time. It runs with the monotonic clock, and no step of the time of day moves it. All
+//! members and groups share it, so a deadline means the same everywhere. **The time of day** is the one that a majority
+//! of the voters has. It can step in either direction.
+//!
+//! ```text
+//! unset ─┬─ a report from a member whose clocks run ──────────────────────────▶ running
+//!        └─ leads group 0, has applied its log, and has heard from a majority ─▶ running
+//! ```
+//! Members send each other a [`Report`] every second.
+//!
+//! 1. Log time never goes back. A member adopts any later one that it sees, so a delayed report does no harm.
+//! 2. Only the second way to start derives log time from the time of day. That is how downtime counts.
+//! 3. The time of day moves only as far as a majority agrees: see `DayRange`.
+//!
+//! Replication does not depend on either clock for safety.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_transport::{Nanos, NodeId};
+
+use crate::time::{ClusterClock, Report, Time};
+
+/// An *origin* is what a clock showed, in ms, when this member's monotonic clock showed 0.
+#[derive(Debug)]
+pub(crate) struct Clocks {
+    node: NodeId,
+    /// The origins of the system clocks of this member and of its connected peers.
+    walls: BTreeMap<NodeId, i64>,
+    voters: BTreeSet<NodeId>,
+    running: Option<Origins>,
+    /// The highest stamp in any group.
+    stamp_ms: u64,
+    /// The end of group 0's log, once this member has applied it as the leader.
+    log_end: Option<Time>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Origins {
+    log: i64,
+    day: i64,
+}
+
+/// A majority of the voters is at or after `earliest`, and a majority at or before `latest`. If all of three or five have
+/// reported, both are the median. If two of three disagree, the range reaches from one to the other.
+struct DayRange {
+    earliest: i64,
+    latest: i64,
+}
+
+impl Clocks {
+    pub(crate) fn new(node: NodeId, now: Nanos, wall_ms: u64, stamp_ms: u64) -> Self {
+        let walls = [(node, origin(wall_ms, now))].into();
+        Self { node, walls, voters: BTreeSet::new(), running: None, stamp_ms, log_end: None }
+    }
+
+    /// Returns `None` while the clocks are unset.
+    pub(super) fn get(&self) -> Option<ClusterClock> {
+        self.running.map(|Origins { log, day }| ClusterClock { origin_ms: log, day_offset_ms: day - log })
+    }
+
+    /// How far this member's system clock is ahead of the cluster's time of day.
+    pub(super) fn skew_ms(&self) -> i64 {
+        self.running.map_or(0, |origins| self.own_wall() - origins.day)
+    }
+
+    pub(super) fn report(&self, now: Nanos) -> Report {
+        let wall_ms = now.as_millis().saturating_add_signed(self.own_wall());
+        Report { wall_ms, time: self.get().map(|clock| clock.at(now)) }
+    }
+
+    /// The system clock showed `wall_ms` at the monotonic time `at`.
+    pub(super) fn on_wall(&mut self, at: Nanos, wall_ms: u64) {
+        self.walls.insert(self.node, origin(wall_ms, at));
+    }
+
+    pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: Report) {
+        if let Some(time) = report.time {
+            let log = origin(time.log_ms, now) - ROUNDING_MS;
+            let own = self.running.get_or_insert(Origins { log, day: origin(time.day_ms(), now) });
+            own.log = own.log.max(log);
+            // A report that has waited, in the network or during a pause, looks like a clock that is behind.
+            if own.log - log > DELAY_MS_MAX {
+                return;
+            }
+        }
+        self.walls.insert(from, origin(report.wall_ms, now));
+    }
+
+    pub(super) fn on_link_down(&mut self, peer: NodeId) {
+        self.walls.remove(&peer);
+    }
+
+    /// An entry with this stamp was applied.
+    pub(super) fn on_stamp(&mut self, stamp_ms: u64) {
+        self.stamp_ms = self.stamp_ms.max(stamp_ms);
+    }
+
+    pub(super) const fn on_log_end(&mut self, time: Time) {
+        self.log_end = Some(time);
+    }
+
+    /// Draws the conclusions from the calls above.
+    pub(super) fn review(&mut self, now: Nanos, voters: BTreeSet<NodeId>) {
+        self.voters = voters;
+        self.running = self.running.or_else(|| self.start(now));
+        let (own, range) = (self.own_wall(), self.day_range());
+        let Some(origins) = &mut self.running else { return };
+        origins.log = origins.log.max(origin(self.stamp_ms, now) - ROUNDING_MS);
+        let Some(range) = range else { return };
+        let day = range.choose(origins.day, own);
+        if (day - origins.day).abs() > ROUNDING_MS {
+            origins.day = day;
+        }
+    }
+
+    /// Starts after the whole cluster was down. The time of day is the only witness of how long that took.
+    fn start(&self, now: Nanos) -> Option<Origins> {
+        let (end, range) = (self.log_end?, self.day_range()?);
+        // If the voters disagree, it is better that keys expire late than early. A clock behind the log is wrong.
+        let logged = origin(end.day_ms(), now);
+        let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
+        let day = range.choose(plausible.unwrap_or(logged), self.own_wall());
+        let log = day.saturating_sub(end.day_offset_ms).max(origin(self.stamp_ms.max(end.log_ms), now));
+        Some(Origins { log: log.min(Time::MS_MAX), day })
+    }
+
+    fn day_range(&self) -> Option<DayRange> {
+        let mut votes: Vec<_> = self.votes().collect();
+        votes.sort_unstable();
+        let others = self.voters.len() / 2;
+        Some(DayRange { latest: *votes.get(others)?, earliest: *votes.iter().nth_back(others)? })
+    }
+
+    fn votes(&self) -> impl Iterator<Item = i64> {
+        self.voters.iter().filter_map(|voter| self.walls.get(voter)).copied()
+    }
+
+    fn own_wall(&self) -> i64 {
+        *self.walls.get(&self.node).expect("a member has no link to itself that could go down")
+    }
+}
+
+impl DayRange {
+    /// Moves `day` into the range. The own clock is preferred if it is close, because no network delays its readings.
+    fn choose(&self, day: i64, own: i64) -> i64 {
+        let day = day.clamp(self.earliest, self.latest);
+        if (own - day).abs() <= SKEW_MS_MAX { own } else { day }
+    }
+}
+
+fn origin(shown_ms: u64, at: Nanos) -> i64 {
+    shown_ms.min(Time::MS_MAX.cast_unsigned()).cast_signed() - at.as_millis().cast_signed()
+}
+
+/// System clocks that differ by no more than this agree.
+pub(super) const SKEW_MS_MAX: i64 = 1_000;
+const DELAY_MS_MAX: i64 = 500;
+/// Both clocks of a reading are rounded down. Without this margin, members would push each other's log time ahead.
+const ROUNDING_MS: i64 = 1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: u64 = 1_700_000_000_000;
+    const DAY: u64 = 86_400_000;
+
+    fn review(clocks: &mut Clocks, now: Nanos) -> Option<(u64, u64)> {
+        clocks.review(now, [1, 2, 3].map(NodeId).into());
+        clocks.get().map(|clock| clock.at(now)).map(|time| (time.log_ms, time.day_ms()))
+    }
+
+    /// Starts member 1 of three after all were down. It hears as many peers as there are further `walls`.
+    fn start(end: Time, walls: &[u64]) -> (Clocks, Option<(u64, u64)>) {
+        let mut clocks = Clocks::new(NodeId(1), Nanos::ZERO, walls[0], end.log_ms);
+        clocks.on_log_end(end);
+        for (peer, &wall_ms) in (2..).zip(&walls[1..]) {
+            clocks.on_report(Nanos::ZERO, NodeId(peer), Report { wall_ms, time: None });
+        }
+        let shown = review(&mut clocks, Nanos::ZERO);
+        (clocks, shown)
+    }
+
+    const fn ended_at(log_ms: u64) -> Time {
+        Time { log_ms, day_offset_ms: 0 }
+    }
+
+    #[test]
+    fn downtime_counts_as_a_majority_sees_it() {
+        let end = ended_at(NOON - 5_000);
+        assert_eq!(start(end, &[NOON]).1, None);
+        for wrong in [NOON + DAY, NOON - DAY] {
+            assert_eq!(start(end, &[wrong, NOON, NOON]).1, Some((NOON, NOON)));
+            assert_eq!(start(end, &[wrong, NOON]).1, Some((NOON, NOON)));
+            assert_eq!(start(end, &[NOON, wrong]).1, Some((NOON, NOON)));
+        }
+    }
+
+    #[test]
+    fn a_step_before_the_downtime_does_not_count_as_downtime() {
+        let end = Time { log_ms: NOON - 5_000, day_offset_ms: DAY.cast_signed() };
+        assert_eq!(start(end, &[NOON + DAY; 3]).1, Some((NOON, NOON + DAY)));
+    }
+
+    #[test]
+    fn log_time_goes_on_from_a_stamp_that_is_ahead() {
+        let (mut clocks, _) = start(ended_at(NOON + DAY), &[NOON; 3]);
+        assert_eq!(review(&mut clocks, Nanos::from_secs(2)), Some((NOON + DAY + 2_000, NOON + 2_000)));
+    }
+
+    #[test]
+    fn a_step_moves_only_the_time_of_day_and_only_with_a_majority() {
+        for wall_ms in [NOON + DAY, NOON - DAY] {
+            let (mut clocks, _) = start(ended_at(NOON), &[NOON; 3]);
+            clocks.on_wall(Nanos::ZERO, wall_ms);
+            assert_eq!(review(&mut clocks, Nanos::ZERO), Some((NOON, NOON)));
+            assert_eq!(clocks.skew_ms().unsigned_abs(), DAY);
+            clocks.on_link_down(NodeId(3));
+            assert_eq!(review(&mut clocks, Nanos::ZERO), Some((NOON, NOON)));
+            clocks.on_report(Nanos::ZERO, NodeId(2), Report { wall_ms, time: Some(ended_at(NOON)) });
+            assert_eq!(review(&mut clocks, Nanos::ZERO), Some((NOON, wall_ms)));
+            assert_eq!(clocks.skew_ms(), 0);
+        }
+    }
+
+    #[test]
+    fn reports_that_waited_during_a_pause_change_nothing() {
+        let (mut clocks, _) = start(ended_at(NOON), &[NOON; 3]);
+        let now = Nanos::from_secs(60);
+        for peer in [2, 3] {
+            clocks.on_report(now, NodeId(peer), Report { wall_ms: NOON, time: Some(ended_at(NOON)) });
+        }
+        assert_eq!(review(&mut clocks, now), Some((NOON + 60_000, NOON + 60_000)));
+    }
+}

@@ -1,0 +1,83 @@
+//! Delays a planned change of leader until the data that it holds outside the log is copied to the successor.
+//!
+//! A leader that is to remove itself transfers its leadership instead. The successor then makes the change.
+
+use triune_consensus::{AdminError, AdminId, AdminOp, ConfigChange, Input};
+use triune_transport::{GroupId, NodeId};
+
+use super::Order;
+use crate::api::{FIRST_GROUP, Output};
+use crate::machine::queues::{ToEdge, Turn};
+
+impl Order {
+    pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
+        let candidates = self.successors(group, &op).unwrap_or_default();
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if slot.handover.is_some() {
+            self.on_admin_done(turn, group, id, Err(AdminError::InProgress));
+        } else if candidates.is_empty() {
+            self.input(turn, group, Input::Admin { id, op });
+        } else {
+            tracing::debug!(%group, ?candidates, "handing over before a leadership transfer");
+            slot.handover = Some((id, op));
+            turn.output(Output::HandOver { group, epoch: slot.role.epoch.0, candidates });
+        }
+    }
+
+    pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
+        let slot = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch);
+        let Some((id, op)) = slot.and_then(|slot| slot.handover.take()) else { return };
+        match (to, op) {
+            (Some(_), _) => self.input(turn, group, Input::Admin { id, op: AdminOp::Transfer { to } }),
+            (None, AdminOp::Transfer { .. }) => {
+                tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
+                self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
+            }
+            (None, op) => self.input(turn, group, Input::Admin { id, op }),
+        }
+    }
+
+    pub(super) fn abandon_handover(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        if let Some((id, _)) = self.slots.get_mut(&group).and_then(|slot| slot.handover.take()) {
+            self.on_admin_done(turn, group, id, Err(AdminError::NotLeader { leader: None }));
+        }
+    }
+
+    pub(super) fn on_admin_done(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        id: AdminId,
+        outcome: Result<(), AdminError>,
+    ) {
+        if group == FIRST_GROUP {
+            turn.queues.edge.push_back(ToEdge::AdminDone { id, outcome });
+        } else {
+            self.placement.on_done(turn.now, group, id);
+        }
+    }
+
+    /// The members that may lead after `op`, best first. `None` if it needs no handover.
+    fn successors(&mut self, group: GroupId, op: &AdminOp) -> Option<Vec<NodeId>> {
+        let is_leased = self.factory.hands_over && group.0 < self.factory.leased_groups;
+        let slot = self.slots.get(&group).filter(|slot| is_leased && slot.role.leads())?;
+        let wanted = match op {
+            AdminOp::Transfer { to } => *to,
+            AdminOp::Change { change: ConfigChange::Remove(old) | ConfigChange::Replace { old, .. }, .. }
+                if *old == self.node =>
+            {
+                None
+            }
+            _ => return None,
+        };
+        let may_choose = wanted.is_none() || self.placement.draining;
+        let is_fit = |node: &NodeId| {
+            self.links.contains_key(node) && self.placement.target.voters.contains(node) && self.space.may_lead(*node)
+        };
+        let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
+        voters.retain(|node| *node != self.node && (Some(*node) == wanted || may_choose && is_fit(node)));
+        // A member that cannot win an election must not be chosen every time.
+        voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.rng.draw()));
+        Some(voters)
+    }
+}

@@ -1,0 +1,438 @@
+//! The order machine: one consensus replica for each group. It decides the order of commands and never sees the state.
+//!
+//! This file steps the replicas and routes their effects. `propose.rs` feeds them commands, and `placement.rs` moves
+//! leaders and voters. A replica costs time only when it has an input or reaches its deadline.
+
+mod clock;
+mod handover;
+mod placement;
+mod propose;
+mod retention;
+mod space;
+mod timekeeping;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+
+use bytes::{Bytes, BytesMut};
+use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
+use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
+use triune_storage::IoSeq;
+use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+
+use super::forward::Rejection;
+use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
+use crate::ids::CommandId;
+use crate::replica::Replica;
+use crate::rng::{Rng, mix};
+pub(super) use clock::Clocks;
+pub(super) use placement::Factory;
+use placement::Placement;
+use propose::Proposals;
+use retention::Retention;
+use space::Space;
+
+pub(super) struct Order {
+    node: NodeId,
+    slots: BTreeMap<GroupId, Slot>,
+    /// One element for each replica that has a deadline.
+    deadlines: BTreeSet<(Nanos, GroupId)>,
+    /// The groups with commands or reads in this turn.
+    gathered: BTreeSet<GroupId>,
+    /// This turn's rejections, by sender and group.
+    rejected: BTreeMap<(Option<NodeId>, GroupId), Rejections>,
+    links: BTreeMap<NodeId, LinkSession>,
+    /// One heartbeat for each peer, on behalf of all sleeping groups.
+    beat: HeartbeatBatcher,
+    heartbeat_frame: Bytes,
+    factory: Factory,
+    placement: Placement,
+    retention: Retention,
+    space: Space,
+    clocks: Clocks,
+    /// The log says that this machine's clock disagrees with the majority.
+    disagrees: bool,
+    rng: Rng,
+    arena: BytesMut,
+    effects: Vec<Effect<Bytes>>,
+    /// Why the member must stop: a replica cannot be rebuilt, or its disk has lost confirmed entries.
+    pub(super) fatal: Option<Fatal>,
+}
+
+type Rejections = Vec<(CommandId, Rejection)>;
+
+/// A replica and what the member keeps beside it.
+struct Slot {
+    replica: Box<dyn Replica>,
+    role: RoleState,
+    proposals: Proposals,
+    /// The end of the lease, as last published.
+    lease: Option<Nanos>,
+    /// The request that waits for a leased group's handover.
+    handover: Option<(AdminId, AdminOp)>,
+    /// See `Probe::table_index_min`.
+    table_index_min: Index,
+    /// The last write to the log, until it is durable.
+    unsynced: Option<IoSeq>,
+    /// That of the last applied command.
+    day_offset_ms: i64,
+    /// As recorded in `Order::deadlines`.
+    deadline: Option<Nanos>,
+    /// As reported to `Order::beat`.
+    asleep: bool,
+}
+
+impl Order {
+    /// Starts with group 0's replica. `factory` makes the others once the member table confirms that they exist.
+    pub(super) fn new(node: NodeId, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
+        let mut order = Self {
+            node,
+            slots: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            gathered: BTreeSet::new(),
+            rejected: BTreeMap::new(),
+            links: BTreeMap::new(),
+            beat: HeartbeatBatcher::new(factory.config.heartbeat, factory.config.election_min),
+            heartbeat_frame: heartbeat_frame(),
+            retention: Retention::new(factory.config.keep_bytes),
+            space: Space::new(factory.free_bytes_min),
+            factory,
+            placement: Placement::default(),
+            clocks,
+            disagrees: false,
+            rng: Rng::new(mix(boot)),
+            arena: BytesMut::new(),
+            effects: Vec::new(),
+            fatal: None,
+        };
+        order.insert(FIRST_GROUP, first);
+        order
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToOrder) {
+        match message {
+            ToOrder::Replica(group, message) => self.step_replica(turn, group, message),
+            ToOrder::Frame { from, session, frame } => self.on_frame(turn, from, session, frame),
+            ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
+            ToOrder::Timeout => self.on_timeout(turn),
+            ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
+            ToOrder::DiskSpace(space) => self.space.on_measured(turn.now, space),
+            ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
+            ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
+            ToOrder::Clock(message) => self.step_clocks(turn, message),
+            ToOrder::Groups(marks) => marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, mark)),
+            ToOrder::Placement { index, config } => self.placement.set_target(turn.now, index, config),
+            ToOrder::Drain => self.placement.begin_drain(turn.now),
+            ToOrder::GroupList(id) => {
+                let groups = self.slots.iter().map(|(group, slot)| slot.status(*group)).collect();
+                turn.queues.state.push_back(ToState::GroupList(id, groups));
+            }
+            ToOrder::Status(id, mut status) => {
+                self.report(&mut status);
+                turn.queues.state.push_back(ToState::Status(id, status));
+            }
+        }
+    }
+
+    /// Ends a turn: each group's commands and reads reach its replica together.
+    pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
+        while let Some(group) = self.gathered.pop_first() {
+            self.submit(turn, group);
+        }
+        self.review_space(turn);
+        self.review_placement(turn);
+        self.send_rejections(turn);
+    }
+
+    /// Whether something has arrived since the turn ended that can leave at once.
+    pub(super) fn wants_turn(&self) -> bool {
+        !self.gathered.is_empty() || !self.rejected.is_empty()
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        let replica = self.deadlines.first().map(|(at, _)| *at);
+        [replica, self.placement.review_at, self.space.review_at, self.beat.next_deadline()].into_iter().flatten().min()
+    }
+
+    pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
+        self.slots.iter().map(|(group, slot)| (*group, slot.replica.view()))
+    }
+
+    pub(super) fn sleeping(&self) -> usize {
+        self.beat.sleeping()
+    }
+
+    fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>) {
+        let view = replica.view();
+        self.retention.on_durable(group, view.applied);
+        let slot = Slot {
+            role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
+            replica,
+            proposals: Proposals::default(),
+            lease: None,
+            handover: None,
+            table_index_min: Index::ZERO,
+            unsynced: None,
+            day_offset_ms: 0,
+            deadline: None,
+            asleep: false,
+        };
+        assert!(self.slots.insert(group, slot).is_none(), "a group has one replica here");
+        self.update_deadline(group);
+    }
+
+    fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        match message {
+            ToReplica::Propose { from, commands } => {
+                commands.into_iter().for_each(|c| self.propose(turn, from, c, None))
+            }
+            ToReplica::Prepared { from, command, epoch } => self.propose(turn, from, command, Some(epoch)),
+            ToReplica::Reject { from, id, why } => self.reject(group, from, id, why),
+            ToReplica::Read(id) => {
+                slot.proposals.reads.push(id);
+                self.gathered.insert(group);
+            }
+            ToReplica::Applied { upto, stamp_ms } => {
+                slot.proposals.last_stamp_ms = slot.proposals.last_stamp_ms.max(stamp_ms);
+                self.clocks.on_stamp(stamp_ms);
+                if group == FIRST_GROUP {
+                    self.placement.table_index = upto;
+                }
+                self.input(turn, group, Input::Applied { upto });
+            }
+            ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
+            ToReplica::Persisted(seq) => {
+                slot.unsynced.take_if(|last| *last <= seq);
+                self.space.waiting_since = None;
+                self.input(turn, group, Input::Persisted(seq));
+            }
+            ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
+            ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
+            ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
+            ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
+            ToReplica::Compact { upto, disk_full: false } => {
+                self.retention.on_durable(group, upto);
+                self.input(turn, group, Input::Compact { upto });
+            }
+            ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
+                self.input(turn, group, Input::Squeeze { upto })
+            }
+            ToReplica::Snapshot(event) => self.input(turn, group, Input::Snapshot(event)),
+        }
+    }
+
+    fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: Input<Infallible>) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        slot.replica.step(turn.now, input, &mut self.effects);
+        self.execute_effects(turn, group);
+    }
+
+    fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
+        if self.space.ignores_replicas() {
+            return;
+        }
+        self.step_beat(turn, |beat, now, effects| beat.heard(now, from, effects));
+        if is_heartbeat(&frame) {
+            return;
+        }
+        let Ok(group) = triune_consensus::frame_group(&frame) else {
+            return tracing::warn!(peer = %from, "dropped a frame without a valid header");
+        };
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if let Err(error) = slot.replica.receive(turn.now, (from, session), frame, &mut self.effects) {
+            tracing::warn!(peer = %from, %error, "dropped a frame that cannot be decoded");
+        }
+        self.execute_effects(turn, group);
+    }
+
+    fn on_link(&mut self, turn: &mut Turn<'_>, peer: NodeId, session: LinkSession, up: bool) {
+        if up {
+            self.links.insert(peer, session);
+            self.send_time(turn, peer);
+        } else {
+            self.links.remove(&peer);
+            self.clocks.on_link_down(peer);
+        }
+        let groups: Vec<_> = self.slots.keys().copied().collect();
+        groups.into_iter().for_each(|group| self.input(turn, group, Input::Link { peer, session, up }));
+        if self.slots.len() > 1 {
+            self.placement.review_soon(turn.now);
+        }
+    }
+
+    fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        let due: Vec<_> =
+            self.deadlines.iter().take_while(|(at, _)| *at <= turn.now).map(|(_, group)| *group).collect();
+        due.into_iter().for_each(|group| self.input(turn, group, Input::Timeout));
+        if self.beat.next_deadline().is_some_and(|at| at <= turn.now) {
+            self.step_beat(turn, HeartbeatBatcher::tick);
+        }
+    }
+
+    fn step_beat(
+        &mut self,
+        turn: &mut Turn<'_>,
+        step: impl FnOnce(&mut HeartbeatBatcher, Nanos, &mut Vec<HeartbeatEffect>),
+    ) {
+        let mut effects = Vec::new();
+        step(&mut self.beat, turn.now, &mut effects);
+        for effect in effects {
+            match effect {
+                HeartbeatEffect::Send(to) => {
+                    turn.out.push(MachineEffect::Send {
+                        to,
+                        channel: Channel::Heartbeat,
+                        frame: self.heartbeat_frame.clone(),
+                    });
+                }
+                HeartbeatEffect::Wake(group, wake) => self.input(turn, group, Input::Wake(wake)),
+            }
+        }
+    }
+
+    /// The replica releases an effect only when the writes that it depends on are durable, so each can run now.
+    fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        self.update_deadline(group);
+        if group.0 < self.factory.leased_groups {
+            self.publish_lease(turn, group);
+        }
+        let mut effects = std::mem::take(&mut self.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Persist(batch) => {
+                    self.slots.entry(group).and_modify(|slot| slot.unsynced = Some(batch.seq));
+                    turn.out.push(MachineEffect::Persist(batch));
+                }
+                Effect::Send { to, channel, msg, after: _ } => {
+                    self.beat.sent(turn.now, to);
+                    turn.out.push(MachineEffect::Send { to, channel, frame: msg });
+                }
+                Effect::Apply { entries, after: _ } => {
+                    if self.slots.len() > 1 {
+                        self.retention
+                            .on_applied(&entries, |old, upto| turn.push_replica(old, ToReplica::Expire { upto }));
+                    }
+                    turn.push_group(group, ToGroup::Apply(entries));
+                }
+                Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
+                Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
+                Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
+                Effect::Fetch { req, first, last, bytes_max } => {
+                    self.retention.on_catch_up(group);
+                    turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
+                }
+                Effect::Snapshot(op) => {
+                    if matches!(*op, SnapshotOp::Read { .. }) {
+                        self.retention.on_catch_up(group);
+                    }
+                    turn.push_group(group, ToGroup::SnapshotOp(*op));
+                }
+                Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
+                Effect::Role(change) => self.on_role(turn, group, change),
+                Effect::Forgot => self.fatal = Some(Fatal::Corrupt(group)),
+                _ => unreachable!("every effect of a replica is handled above"),
+            }
+        }
+        self.effects = effects;
+        if group != FIRST_GROUP {
+            self.follow_sleep(turn, group);
+        }
+    }
+
+    /// Runs before the step's frames are sent: a leadership transfer ends the lease at once. Small extensions are
+    /// left out, because every round of reads causes one.
+    fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(Slot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
+        let until = replica.lease();
+        let is_news = match (*lease, until) {
+            (Some(old), Some(new)) => new < old || new.since(old).0 >= self.factory.config.heartbeat.0 / 2,
+            (old, new) => old != new,
+        };
+        if is_news {
+            *lease = until;
+            turn.output(Output::Lease { group, epoch: replica.view().epoch.0, until });
+        }
+    }
+
+    fn on_role(&mut self, turn: &mut Turn<'_>, group: GroupId, RoleChange { role, leader, epoch }: RoleChange) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
+        if !state.leads_in(std::mem::replace(&mut slot.role, state).epoch) {
+            self.reject_batch(group);
+            self.abandon_handover(turn, group);
+        }
+        if self.slots.len() > 1 {
+            self.placement.review_soon(turn.now);
+        }
+        turn.push_group(group, ToGroup::Role(state));
+        turn.push_lane(group, ToLane::Role(state));
+        turn.output(Output::Role { group, role, leader, epoch: epoch.0 });
+    }
+
+    fn update_deadline(&mut self, group: GroupId) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        if slot.asleep && !slot.replica.is_asleep() {
+            slot.asleep = false;
+            self.beat.awake(group);
+        }
+        let deadline = slot.replica.next_deadline();
+        if deadline != slot.deadline {
+            if let Some(before) = std::mem::replace(&mut slot.deadline, deadline) {
+                self.deadlines.remove(&(before, group));
+            }
+            self.deadlines.extend(deadline.map(|at| (at, group)));
+        }
+    }
+
+    /// If the replica has fallen asleep, lets the shared heartbeat watch its leader or its followers.
+    fn follow_sleep(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(slot) = self.slots.get_mut(&group).filter(|slot| !slot.asleep && slot.replica.is_asleep()) else {
+            return;
+        };
+        slot.asleep = true;
+        let watched = match slot.role.leader {
+            Some(leader) if leader != self.node => Monitored::Leader(leader),
+            _ => Monitored::Peers(
+                slot.replica.view().config.members().into_iter().filter(|node| *node != self.node).collect(),
+            ),
+        };
+        self.step_beat(turn, |beat, now, effects| beat.asleep(now, group, watched, effects));
+    }
+
+    fn report(&self, status: &mut Status) {
+        if let Some((_, first)) = self.views().next() {
+            (status.role, status.commit) = (first.role, first.commit.0);
+        }
+        let count = |which: fn(&RoleState) -> bool| self.slots.values().filter(|slot| which(&slot.role)).count() as u64;
+        status.room = self.space.room;
+        status.groups = self.slots.len() as u64;
+        status.groups_led = count(RoleState::leads);
+        status.groups_leaderless = count(|role| role.leader.is_none());
+        status.clock_skew_ms = self.clocks.skew_ms();
+        status.groups_asleep = self.sleeping() as u64;
+    }
+}
+
+impl Slot {
+    fn status(&self, group: GroupId) -> GroupStatus {
+        let view = self.replica.view();
+        GroupStatus {
+            group: group.0,
+            role: self.role.role,
+            leader_disk: self.role.leader.map_or(0, |node| node.0),
+            term: self.role.epoch.0,
+            commit: view.commit.0,
+            voters: view.config.voters.len(),
+            asleep: self.replica.is_asleep(),
+            ..GroupStatus::default()
+        }
+    }
+}
+
+impl std::fmt::Debug for Order {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Order").field("node", &self.node).field("groups", &self.slots.len()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,246 @@
+//! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
+//!
+//! Each of them has a replica on every member of group 0.
+//!
+//! - **Configuration.** A group's leader moves it, one step at a time, to what the member table requires. Learners are
+//!   added after group 0 has them. Voters change before they change in group 0.
+//! - **Spread.** A member that leads two more groups than another hands some over. Group 0 counts, but is not moved.
+//!   At shutdown it hands over all.
+//! - **Fence.** Before group 0 removes a disk, its leader writes its applied index into every other group's log. A
+//!   leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
+//!   that disk a voter again.
+//!
+//! A review runs only after a change and while work remains, so an idle cluster has no timer here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_consensus::{
+    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, RecoverError, Recovered, SnapshotMark,
+};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::{Order, Slot};
+use crate::error::Fatal;
+use crate::machine::queues::Turn;
+use crate::protocols::Protocols;
+
+/// What the replicas of the other groups are made from.
+pub(crate) struct Factory {
+    /// Including group 0.
+    pub(crate) groups: u32,
+    pub(crate) protocols: Protocols,
+    /// See `MemberLimits::hands_over`.
+    pub(crate) hands_over: bool,
+    pub(crate) leased_groups: u32,
+    /// See `MemberLimits::free_bytes_min`.
+    pub(crate) free_bytes_min: u64,
+    /// The settings of group 0's replica.
+    pub(crate) config: Config,
+    pub(crate) streams: BTreeMap<GroupId, Recovered>,
+    /// The founding configuration. `None` on a disk that joined later.
+    pub(crate) formed: Option<Configuration>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Placement {
+    pub(super) review_at: Option<Nanos>,
+    /// The configuration that the groups should have, according to group 0 at `table_index`.
+    pub(super) target: Arc<Configuration>,
+    pub(super) table_index: Index,
+    /// Each group has at most one request in flight.
+    in_flight: BTreeMap<GroupId, AdminId>,
+    last_admin: u64,
+    pub(super) draining: bool,
+}
+
+impl Placement {
+    pub(super) fn review_soon(&mut self, now: Nanos) {
+        self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
+    }
+
+    pub(super) fn set_target(&mut self, now: Nanos, table_index: Index, target: Arc<Configuration>) {
+        self.table_index = table_index;
+        if target != self.target {
+            (self.target, self.review_at) = (target, Some(now));
+        }
+    }
+
+    pub(super) const fn begin_drain(&mut self, now: Nanos) {
+        (self.draining, self.review_at) = (true, Some(now));
+    }
+
+    /// A request has ended. If it failed, the next review repeats it.
+    pub(super) fn on_done(&mut self, now: Nanos, group: GroupId, id: AdminId) {
+        if self.in_flight.get(&group) == Some(&id) {
+            self.in_flight.remove(&group);
+        }
+        let soon = now.after(STEP_EVERY);
+        self.review_at = Some(self.review_at.map_or(soon, |at| at.min(soon)));
+    }
+}
+
+impl Order {
+    pub(super) fn open_group(&mut self, turn: &mut Turn<'_>, group: GroupId, applied: Option<SnapshotMark>) {
+        let Factory { groups, protocols, config, streams, formed, .. } = &mut self.factory;
+        let recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
+        let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
+        let config = Config { group, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
+        match protocols.of(group).recover(config, turn.now, recovered) {
+            Ok(replica) => self.insert(group, replica),
+            Err(error) => {
+                tracing::error!(%group, %error, "cannot rebuild the replica from the on-disk log");
+                let is_faulty = matches!(error, RecoverError::Faulty { .. });
+                self.fatal.get_or_insert(if is_faulty { Fatal::Faulty(group) } else { Fatal::Corrupt(group) });
+            }
+        }
+        for (peer, session) in self.links.clone() {
+            self.input(turn, group, Input::Link { peer, session, up: true });
+        }
+    }
+
+    pub(super) fn review_placement(&mut self, turn: &mut Turn<'_>) {
+        if self.placement.review_at.take_if(|at| *at <= turn.now).is_none() {
+            return;
+        }
+        let led: Vec<_> = self.other_slots().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
+        let mut unfinished = self.placement.draining && !led.is_empty();
+        for group in &led {
+            let Some(slot) = self.slots.get(group) else { continue };
+            let Some(change) = step_towards(&slot.replica.view().config, &self.placement.target) else { continue };
+            unfinished = true;
+            if self.may_change(slot) {
+                self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
+            }
+        }
+        for (group, to) in self.handovers(&led) {
+            unfinished = true;
+            self.request(turn, group, AdminOp::Transfer { to: Some(to) });
+        }
+        if unfinished {
+            self.placement.review_soon(turn.now);
+        }
+    }
+
+    fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &Slot)> {
+        self.slots.iter().skip(1)
+    }
+
+    pub(super) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
+        if self.placement.in_flight.contains_key(&group) {
+            return;
+        }
+        self.placement.last_admin += 1;
+        let id = AdminId(self.placement.last_admin);
+        self.placement.in_flight.insert(group, id);
+        self.admin(turn, group, id, op);
+    }
+
+    /// Whether this member has passed the group's fence. Entries of earlier leaders can raise the fence, so they must be
+    /// applied first.
+    fn may_change(&self, slot: &Slot) -> bool {
+        slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
+    }
+
+    /// Returns the groups to hand over now, each with its new leader.
+    fn handovers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
+        let Placement { target, in_flight, draining, .. } = &self.placement;
+        let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
+        let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
+        let mut loads: Vec<_> =
+            peers.filter(|node| self.space.may_lead(*node)).map(|node| (load(node), node)).collect();
+        let mut moves = Vec::new();
+        for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(MOVES_MAX) {
+            let Some((least, node)) = loads.iter_mut().min() else { break };
+            if !draining && load(self.node) < *least + moves.len() + 2 {
+                break;
+            }
+            moves.push((*group, *node));
+            *least += 1;
+        }
+        moves
+    }
+}
+
+/// The next change towards the goal, or `None` if it is reached or a change is in progress.
+fn step_towards(from: &Configuration, to: &Configuration) -> Option<ConfigChange> {
+    if from.is_joint() || to.voters.is_empty() || from.voters.is_empty() {
+        return None;
+    }
+    let members = to.members();
+    if let Some(new) = members.iter().find(|node| !from.contains(**node)) {
+        return Some(ConfigChange::AddLearner(*new));
+    }
+    let gone = from.voters.difference(&to.voters).next().copied();
+    let coming: BTreeSet<NodeId> = from.learners.intersection(&to.voters).copied().collect();
+    match (gone, coming.first().copied()) {
+        (Some(old), Some(new)) => Some(ConfigChange::Replace { old, new }),
+        (None, Some(new)) => Some(ConfigChange::Promote(new)),
+        (Some(old), None) => Some(ConfigChange::Remove(old)),
+        (None, None) => from.learners.difference(&members).next().map(|node| ConfigChange::Remove(*node)),
+    }
+}
+
+/// The interval between reviews of the remaining work.
+const REVIEW_EVERY: Nanos = Nanos::from_secs(1);
+/// The interval after a request has completed.
+const STEP_EVERY: Nanos = Nanos::from_millis(200);
+/// The interval during shutdown.
+const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
+/// The limit on leadership transfers per review.
+const MOVES_MAX: usize = 16;
+/// Heartbeats of idleness before a group goes to sleep.
+const SLEEP_AFTER: u32 = 10;
+/// Entries of one group kept in memory, however many groups share the budget.
+const CACHE_BYTES_MIN: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(voters: &[u64], learners: &[u64]) -> Configuration {
+        let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
+        Configuration { voters: set(voters), learners: set(learners), ..Configuration::default() }
+    }
+
+    /// Applies changes until none remain, and returns their number.
+    fn walk(mut from: Configuration, to: &Configuration) -> usize {
+        for steps in 0..20 {
+            match step_towards(&from, to) {
+                None => {
+                    assert_eq!(&from, to);
+                    return steps;
+                }
+                Some(ConfigChange::AddLearner(node)) => assert!(from.learners.insert(node)),
+                Some(ConfigChange::Promote(node)) => {
+                    assert!(from.learners.remove(&node) && from.voters.insert(node));
+                }
+                Some(ConfigChange::Remove(node)) => assert!(from.voters.remove(&node) || from.learners.remove(&node)),
+                Some(ConfigChange::Replace { old, new }) => {
+                    assert!(from.voters.remove(&old) && from.learners.remove(&new) && from.voters.insert(new));
+                }
+                Some(other) => panic!("{other:?}"),
+            }
+            assert!(!from.voters.is_empty());
+        }
+        panic!("it never arrives")
+    }
+
+    #[test]
+    fn every_configuration_is_reached_one_allowed_step_at_a_time() {
+        let same = config(&[1, 2, 3], &[]);
+        for (from, to, steps) in [
+            (same.clone(), same.clone(), 0),
+            (same.clone(), config(&[1, 2, 3], &[4]), 1),
+            (same.clone(), config(&[1, 2, 3, 4], &[]), 2),
+            (same.clone(), config(&[1, 2, 4], &[]), 2),
+            (same.clone(), config(&[1, 2], &[]), 1),
+            (same.clone(), config(&[4, 5, 6], &[]), 6),
+            (config(&[1, 2], &[3]), config(&[1, 2], &[]), 1),
+            (same, config(&[1, 2], &[3]), 2),
+        ] {
+            assert_eq!(walk(from.clone(), &to), steps, "{from:?} to {to:?}");
+        }
+    }
+}

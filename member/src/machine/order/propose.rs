@@ -1,0 +1,156 @@
+//! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
+//!
+//! 1. The commands and reads of one turn reach the replica together: one write and one round of messages.
+//! 2. Stamps never decrease. A new leader starts at or above the highest stamp that it has applied. It rejects
+//!    commands until it knows the cluster's time.
+//! 3. A batch is proposed in the term in which it was gathered, or not at all.
+//! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender repeats the command.
+
+use std::collections::VecDeque;
+
+use triune_consensus::{Index, Input, Proposal, ProposalId, ProposeOutcome, ReadId};
+use triune_storage::Epoch;
+use triune_transport::{GroupId, NodeId};
+
+use super::Order;
+use crate::format::command::{Command, ControlOp, ENVELOPE_BYTES, Envelope};
+use crate::ids::CommandId;
+use crate::machine::forward::{Forward, Rejection};
+use crate::machine::queues::{ToGroup, ToLane, Turn};
+
+/// What one group has gathered in this turn, and who sent the proposals that its replica has not resolved.
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    pub(super) last_stamp_ms: u64,
+    batch: Vec<Proposal>,
+    batch_bytes: usize,
+    pub(super) reads: Vec<ReadId>,
+    /// The proposal with id `resolved + 1` comes first.
+    senders: VecDeque<Option<Sender>>,
+    resolved: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sender {
+    from: Option<NodeId>,
+    id: CommandId,
+    /// The term in which the stores prepared the command, if they did.
+    prepared_in: Option<Epoch>,
+}
+
+impl Proposals {
+    fn add_sender(&mut self, sender: Sender) -> ProposalId {
+        if self.senders.len() == SENDERS_MAX {
+            self.take_sender(ProposalId(self.resolved + 1));
+        }
+        self.senders.push_back(Some(sender));
+        ProposalId(self.resolved + self.senders.len() as u64)
+    }
+
+    fn take_sender(&mut self, id: ProposalId) -> Option<Sender> {
+        let at = usize::try_from(id.0.checked_sub(self.resolved + 1)?).ok()?;
+        let sender = self.senders.get_mut(at)?.take();
+        while matches!(self.senders.front(), Some(None)) {
+            self.senders.pop_front();
+            self.resolved += 1;
+        }
+        sender
+    }
+}
+
+impl Order {
+    /// Takes a command from an edge, or from the state machine if it was prepared in the term `prepared_in`.
+    pub(super) fn propose(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: Option<NodeId>,
+        command: Command,
+        prepared_in: Option<Epoch>,
+    ) {
+        let Envelope { group, id, needs_prepare, .. } = command.envelope;
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
+        let Some(time) = self.clocks.get().filter(|_| leads).map(|clock| clock.at(turn.now)) else {
+            return self.reject(group, from, id, Rejection::NotLeader);
+        };
+        if needs_prepare && prepared_in.is_none() {
+            return turn.push_group(group, ToGroup::Prepare { from, command });
+        }
+        // The fence applies to everything behind it in the log, even before it is committed.
+        if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
+            slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
+        }
+        let proposals = &mut slot.proposals;
+        proposals.last_stamp_ms = time.log_ms.max(proposals.last_stamp_ms);
+        if self.arena.capacity() < ENVELOPE_BYTES + command.head.len() {
+            self.arena.reserve(ARENA_BYTES.max(ENVELOPE_BYTES + command.head.len()));
+        }
+        let (stamp_ms, day_offset_ms, seed) = (proposals.last_stamp_ms, Some(time.day_offset_ms), self.rng.draw());
+        Envelope { needs_prepare: false, stamp_ms, day_offset_ms, seed, ..command.envelope }.put(&mut self.arena);
+        self.arena.extend_from_slice(&command.head);
+        proposals.batch_bytes += command.bytes();
+        let id = proposals.add_sender(Sender { from, id, prepared_in });
+        proposals.batch.push(Proposal { id, head: self.arena.split().freeze(), sections: command.sections });
+        self.gathered.insert(group);
+        if proposals.batch.len() >= BATCH_MAX || proposals.batch_bytes >= BATCH_BYTES_MAX {
+            self.submit(turn, group);
+        }
+    }
+
+    /// Passes what the group has gathered to its replica.
+    pub(super) fn submit(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
+        proposals.batch_bytes = 0;
+        let (batch, reads) = (std::mem::take(&mut proposals.batch), std::mem::take(&mut proposals.reads));
+        if !batch.is_empty() {
+            self.input(turn, group, Input::Propose(batch));
+        }
+        if !reads.is_empty() {
+            self.input(turn, group, Input::Read(reads));
+        }
+    }
+
+    /// Rejects the gathered commands, because their term is over.
+    pub(super) fn reject_batch(&mut self, group: GroupId) {
+        let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
+        let batch = std::mem::take(&mut proposals.batch);
+        let senders: Vec<_> = batch.iter().filter_map(|proposal| proposals.take_sender(proposal.id)).collect();
+        senders.into_iter().for_each(|sender| self.reject(group, sender.from, sender.id, Rejection::NotLeader));
+    }
+
+    pub(super) fn on_resolved(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        id: ProposalId,
+        outcome: &ProposeOutcome,
+    ) {
+        let Some(slot) = self.slots.get_mut(&group) else { return };
+        let (Some(sender), ProposeOutcome::Rejected(error)) = (slot.proposals.take_sender(id), outcome) else { return };
+        if sender.prepared_in.is_some_and(|epoch| slot.role.leads_in(epoch)) {
+            turn.push_group(group, ToGroup::Dropped(sender.id));
+        }
+        self.reject(group, sender.from, sender.id, Rejection::of(error));
+    }
+
+    pub(super) fn reject(&mut self, group: GroupId, from: Option<NodeId>, id: CommandId, why: Rejection) {
+        self.rejected.entry((from, group)).or_default().push((id, why));
+    }
+
+    pub(super) fn send_rejections(&mut self, turn: &mut Turn<'_>) {
+        while let Some(((from, group), commands)) = self.rejected.pop_first() {
+            match from {
+                None => turn.push_lane(group, ToLane::Rejected(commands)),
+                Some(peer) => turn.send(peer, group, &Forward::Rejected(commands)),
+            }
+        }
+    }
+}
+
+/// A batch that reaches either limit is submitted before the turn ends.
+const BATCH_MAX: usize = 1_024;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Heads are built in blocks of this size, so that many commands share one allocation.
+const ARENA_BYTES: usize = 64 << 10;
+/// Beyond this the oldest sender is forgotten. It repeats its command by itself.
+const SENDERS_MAX: usize = 1 << 17;

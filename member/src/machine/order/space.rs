@@ -1,0 +1,198 @@
+//! Decides what follows from full disks. Nothing here is replicated, because a full member cannot write its log.
+//!
+//! A member that is short of space keeps telling its peers, so the condition ends by itself.
+//!
+//! 1. Writes are refused only if the connected voters that have room are not a quorum.
+//! 2. A full member hands its leaderships to members that have room.
+//! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
+//!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
+//! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
+
+use std::collections::BTreeMap;
+
+use triune_consensus::{AdminOp, Configuration};
+use triune_storage::DiskSpace;
+use triune_transport::{Nanos, NodeId};
+
+use super::Order;
+use crate::api::{DiskLevel, FIRST_GROUP, Output, Room};
+use crate::machine::forward::Forward;
+use crate::machine::queues::{ToEdge, Turn};
+
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    /// See `MemberLimits::free_bytes_min`.
+    free_bytes_min: u64,
+    /// According to the last measurement.
+    measured: DiskLevel,
+    /// The log or a store file has found the disk full.
+    is_full: bool,
+    /// See `Request::SnapshotRefused`.
+    snapshot_refused: bool,
+    /// Since when the log of a full disk has had writes and completed none.
+    pub(super) waiting_since: Option<Nanos>,
+    /// The peers that are short of space, each with the time at which its report expires.
+    peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
+    /// As last sent to the edge.
+    pub(super) room: Room,
+    /// As last sent to the shell.
+    stuck: Vec<NodeId>,
+    pub(super) review_at: Option<Nanos>,
+    /// A transfer holds back proposals, so one that fails is not repeated before this.
+    transfer_at: Nanos,
+}
+
+impl Space {
+    pub(super) fn new(free_bytes_min: u64) -> Self {
+        Self { free_bytes_min, ..Self::default() }
+    }
+
+    pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) {
+        let low = self.free_bytes_min.min(total / 4);
+        // The margin keeps the level from changing with every segment of the log.
+        let is_below = |bytes: u64, level| free < bytes + if self.measured >= level { bytes / 16 } else { 0 };
+        let level = if is_below((low / 2).min(TIGHT_BYTES_MAX), DiskLevel::Tight) {
+            DiskLevel::Tight
+        } else if is_below(low, DiskLevel::Low) {
+            DiskLevel::Low
+        } else {
+            DiskLevel::Ample
+        };
+        if std::mem::replace(&mut self.measured, level) != level {
+            self.review_at = Some(now);
+        }
+    }
+
+    pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
+        (self.is_full, self.review_at) = (is_full, Some(now));
+    }
+
+    pub(super) const fn set_snapshot_refused(&mut self, now: Nanos, refused: bool) {
+        (self.snapshot_refused, self.review_at) = (refused, Some(now));
+    }
+
+    pub(super) fn ignores_replicas(&self) -> bool {
+        self.room.drops_behind() && (self.waiting_since.is_some() || !self.snapshot_refused)
+    }
+
+    pub(super) fn on_report(&mut self, now: Nanos, peer: NodeId, level: DiskLevel) {
+        if self.level_of(peer) != level {
+            self.review_at = Some(now);
+        }
+        match level {
+            DiskLevel::Ample => self.peers.remove(&peer),
+            _ => self.peers.insert(peer, (level, now.after(REPORT_LIFE))),
+        };
+    }
+
+    pub(super) fn may_lead(&self, peer: NodeId) -> bool {
+        self.level_of(peer) < DiskLevel::Full
+    }
+
+    fn level_of(&self, peer: NodeId) -> DiskLevel {
+        self.peers.get(&peer).map_or(DiskLevel::Ample, |(level, _)| *level)
+    }
+}
+
+impl Order {
+    /// Runs after a change, and then regularly while any member is short of space.
+    pub(super) fn review_space(&mut self, turn: &mut Turn<'_>) {
+        if self.space.review_at.take_if(|at| *at <= turn.now).is_none() {
+            return;
+        }
+        self.space.peers.retain(|_, (_, until)| *until > turn.now);
+        let config = self.views().next().map(|(_, view)| view.config).unwrap_or_default();
+        let own = self.own_level(turn.now);
+        let room = Room { own, quorum: self.quorum_level(&config, own) };
+        let before = std::mem::replace(&mut self.space.room, room);
+        if before != room {
+            log_change(before, room);
+            turn.queues.edge.push_back(ToEdge::Room(room));
+        }
+        let levels = self.space.peers.iter().map(|(peer, (level, _))| (*peer, *level)).chain([(self.node, own)]);
+        let stuck: Vec<_> = levels.filter(|(_, level)| *level == DiskLevel::Stuck).map(|(node, _)| node).collect();
+        if stuck != self.space.stuck {
+            self.space.stuck.clone_from(&stuck);
+            turn.output(Output::Stuck(stuck));
+        }
+        if own.max(before.own) > DiskLevel::Ample {
+            self.links.keys().for_each(|peer| turn.send(*peer, FIRST_GROUP, &Forward::Disk(own)));
+        }
+        let is_full = own == DiskLevel::Full || self.space.snapshot_refused;
+        if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
+            self.give_up_leaderships(turn, &config);
+        }
+        if own > DiskLevel::Ample || !self.space.peers.is_empty() {
+            self.space.review_at = Some(turn.now.after(REVIEW_EVERY));
+        }
+    }
+
+    fn own_level(&mut self, now: Nanos) -> DiskLevel {
+        let space = &mut self.space;
+        let is_waiting = space.is_full && self.slots.values().any(|slot| slot.unsynced.is_some());
+        space.waiting_since = is_waiting.then(|| space.waiting_since.unwrap_or(now));
+        match space.waiting_since {
+            Some(since) if now >= since.after(STUCK_AFTER) => DiskLevel::Stuck,
+            _ if space.snapshot_refused => DiskLevel::Stuck,
+            _ if space.is_full => DiskLevel::Full,
+            _ => space.measured,
+        }
+    }
+
+    /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
+    /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
+    fn quorum_level(&self, config: &Configuration, own: DiskLevel) -> DiskLevel {
+        let level_of = |node| if node == self.node { own } else { self.space.level_of(node) };
+        let is_up = |node| node == self.node || self.links.contains_key(&node);
+        let has_quorum_below = |level| config.is_commit_quorum(|node| is_up(node) && level_of(node) < level);
+        let worst = config.voters.iter().copied().map(level_of).max().unwrap_or_default();
+        if worst >= DiskLevel::Full && !has_quorum_below(DiskLevel::Tight) {
+            DiskLevel::Full
+        } else if worst >= DiskLevel::Low && !has_quorum_below(DiskLevel::Low) {
+            DiskLevel::Low
+        } else {
+            DiskLevel::Ample
+        }
+    }
+
+    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>, config: &Configuration) {
+        let is_fit = |node: &NodeId| self.links.contains_key(node) && self.space.level_of(*node) < DiskLevel::Tight;
+        let peers: Vec<_> = config.voters.iter().copied().filter(is_fit).collect();
+        let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
+        for group in led {
+            // At random, so that a peer that lags is not chosen every time.
+            let Some(&to) = peers.iter().min_by_key(|_| self.rng.draw()) else { return };
+            self.space.transfer_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
+            if group == FIRST_GROUP {
+                turn.queues.edge.push_back(ToEdge::Yield(to));
+            } else {
+                self.request(turn, group, AdminOp::Transfer { to: Some(to) });
+            }
+        }
+    }
+}
+
+fn log_change(before: Room, now: Room) {
+    match now.own {
+        level if level == before.own => {}
+        DiskLevel::Ample => tracing::info!("this member has enough disk space again"),
+        _ if now.own < before.own => {}
+        DiskLevel::Low | DiskLevel::Tight => tracing::warn!("this member's disk is almost full"),
+        DiskLevel::Full => tracing::warn!("this member's disk is full; free some space"),
+        DiskLevel::Stuck => tracing::error!("this member's disk is full, and it drops behind until it has space"),
+    }
+    match now.quorum {
+        level if level == before.quorum => {}
+        DiskLevel::Ample => tracing::info!("a quorum has enough disk space again: accepting all writes"),
+        DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing new records for the queue"),
+        _ => tracing::error!("too many disks are full: refusing writes that add data"),
+    }
+}
+
+const REVIEW_EVERY: Nanos = Nanos::from_millis(250);
+/// This matters only if the report that ends a shortage is lost, or the peer stops.
+const REPORT_LIFE: Nanos = Nanos::from_secs(3);
+/// Enough time for a flush to free a segment, and for a transfer of the leadership.
+const STUCK_AFTER: Nanos = Nanos::from_secs(1);
+/// More than the changes that can wait for a flush.
+const TIGHT_BYTES_MAX: u64 = 256 << 20;

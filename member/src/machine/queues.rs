@@ -1,0 +1,352 @@
+//! The messages between a member's three machines. The machines share nothing else.
+//!
+//! Each machine has one FIFO inbox. In production all three are emptied after every input. The simulator leaves
+//! messages in them and picks the machine that runs next.
+//!
+//! 1. `order → state` carries entries, snapshots and role changes in the order in which the replica produced them.
+//! 2. `state → edge` carries a command's answer before the progress report that includes the command.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_consensus::session::{SessionId, SessionTable};
+use triune_consensus::{
+    AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, MachineEffect, ReadError, ReadId, Role,
+    SnapshotEvent, SnapshotMark, SnapshotOp,
+};
+use triune_storage::{DiskSpace, Epoch, IoSeq};
+use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+
+use super::forward::{self, Forward, Rejection};
+use crate::accounts::Principal;
+use crate::api::{
+    Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
+};
+use crate::format::command::Command;
+use crate::ids::{CommandId, Ticket};
+use crate::list::StoredState;
+use crate::store::{Input, Op, Query, Question};
+use crate::system::MemberRecord;
+use crate::time::{Report, Time};
+
+pub(super) type Effects = Vec<MachineEffect<Output>>;
+
+#[derive(Debug, Default)]
+pub(super) struct Queues {
+    pub(super) order: VecDeque<ToOrder>,
+    pub(super) state: VecDeque<ToState>,
+    pub(super) edge: VecDeque<ToEdge>,
+}
+
+/// The time, and everything that a machine can write to.
+pub(super) struct Turn<'a> {
+    pub(super) now: Nanos,
+    pub(super) queues: &'a mut Queues,
+    pub(super) out: &'a mut Effects,
+}
+
+impl Turn<'_> {
+    pub(super) fn push_replica(&mut self, group: GroupId, message: ToReplica) {
+        self.queues.order.push_back(ToOrder::Replica(group, message));
+    }
+
+    pub(super) fn push_group(&mut self, group: GroupId, message: ToGroup) {
+        self.queues.state.push_back(ToState::Group(group, message));
+    }
+
+    pub(super) fn push_lane(&mut self, group: GroupId, message: ToLane) {
+        self.queues.edge.push_back(ToEdge::Lane(group, message));
+    }
+
+    pub(super) fn output(&mut self, output: Output) {
+        self.out.push(MachineEffect::Output(output));
+    }
+
+    pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, Refusal>) {
+        self.output(Output::Reply { id, header, result });
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, group: GroupId, message: &Forward) {
+        self.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: forward::encode(group, message) });
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum ToOrder {
+    Replica(GroupId, ToReplica),
+    Frame {
+        from: NodeId,
+        session: LinkSession,
+        frame: Bytes,
+    },
+    Link {
+        peer: NodeId,
+        session: LinkSession,
+        up: bool,
+    },
+    Timeout,
+    DiskSpace(DiskSpace),
+    SnapshotRefused(bool),
+    /// Whether the log or a store file has found the disk full.
+    DiskFull(bool),
+    PeerDisk(NodeId, DiskLevel),
+    Clock(ToClock),
+    /// These groups exist besides group 0. Each has its mark, unless it is blank.
+    Groups(Vec<(GroupId, Option<SnapshotMark>)>),
+    /// The configuration that the other groups should have, according to group 0 at `index`.
+    Placement {
+        index: Index,
+        config: Arc<Configuration>,
+    },
+    Drain,
+    /// Both are filled in here and passed on to the state machine.
+    GroupList(RequestId),
+    Status(RequestId, Box<Status>),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ToClock {
+    /// See `Request::WallClock`.
+    Wall {
+        ms: u64,
+        at: Nanos,
+    },
+    Report(NodeId, Report),
+    /// The time of the last applied command. `is_end` if this member leads and has applied its whole log.
+    Logged {
+        group: GroupId,
+        time: Time,
+        is_end: bool,
+    },
+}
+
+/// For the order machine, about one group. `from` is `None` for this member's own commands.
+#[derive(Debug)]
+pub(super) enum ToReplica {
+    Persisted(IoSeq),
+    Fetched {
+        req: FetchId,
+        entries: Option<Vec<Entry>>,
+    },
+    Propose {
+        from: Option<NodeId>,
+        commands: Vec<Command>,
+    },
+    /// Answers [`ToGroup::Prepare`]: propose the command if this member still leads in `epoch`.
+    Prepared {
+        from: Option<NodeId>,
+        command: Command,
+        epoch: Epoch,
+    },
+    /// Answers [`ToGroup::Prepare`]: tell the sender that the command was not logged.
+    Reject {
+        from: Option<NodeId>,
+        id: CommandId,
+        why: Rejection,
+    },
+    Read(ReadId),
+    Admin {
+        id: AdminId,
+        op: AdminOp,
+    },
+    Applied {
+        upto: Index,
+        stamp_ms: u64,
+    },
+    /// The state is durable up to here. On a full disk, entries are not kept for lagging followers either.
+    Compact {
+        upto: Index,
+        disk_full: bool,
+    },
+    /// These entries are too old to be kept for lagging followers.
+    Expire {
+        upto: Index,
+    },
+    Snapshot(SnapshotEvent),
+    /// See `Probe::table_index_min`.
+    TableIndexMin(Index),
+    /// For groups other than 0.
+    Resign,
+    HandedOver {
+        epoch: u64,
+        to: Option<NodeId>,
+    },
+}
+
+#[derive(Debug)]
+pub(super) enum ToState {
+    Group(GroupId, ToGroup),
+    Flushed(StoreFile),
+    FlushRefused(Flush),
+    LogSpace {
+        full: bool,
+    },
+    Defragment(RequestId),
+    GroupList(RequestId, Vec<GroupStatus>),
+    Status(RequestId, Box<Status>),
+    /// The clients of these calls are gone. The calls may wait in any group.
+    Cancel(BTreeSet<Ticket>),
+    Timeout,
+    Drain,
+}
+
+/// For the state machine, about one group.
+#[derive(Debug)]
+pub(super) enum ToGroup {
+    Role(RoleState),
+    Apply(Vec<Entry>),
+    /// Answer these once `index` is applied.
+    Read {
+        index: Index,
+        reads: Vec<Read>,
+    },
+    Input(Input),
+    /// Nobody waits for the deferred answer of the command with this sequence number.
+    Abandon(u64),
+    Prepare {
+        from: Option<NodeId>,
+        command: Command,
+    },
+    /// The replica rejected this prepared command.
+    Dropped(CommandId),
+    SnapshotOp(SnapshotOp),
+    Installed {
+        mark: SnapshotMark,
+        state: Box<StoredState>,
+    },
+    SnapshotFailed,
+}
+
+#[derive(Debug)]
+pub(super) enum ToEdge {
+    Lane(GroupId, ToLane),
+    Call {
+        id: RequestId,
+        within: Option<Nanos>,
+        needs_leader: bool,
+        call: Call,
+    },
+    Cancel(RequestId),
+    Progress(Progress),
+    /// The result of an administrative request to group 0.
+    AdminDone {
+        id: AdminId,
+        outcome: Result<(), AdminError>,
+    },
+    Room(Room),
+    /// Transfer the leadership of group 0 to this member.
+    Yield(NodeId),
+    Link {
+        peer: NodeId,
+        up: bool,
+    },
+    Timeout,
+    Resign,
+    Drain,
+}
+
+/// For the edge machine, about one group.
+#[derive(Debug)]
+pub(super) enum ToLane {
+    Role(RoleState),
+    /// This member's session was opened, or closed. After a close, its unanswered commands will never be applied.
+    Session(Option<SessionId>),
+    /// A snapshot replaced the state. `sessions` tells which commands it includes.
+    Installed {
+        session: Option<SessionId>,
+        sessions: Box<SessionTable>,
+    },
+    Rejected(Vec<(CommandId, Rejection)>),
+    Resend(crate::api::Resend),
+    Answered {
+        id: CommandId,
+        header: Header,
+        result: Result<Reply, Refusal>,
+    },
+    /// The command is applied and must not be sent again. `Answered` follows later.
+    Deferred(CommandId),
+    /// Like `Deferred`, for a long read. As any read that has begun, it has no deadline.
+    Reading(CommandId),
+    /// A store's own operation, to be proposed only while this member leads in `epoch`.
+    Propose {
+        epoch: Epoch,
+        op: Op,
+    },
+    ReadReady {
+        id: ReadId,
+        outcome: Result<Index, ReadError>,
+    },
+    /// A peer's question to the leader.
+    Question {
+        from: NodeId,
+        req: u64,
+        question: Question,
+    },
+    /// The leader's response. `None` means that the question must be repeated.
+    Response {
+        req: u64,
+        response: Option<Bytes>,
+    },
+    /// The local state could not answer this question. It must be repeated.
+    Retry(Read),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub(super) struct RoleState {
+    pub(super) role: Role,
+    pub(super) leader: Option<NodeId>,
+    pub(super) epoch: Epoch,
+    /// The end of the replica's log when it took this role.
+    pub(super) last: Index,
+}
+
+impl RoleState {
+    pub(super) fn leads(&self) -> bool {
+        self.role == Role::Leader
+    }
+
+    pub(super) fn leads_in(&self, epoch: Epoch) -> bool {
+        self.leads() && self.epoch == epoch
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Read {
+    pub(super) ticket: Ticket,
+    pub(super) kind: ReadKind,
+    pub(super) deadline: Nanos,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum ReadKind {
+    Query(Query, Option<Principal>),
+    Question(Question),
+    Health,
+    Digest,
+}
+
+/// What the edge knows of group 0's state at `index`.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Progress {
+    pub(super) header: Header,
+    pub(super) index: Index,
+    /// The bytes that count against the quota.
+    pub(super) bytes: u64,
+    pub(super) spare_is_used: bool,
+    pub(super) no_space: bool,
+    pub(super) quota_alarm: bool,
+    pub(super) corrupt: bool,
+    /// The same `Arc` for as long as the table does not change.
+    pub(super) members: Arc<Vec<MemberRecord>>,
+    /// The disks of removed members, with their peer addresses.
+    pub(super) gone: Arc<BTreeMap<NodeId, String>>,
+    pub(super) config: Arc<Configuration>,
+    pub(super) config_index: Index,
+    /// See `Mark::is_settled`.
+    pub(super) settled: bool,
+    /// The distinct configurations that the other groups have applied here.
+    pub(super) others: Arc<BTreeSet<Configuration>>,
+    /// This member leads and has applied everything that earlier leaders committed.
+    pub(super) established: bool,
+}

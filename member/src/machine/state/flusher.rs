@@ -1,0 +1,84 @@
+//! Decides when the groups of one store file are flushed. All that changed go out together, with one sync.
+
+use std::collections::BTreeSet;
+
+use triune_transport::{GroupId, Nanos};
+
+use super::group::{Group, Urgency};
+use crate::api::{Flush, StoreFile};
+
+#[derive(Debug)]
+pub(super) struct Flusher {
+    file: StoreFile,
+    /// The longest that a change waits. Until it is flushed, the log holds it.
+    every: Nanos,
+    bytes_max: usize,
+    dirty: BTreeSet<GroupId>,
+    /// Log bytes applied since the last flush.
+    bytes: usize,
+    due: Option<Nanos>,
+    in_flight: Vec<GroupId>,
+    /// Set from a refused flush until the next durable one.
+    retry_at: Option<Nanos>,
+}
+
+impl Flusher {
+    pub(super) const fn new(file: StoreFile, every: Nanos, bytes_max: usize) -> Self {
+        Self {
+            file,
+            every,
+            bytes_max,
+            dirty: BTreeSet::new(),
+            bytes: 0,
+            due: None,
+            in_flight: Vec::new(),
+            retry_at: None,
+        }
+    }
+
+    /// Takes over the group's request for a flush, if it has one.
+    pub(super) fn schedule(&mut self, now: Nanos, group: &mut Group) {
+        let Some(urgency) = group.rows.requested.take() else { return };
+        self.dirty.insert(group.id);
+        self.bytes += std::mem::take(&mut group.rows.applied_bytes);
+        let due = match urgency {
+            Urgency::Normal if self.bytes < self.bytes_max => now.after(self.every),
+            Urgency::Soon if self.bytes < self.bytes_max => now.after(Nanos(self.every.0 / 10)),
+            _ => now,
+        };
+        self.due = Some(self.due.map_or(due, |planned| planned.min(due)));
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.due.filter(|_| self.in_flight.is_empty()).map(|due| due.max(self.retry_at.unwrap_or(due)))
+    }
+
+    /// Returns a flush if one is due. `groups` is indexed by group number.
+    pub(super) fn poll(&mut self, now: Nanos, groups: &mut [Group]) -> Option<Flush> {
+        self.next_deadline().filter(|due| *due <= now)?;
+        (self.due, self.bytes) = (None, 0);
+        let take = |id: GroupId| Some((id, groups.get_mut(id.0 as usize)?.take_rows()?));
+        let batches: Vec<_> = std::mem::take(&mut self.dirty).into_iter().filter_map(take).collect();
+        self.in_flight = batches.iter().map(|(id, _)| *id).collect();
+        (!batches.is_empty()).then_some(Flush { file: self.file, batches })
+    }
+
+    /// Ends the flush in flight and returns its groups.
+    pub(super) fn finish(&mut self, now: Nanos, durable: bool) -> Vec<GroupId> {
+        self.retry_at = (!durable).then(|| now.after(FULL_DISK_PAUSE));
+        std::mem::take(&mut self.in_flight)
+    }
+
+    /// Whether so many changes wait behind the flush in flight that applying more would risk running out of memory.
+    pub(super) const fn is_overloaded(&self) -> bool {
+        !self.in_flight.is_empty() && self.bytes / WAITING_FLUSHES_MAX > self.bytes_max
+    }
+
+    pub(super) const fn is_disk_full(&self) -> bool {
+        self.retry_at.is_some()
+    }
+}
+
+/// By default 128 MiB. That is above the point where the queue slows its producers, so a leader rarely gets here.
+const WAITING_FLUSHES_MAX: usize = 8;
+const FULL_DISK_PAUSE: Nanos = Nanos::from_millis(500);

@@ -1,0 +1,282 @@
+//! Applies entries. The result depends only on the entry and the state before it.
+//!
+//! ```text
+//! entry ─┬─ barrier
+//!        ├─ configuration ─▶ mark, system tables
+//!        └─ command ─ session ─┬─ duplicate or closed ─▶ skipped
+//!                              └─ rights ─ alarms ─┬─ one operation ──▶ apply
+//!                                                  └─ several ─▶ all compare ─▶ all check ─▶ all execute
+//! ```
+//! 1. A `(session, seq)` is executed at most once, in every group.
+//! 2. Every entry advances the mark by one, whatever its result.
+//! 3. An unknown operation stops the member.
+//! 4. While an entry is paused, nothing else reaches the state, so nobody sees a part of it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_consensus::session::{Seq, SessionId, SessionTag, Verdict};
+use triune_consensus::{ConfigEntry, Entry, EntryKind, Index, Position};
+
+use super::{Group, Urgency};
+use crate::accounts::Principal;
+use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Refusal, Reply};
+use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
+use crate::ids::Ticket;
+use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
+use crate::store::{Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
+use crate::system::SystemStore;
+use crate::system::op::ConfigContext;
+
+/// A command whose operations are being executed.
+#[derive(Debug)]
+pub(super) struct RunningEntry {
+    position: Position,
+    origin: Origin,
+    /// The store that is executing.
+    store: u32,
+    commit: Option<Commit>,
+}
+
+/// The progress of an entry with several operations.
+#[derive(Debug)]
+struct Commit {
+    held: bool,
+    rest: std::vec::IntoIter<Op>,
+    replies: Vec<Reply>,
+}
+
+impl Group {
+    pub(super) fn apply_entries(&mut self, turn: &mut Turn<'_>, entries: Vec<Entry>) -> Result<(), Fatal> {
+        let mut entries = entries.into_iter();
+        while let Some(entry) = entries.next() {
+            let position = entry.position;
+            if position.index <= self.mark.position.index {
+                continue;
+            }
+            assert_eq!(position.index, self.mark.position.index.next(), "entries are applied without a gap");
+            self.rows.applied_bytes += entry.payload_bytes();
+            self.apply(turn, entry)?;
+            if self.is_mid_entry() {
+                if entries.len() > 0 {
+                    turn.queues.state.push_front(ToState::Group(self.id, ToGroup::Apply(entries.collect())));
+                }
+                return Ok(());
+            }
+            self.advance(turn, position);
+        }
+        self.answer_ready_reads(turn)
+    }
+
+    /// Applies the next slice of the paused entry.
+    pub(in super::super) fn resume(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
+        let entry = self.paused.take().expect("only a paused group is resumed");
+        let (position, outcome) = (entry.position, self.stores.resume(&mut self.outbox, entry.store));
+        self.proceed(turn, entry, outcome)?;
+        if self.is_mid_entry() {
+            return Ok(());
+        }
+        self.advance(turn, position);
+        self.answer_ready_reads(turn)
+    }
+
+    fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
+        self.execute_effects(turn);
+        self.mark.position = position;
+        self.rows.request(Urgency::Normal);
+        self.try_establish();
+    }
+
+    fn apply(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {
+        match EntryKind::from_u8(entry.kind) {
+            Some(EntryKind::Command) => self.apply_command(turn, entry),
+            Some(EntryKind::Barrier) => Ok(()),
+            Some(EntryKind::Config) => self.apply_config(entry.head).map_err(|error| self.unreadable(error)),
+            // Only witnesses receive withheld entries, and no member is one.
+            Some(EntryKind::Withheld) | None => Err(self.unreadable(CommandError::Unknown { op: entry.kind.into() })),
+        }
+    }
+
+    fn apply_config(&mut self, head: Bytes) -> Result<(), CommandError> {
+        let ConfigEntry { config, context } = ConfigEntry::decode(head).map_err(|_| CommandError::Malformed)?;
+        let index = self.mark.position.index.next();
+        (self.mark.config, self.mark.config_index) = (Arc::new(config.clone()), index);
+        let about = ConfigContext::decode(context)?;
+        if about.forced_from != 0 {
+            self.notice(Notice::ForcedRecovery { stamp_ms: self.mark.stamp_ms });
+        }
+        if self.id == FIRST_GROUP {
+            self.stores.with(&mut self.outbox, |system, cx| SystemStore::configure(system, cx, config, &about, index));
+        }
+        self.chain(CHAIN_CONFIG);
+        Ok(())
+    }
+
+    fn apply_command(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {
+        let Entry { position, mut head, sections, .. } = entry;
+        let envelope = Envelope::take(&mut head).map_err(|error| self.unreadable(error))?;
+        let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
+        let (id, index) = (envelope.id, position.index);
+        self.advance_time(&envelope);
+        let is_first_version = envelope.day_offset_ms.is_none();
+        if std::mem::replace(&mut self.is_first_version, is_first_version) != is_first_version {
+            self.notice(Notice::FirstVersion(is_first_version));
+        }
+        let tag =
+            SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
+        // Only the group's own operations, which are idempotent, can do without a session.
+        let is_fresh =
+            if id.session == 0 { control.is_some() } else { self.sessions.check(index, tag) == Verdict::Fresh };
+        if !is_fresh {
+            self.chain(CHAIN_SKIPPED);
+            self.conclude(id, false);
+            return Ok(());
+        }
+        let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
+        let origin = Origin { index, stamp_ms: self.mark.stamp_ms, seed: envelope.seed, command: id, ticket };
+        let mut entry = RunningEntry { position, origin, store: 0, commit: None };
+        let outcome = match control {
+            Some(op) => Ok(Step::Done(self.apply_control(turn, index, op))),
+            None => {
+                let principal = principal(&head).map_err(|error| self.unreadable(error))?;
+                let ops = self.local.stores.decode(head, sections).map_err(|error| self.unreadable(error))?;
+                self.begin(&mut entry, principal, ops)
+            }
+        };
+        self.proceed(turn, entry, outcome)
+    }
+
+    /// Runs the entry's checks and its first operation.
+    fn begin(&mut self, entry: &mut RunningEntry, principal: Option<Principal>, ops: Ops) -> Outcome<Reply> {
+        if let Some(principal) = &principal {
+            self.stores.authorize_ops(principal, ops.as_slice())?;
+        }
+        self.check_alarms(&ops).inspect_err(|_| self.chain(CHAIN_ALARMED))?;
+        match ops {
+            Ops::One(op) => {
+                entry.store = op.store();
+                self.stores.apply(&mut self.outbox, &entry.origin, op)
+            }
+            Ops::All(ops) => {
+                let held = self.stores.decide(&entry.origin, &ops)?;
+                let (replies, mut rest) = (Vec::with_capacity(ops.len()), ops.into_iter());
+                let first = rest.next().expect("a decoded entry has an operation");
+                (entry.store, entry.commit) = (first.store(), Some(Commit { held, rest, replies }));
+                self.stores.execute(&mut self.outbox, &entry.origin, first, held)
+            }
+        }
+    }
+
+    /// Takes the outcome of one operation and runs the remaining ones, until the entry is done or paused.
+    fn proceed(
+        &mut self,
+        turn: &mut Turn<'_>,
+        mut entry: RunningEntry,
+        mut outcome: Outcome<Reply>,
+    ) -> Result<(), Fatal> {
+        let result = loop {
+            match (outcome, &mut entry.commit) {
+                (Err(Failure::Store(error)), _) => return Err(Fatal::of_store(&error, self.id)),
+                (Ok(Step::Paused), _) => {
+                    self.paused = Some(entry);
+                    return Ok(());
+                }
+                (Ok(Step::Done(reply)), None) => break Some(Ok(reply)),
+                (Ok(Step::Deferred), None) => break None,
+                (Err(Failure::Refused(refusal)), None) => break Some(Err(refusal)),
+                (Ok(Step::Done(reply)), Some(Commit { held, rest, replies })) => {
+                    replies.push(reply);
+                    let Some(op) = rest.next() else {
+                        break Some(Ok(Reply::Commit { succeeded: *held, replies: std::mem::take(replies) }));
+                    };
+                    entry.store = op.store();
+                    outcome = self.stores.execute(&mut self.outbox, &entry.origin, op, *held);
+                }
+                (outcome, Some(_)) => unreachable!("store {} checked a branch, then gave {outcome:?}", entry.store),
+            }
+        };
+        let Origin { command, ticket, .. } = entry.origin;
+        self.conclude(command, !matches!(result, Some(Err(_))));
+        match (ticket, result) {
+            (Some(ticket), Some(result)) => self.answer(turn, ticket, result),
+            (Some(ticket), None) => {
+                self.deferred.insert(ticket);
+                let is_read = self.local.stores.defers_only_reads(entry.store);
+                turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
+            }
+            (None, _) => {}
+        }
+        Ok(())
+    }
+
+    fn apply_control(&mut self, turn: &mut Turn<'_>, index: Index, op: ControlOp) -> Reply {
+        match op {
+            ControlOp::SetLimits(limits) => {
+                self.stores.set_limits(&limits.values());
+                self.mark.limits = limits;
+                self.chain(CHAIN_SKIPPED);
+            }
+            ControlOp::OpenSession(open) => self.open_session(turn, index, open),
+            ControlOp::ConfigSettled(op) => {
+                self.mark.settled_index = self.mark.settled_index.max(Index(op.config_index));
+                self.chain(CHAIN_SETTLED);
+            }
+            ControlOp::Probe(probe) => {
+                if Index(probe.table_index_min) > self.mark.table_index_min {
+                    self.mark.table_index_min = Index(probe.table_index_min);
+                    turn.push_replica(self.id, ToReplica::TableIndexMin(self.mark.table_index_min));
+                }
+                self.chain(CHAIN_SKIPPED);
+            }
+        }
+        Reply::Probe { index: index.0, config: Arc::clone(&self.mark.config) }
+    }
+
+    fn open_session(&mut self, turn: &mut Turn<'_>, index: Index, open: OpenSession) {
+        let opened = self.sessions.open(index, open.node, open.boot);
+        self.chain(CHAIN_SESSION.wrapping_add(opened.session.0));
+        if self.own_session.take_if(|own| opened.closed.contains(own)).is_some() {
+            self.cancel_commands();
+            turn.push_lane(self.id, ToLane::Session(None));
+        }
+        if (open.node, open.boot) == (self.local.node.0, self.local.boot) {
+            self.own_session = Some(opened.session);
+            turn.push_lane(self.id, ToLane::Session(self.own_session));
+        }
+    }
+
+    /// Alarms are state of group 0. For the other groups, only the edge enforces them.
+    fn check_alarms(&self, ops: &Ops) -> Result<(), Refusal> {
+        let is_active = |kind| self.stores.get::<SystemStore>().is_some_and(|system| system.tables.is_alarmed(kind));
+        if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {
+            return Err(Refusal::Corrupt);
+        }
+        if (is_active(AlarmKind::NoSpace) && ops.weight() == Weight::Growing)
+            || (is_active(AlarmKind::Quota) && ops.needs(Space::Quota))
+        {
+            return Err(Refusal::NoSpace);
+        }
+        Ok(())
+    }
+
+    /// In the other groups the chain starts with the first session. Format 1 had neither, and members convert their
+    /// rows at different indexes.
+    fn chain(&mut self, result: u64) {
+        if self.id == FIRST_GROUP || !self.sessions.is_empty() {
+            self.mark.extend_chain(result);
+        }
+    }
+
+    fn unreadable(&self, error: CommandError) -> Fatal {
+        let op = if let CommandError::Unknown { op } = error { op } else { 0 };
+        Fatal::UnknownOperation { group: self.id, index: self.mark.position.index.next().0, op }
+    }
+}
+
+// These values are part of the digest, and so of the on-disk format.
+const CHAIN_SKIPPED: u64 = 1;
+const CHAIN_ALARMED: u64 = 2;
+const CHAIN_CONFIG: u64 = 3;
+const CHAIN_SETTLED: u64 = 1 << 14;
+const CHAIN_SESSION: u64 = 1 << 16;

@@ -1,0 +1,205 @@
+//! The state of one group: its mark, its sessions and its stores. Every group is the same type.
+//!
+//! `apply` handles entries, `reads` what waits for an answer, `leader` the term of office, and `rows` the way to disk.
+
+mod apply;
+mod leader;
+mod reads;
+mod rows;
+mod time;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use triune_consensus::Index;
+use triune_consensus::session::{SessionId, SessionTable};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::api::{Fatal, Header, Output, Refusal};
+use crate::format::mark::Mark;
+use crate::ids::{CommandId, Ticket};
+use crate::limits::LoggedLimits;
+use crate::list::{Outbox, StoreList, StoredState, Stores};
+use crate::machine::queues::{Read, RoleState, ToGroup, ToLane, Turn};
+use crate::rng::mix;
+use crate::store::{Effect, Notice, Setup};
+use apply::RunningEntry;
+use leader::Preparation;
+use rows::Rows;
+pub(super) use rows::Urgency;
+
+/// What every group knows about its member.
+#[derive(Clone, Debug)]
+pub(crate) struct Local {
+    pub(crate) cluster_id: u64,
+    /// 0 until the member table lists this disk.
+    pub(crate) member_id: u64,
+    pub(crate) node: NodeId,
+    pub(crate) boot: u64,
+    pub(crate) waiting_max: usize,
+    /// What it logs as a leader.
+    pub(crate) limits: Arc<LoggedLimits>,
+    pub(crate) stores: StoreList,
+}
+
+#[derive(Debug)]
+pub(crate) struct Group {
+    pub(crate) id: GroupId,
+    pub(crate) mark: Mark,
+    sessions: SessionTable,
+    pub(crate) stores: Stores,
+
+    // The rest is local to this member.
+    pub(super) local: Local,
+    own_session: Option<SessionId>,
+    pub(super) role: RoleState,
+    /// This member leads, and has applied everything that its log held when it was elected.
+    pub(super) established: bool,
+    /// The day offset and `established`, as the order machine knows them.
+    time_reported: (i64, bool),
+    /// As the stores know it. See `Notice::FirstVersion`.
+    is_first_version: bool,
+    paused: Option<RunningEntry>,
+    /// Reads that wait until their index is applied.
+    reads: BTreeMap<Index, Vec<Read>>,
+    /// The answers that stores owe.
+    deferred: BTreeSet<Ticket>,
+    /// When expired reads are looked for next.
+    sweep_at: Option<Nanos>,
+    /// When the leader proposes its limits next, if the group has others.
+    limits_at: Option<Nanos>,
+    preparations: BTreeMap<CommandId, Preparation>,
+    pub(super) rows: Rows,
+    outbox: Outbox,
+}
+
+impl Group {
+    pub(super) fn new(stored: StoredState, local: Local, setup: &Setup) -> Self {
+        let mut stores = Stores::new(stored.stores, setup);
+        stores.set_limits(&stored.mark.limits.values());
+        let mut group = Self {
+            id: setup.group,
+            rows: Rows::durable_at(stored.mark.position.index),
+            mark: stored.mark,
+            sessions: stored.sessions,
+            stores,
+            local,
+            own_session: None,
+            role: RoleState::default(),
+            established: false,
+            time_reported: (0, false),
+            is_first_version: false,
+            paused: None,
+            reads: BTreeMap::new(),
+            deferred: BTreeSet::new(),
+            sweep_at: None,
+            limits_at: None,
+            preparations: BTreeMap::new(),
+            outbox: Outbox::default(),
+        };
+        group.pass_day_offset();
+        group
+    }
+
+    /// Runs `work`, then executes what the stores asked for. All work on a group goes through here.
+    pub(super) fn run<R>(&mut self, turn: &mut Turn<'_>, work: impl FnOnce(&mut Self, &mut Turn<'_>) -> R) -> R {
+        self.outbox.now = turn.now;
+        let result = work(self, turn);
+        self.execute_effects(turn);
+        result
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>, message: ToGroup) -> Result<(), Fatal> {
+        match message {
+            ToGroup::Apply(entries) => self.apply_entries(turn, entries)?,
+            ToGroup::Read { index, reads } => self.on_reads(turn, index, reads)?,
+            ToGroup::Input(input) => self.stores.input(&mut self.outbox, input),
+            ToGroup::Abandon(seq) => self.cancel(&[Ticket::Command(seq)].into()),
+            ToGroup::Role(role) => self.on_role(turn, role),
+            ToGroup::Prepare { from, command } => self.prepare(turn, from, command),
+            ToGroup::Dropped(id) => self.conclude(id, false),
+            ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
+            ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
+            ToGroup::SnapshotFailed => self.on_snapshot_failed(),
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_timeout(&mut self, turn: &mut Turn<'_>) {
+        if self.established {
+            self.stores.tick(&mut self.outbox);
+        }
+        if self.limits_at.take_if(|at| *at <= turn.now).is_some() {
+            self.propose_limits(turn);
+        }
+        if self.sweep_at.take_if(|at| *at <= turn.now).is_some() {
+            self.expire_reads(turn);
+        }
+    }
+
+    pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
+        self.stores.turn(&mut self.outbox).map_err(|error| Fatal::of_store(&error, self.id))
+    }
+
+    pub(super) fn with_stores(&mut self, call: impl FnOnce(&mut Stores, &mut Outbox)) {
+        call(&mut self.stores, &mut self.outbox);
+    }
+
+    pub(super) fn notice(&mut self, notice: Notice) {
+        self.stores.notice(&mut self.outbox, notice);
+    }
+
+    /// Ends all streams and refuses all reads. The edge answers the commands.
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
+        for ticket in waiting.chain(std::mem::take(&mut self.deferred)) {
+            self.answer(turn, ticket, Err(Refusal::Stopped));
+        }
+        self.notice(Notice::Stopping);
+    }
+
+    /// [`Nanos::ZERO`] means that work is left over.
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        [self.stores.next_deadline(self.established), self.sweep_at, self.limits_at].into_iter().flatten().min()
+    }
+
+    pub(super) const fn is_mid_entry(&self) -> bool {
+        self.paused.is_some()
+    }
+
+    /// Equal on all members at equal index.
+    pub(crate) fn digest(&self) -> u64 {
+        mix(self.stores.digest() ^ mix(self.mark.chain))
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        let Local { cluster_id, member_id, .. } = self.local;
+        Header { cluster_id, member_id, revision: self.stores.revision(), raft_term: self.role.epoch.0 }
+    }
+
+    fn execute_effects(&mut self, turn: &mut Turn<'_>) {
+        if self.outbox.effects.is_empty() {
+            return;
+        }
+        let mut effects = std::mem::take(&mut self.outbox.effects);
+        for effect in effects.drain(..) {
+            match effect {
+                Effect::Answer(ticket, result) => {
+                    if self.deferred.remove(&ticket) {
+                        self.answer(turn, ticket, result);
+                    }
+                }
+                Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),
+                Effect::Propose(op) if self.established => {
+                    turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
+                }
+                Effect::Propose(_) => {}
+                Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
+                Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Normal }),
+                Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
+                Effect::Chain(result) => self.mark.extend_chain(result),
+            }
+        }
+        self.outbox.effects = effects;
+    }
+}

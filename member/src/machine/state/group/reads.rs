@@ -1,0 +1,110 @@
+//! Reads and questions to the leader: waiting for their index, passing them to a store, and routing the answer.
+//!
+//! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use triune_consensus::Index;
+use triune_transport::Nanos;
+
+use super::Group;
+use crate::api::{Fatal, Refusal, Reply};
+use crate::ids::{CommandId, Ticket};
+use crate::machine::forward::Forward;
+use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
+use crate::store::{Failure, LeaderReply};
+
+impl Group {
+    pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
+        if index <= self.mark.position.index {
+            return reads.into_iter().try_for_each(|read| self.read(turn, read));
+        }
+        let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
+        for read in reads.split_off(room.min(reads.len())) {
+            self.answer(turn, read.ticket, Err(Refusal::Busy));
+        }
+        self.reads.entry(index).or_default().extend(reads);
+        self.sweep_at.get_or_insert(turn.now.after(SWEEP_EVERY));
+        Ok(())
+    }
+
+    pub(super) fn answer_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
+        while let Some(first) = self.reads.first_entry().filter(|first| *first.key() <= self.mark.position.index) {
+            first.remove().into_iter().try_for_each(|read| self.read(turn, read))?;
+        }
+        Ok(())
+    }
+
+    pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, Refusal>) {
+        match (ticket, self.own_session) {
+            (Ticket::Call(id), _) => turn.reply(id, self.header(), result),
+            (Ticket::Command(seq), Some(session)) => {
+                let id = CommandId { session: session.0, seq };
+                turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result });
+            }
+            // A peer repeats its question by itself.
+            (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
+        }
+    }
+
+    /// Returns the leader's response to the member that asked. `None` makes it ask again.
+    fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
+        match (read.ticket, &read.kind, response) {
+            (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
+            (ticket, ReadKind::Question(question), Some(response)) => {
+                self.answer(turn, ticket, self.local.stores.reply(question, response))
+            }
+            _ => turn.push_lane(self.id, ToLane::Retry(read)),
+        }
+    }
+
+    pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.reads.values_mut().for_each(|reads| reads.retain(|read| !tickets.contains(&read.ticket)));
+        if !self.deferred.is_empty() && tickets.iter().filter(|ticket| self.deferred.remove(ticket)).count() > 0 {
+            self.stores.cancel(tickets);
+        }
+    }
+
+    /// Drops the deferred answers of commands, which the edge has given up.
+    pub(super) fn cancel_commands(&mut self) {
+        self.cancel(&self.deferred.iter().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect());
+    }
+
+    pub(super) fn expire_reads(&mut self, turn: &mut Turn<'_>) {
+        let expired = self.reads.values_mut().flat_map(|reads| reads.extract_if(.., |read| read.deadline <= turn.now));
+        for ticket in expired.map(|read| read.ticket).collect::<Vec<_>>() {
+            self.answer(turn, ticket, Err(Refusal::TimedOut));
+        }
+        self.reads.retain(|_, reads| !reads.is_empty());
+        self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
+    }
+
+    fn read(&mut self, turn: &mut Turn<'_>, read: Read) -> Result<(), Fatal> {
+        let ticket = read.ticket;
+        if let ReadKind::Query(query, Some(principal)) = &read.kind
+            && let Err(refusal) = self.stores.authorize_query(principal, query)
+        {
+            self.answer(turn, ticket, Err(refusal));
+            return Ok(());
+        }
+        match read.kind {
+            ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
+                Ok(Some(reply)) => self.answer(turn, ticket, Ok(reply)),
+                Ok(None) => _ = self.deferred.insert(ticket),
+                Err(Failure::Refused(refusal)) => self.answer(turn, ticket, Err(refusal)),
+                Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
+            },
+            ReadKind::Question(_) if !self.established => self.respond(turn, read, None),
+            ReadKind::Question(ref question) => match self.stores.request(&mut self.outbox, question) {
+                LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
+                LeaderReply::Retry => self.respond(turn, read, None),
+            },
+            ReadKind::Health => self.answer(turn, ticket, Ok(Reply::Health)),
+            ReadKind::Digest => self.answer(turn, ticket, Ok(Reply::Digest(self.digest()))),
+        }
+        Ok(())
+    }
+}
+
+const SWEEP_EVERY: Nanos = Nanos::from_millis(100);

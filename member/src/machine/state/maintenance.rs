@@ -1,0 +1,85 @@
+//! The state machine's part in maintenance: status reports, the start of a defragmentation, and the log of alarms.
+
+use std::collections::BTreeSet;
+
+use triune_transport::{GroupId, NodeId};
+
+use super::State;
+use super::group::Urgency;
+use crate::api::{
+    AlarmKind, DEFRAGMENT_CALLS_MAX, FIRST_GROUP, GroupStatus, Output, Refusal, Reply, RequestId, Status,
+};
+use crate::machine::queues::Turn;
+
+/// Local to this member: none of it is replicated or stored.
+#[derive(Debug, Default)]
+pub(super) struct Maintenance {
+    /// Defragment calls that wait for a compaction. They stay when cancelled: as in etcd, the work is still done.
+    defragments: Vec<RequestId>,
+    alarms_logged: BTreeSet<(u64, AlarmKind)>,
+}
+
+impl State {
+    pub(super) fn on_status(&self, turn: &mut Turn<'_>, id: RequestId, mut status: Box<Status>) {
+        let first = self.first();
+        status.leader = first.role.leader.map_or(0, |leader| self.member_id(leader));
+        status.has_leader = first.role.leader.is_some();
+        status.applied = first.mark.position.index.0;
+        status.caught_up = status.has_leader && status.applied >= status.commit;
+        status.digest = first.digest();
+        self.groups.iter().for_each(|group| group.stores.report(&mut status));
+        turn.reply(id, first.header(), Ok(Reply::Status(status)));
+    }
+
+    pub(super) fn on_group_list(&self, turn: &mut Turn<'_>, id: RequestId, mut groups: Vec<GroupStatus>) {
+        for status in &mut groups {
+            let group = self.group(GroupId(status.group));
+            status.leader = self.member_id(NodeId(status.leader_disk));
+            (status.applied, status.digest) = (group.mark.position.index.0, group.digest());
+        }
+        turn.reply(id, self.first().header(), Ok(Reply::Groups(groups)));
+    }
+
+    pub(super) fn on_defragment(&mut self, turn: &mut Turn<'_>, id: RequestId) {
+        if self.maintenance.defragments.len() >= DEFRAGMENT_CALLS_MAX {
+            return turn.reply(id, self.first().header(), Err(Refusal::Busy));
+        }
+        self.maintenance.defragments.push(id);
+        // Flushes remove the compacted rows, and after a restart none may be scheduled.
+        if self.first().stores.is_removing_rows() {
+            self.run(turn, FIRST_GROUP, |group, _| group.rows.request(Urgency::Now));
+        }
+    }
+
+    /// Runs at the end of each turn.
+    pub(super) fn maintain(&mut self, turn: &mut Turn<'_>) {
+        // `compact` returns before its rows are removed, and a defragmentation right after it must not copy them. On a
+        // full disk the removal may never finish; the shell then answers that there is no room.
+        if !self.maintenance.defragments.is_empty()
+            && (!self.first().stores.is_removing_rows() || self.first_file.is_disk_full())
+        {
+            let header = self.first().header();
+            self.maintenance.defragments.drain(..).for_each(|id| turn.output(Output::Defragment { id, header }));
+        }
+        if self.maintenance.alarms_logged != self.system().tables.alarms {
+            self.log_alarms();
+        }
+    }
+
+    fn member_id(&self, node: NodeId) -> u64 {
+        self.system().tables.by_disk(node).map_or(0, |record| record.member_id)
+    }
+
+    /// Compares states rather than logging commands, because alarms also arrive with a snapshot or a restart.
+    fn log_alarms(&mut self) {
+        let (logged, active) = (&self.maintenance.alarms_logged, &self.system().tables.alarms);
+        for (member, kind) in active.difference(logged) {
+            let (member, alarm) = (format!("{member:x}"), kind.name());
+            tracing::error!(member, alarm, "alarm raised: remove its cause, then run `etcdctl alarm disarm`");
+        }
+        for (member, kind) in logged.difference(active) {
+            tracing::info!(member = format!("{member:x}"), alarm = kind.name(), "alarm cleared");
+        }
+        self.maintenance.alarms_logged = active.clone();
+    }
+}

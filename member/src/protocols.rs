@@ -1,0 +1,154 @@
+//! The replication protocol of each group. It is fixed at formation, because one protocol cannot read another's log.
+//!
+//! The text form is a default followed by exceptions: `raft`, `zab,3=raft`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+use triune_consensus::paxos::{self, Paxos};
+use triune_consensus::raft::{self, Raft};
+use triune_consensus::zab::{self, Zab};
+use triune_consensus::{Config, Forced, Protocol as _, RecoverError, Recovered, Seat};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::replica::Replica;
+
+/// A protocol this member can run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub enum ProtocolKind {
+    /// [`triune_consensus::raft`].
+    #[default]
+    Raft,
+    /// [`triune_consensus::paxos`].
+    Paxos,
+    /// [`triune_consensus::zab`].
+    Zab,
+}
+
+impl ProtocolKind {
+    /// Every protocol that `--protocol` accepts.
+    pub const ALL: [Self; 3] = [Self::Raft, Self::Paxos, Self::Zab];
+
+    /// The name in settings, data directories and the table of groups.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Raft => Raft::NAME,
+            Self::Paxos => Paxos::NAME,
+            Self::Zab => Zab::NAME,
+        }
+    }
+
+    fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.name() == name)
+    }
+
+    /// Rebuilds a replica from its on-disk state.
+    ///
+    /// # Errors
+    /// As [`triune_consensus::Protocol::recover`].
+    pub fn recover(self, config: Config, now: Nanos, from: Recovered) -> Result<Box<dyn Replica>, RecoverError> {
+        Ok(match self {
+            Self::Raft => Box::new(Seat::<Raft>::recover(config, now, from)?),
+            Self::Paxos => Box::new(Seat::<Paxos>::recover(config, now, from)?),
+            Self::Zab => Box::new(Seat::<Zab>::recover(config, now, from)?),
+        })
+    }
+
+    /// Builds the log write that makes `node` the only voter of `group`, for `triune recover`.
+    ///
+    /// # Errors
+    /// As [`triune_consensus::Protocol::recover`]. A damaged log is rejected.
+    pub fn force_sole_voter(
+        self,
+        group: GroupId,
+        from: Recovered,
+        node: NodeId,
+        context: Bytes,
+    ) -> Result<Forced, RecoverError> {
+        match self {
+            Self::Raft => raft::force_sole_voter(group, from, node, context),
+            Self::Paxos => paxos::force_sole_voter(group, from, node, context),
+            Self::Zab => zab::force_sole_voter(group, from, node, context),
+        }
+    }
+}
+
+/// The parsed value of `--protocol`.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Protocols {
+    /// The protocol of groups without an exception.
+    rest: ProtocolKind,
+    /// Never contains `rest`, so that equal values have the same text.
+    named: BTreeMap<GroupId, ProtocolKind>,
+}
+
+impl Protocols {
+    /// Returns the group's exception, or else the default.
+    #[must_use]
+    pub fn of(&self, group: GroupId) -> ProtocolKind {
+        self.named.get(&group).copied().unwrap_or(self.rest)
+    }
+
+    /// The highest group with an exception. The cluster must have that group.
+    #[must_use]
+    pub fn group_max(&self) -> Option<GroupId> {
+        self.named.last_key_value().map(|(group, _)| *group)
+    }
+}
+
+impl From<ProtocolKind> for Protocols {
+    fn from(rest: ProtocolKind) -> Self {
+        Self { rest, named: BTreeMap::new() }
+    }
+}
+
+impl fmt::Display for Protocols {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.rest.name())?;
+        self.named.iter().try_for_each(|(group, kind)| write!(f, ",{}={}", group.0, kind.name()))
+    }
+}
+
+impl FromStr for Protocols {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut words = text.split(',');
+        let rest = words.next().and_then(ProtocolKind::named).ok_or(EXPECTED)?;
+        let mut named = BTreeMap::new();
+        for word in words {
+            let (group, kind) = word.split_once('=').ok_or(EXPECTED)?;
+            let group = GroupId(group.parse().map_err(|_| EXPECTED)?);
+            let kind = ProtocolKind::named(kind).ok_or(EXPECTED)?;
+            if named.insert(group, kind).is_some() {
+                return Err("at most one protocol per group");
+            }
+        }
+        named.retain(|_, kind| *kind != rest);
+        Ok(Self { rest, named })
+    }
+}
+
+const EXPECTED: &str = "raft, paxos or zab, optionally followed by exceptions for groups, as in raft,3=zab";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_choice_is_written_as_it_is_read() {
+        for text in ["raft", "paxos", "zab,3=raft", "raft,1=paxos,7=zab"] {
+            assert_eq!(text.parse::<Protocols>().unwrap().to_string(), text);
+        }
+        let some: Protocols = "raft,7=zab,1=paxos".parse().unwrap();
+        assert_eq!([0, 1, 7].map(|group| some.of(GroupId(group)).name()), ["raft", "paxos", "zab"]);
+        assert_eq!(some.group_max(), Some(GroupId(7)));
+        assert_eq!("raft,0=raft".parse(), Ok(Protocols::default()), "what does not differ is not named");
+        for text in ["", "paxos2", "raft,", "raft,1", "raft,x=raft", "raft,1=raft,1=raft", "1=raft", "raft,-1=raft"] {
+            assert!(text.parse::<Protocols>().is_err(), "{text}");
+        }
+    }
+}

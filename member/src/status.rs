@@ -1,0 +1,169 @@
+//! What a member reports about itself and its groups.
+
+use triune_consensus::Role;
+
+use crate::limits::Usage;
+use crate::value::{Message, Value};
+
+/// Accompanies every reply and event. The fields are those of etcd's `ResponseHeader`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Header {
+    /// A hash of the member list that the cluster was formed from.
+    pub cluster_id: u64,
+    /// This member's etcd id. 0 until the member table lists it.
+    pub member_id: u64,
+    /// The group's [revision](crate::store::Engine::revision) when the answer was made.
+    pub revision: i64,
+    /// The term, ballot or epoch of this member's replica.
+    pub raft_term: u64,
+}
+
+/// A condition that restricts the whole cluster until an operator clears it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AlarmKind {
+    /// Raised by an operator, or by an older version. Writes that add data are refused in all stores.
+    NoSpace,
+    /// The quota is reached, and only writes that count against it are refused. Clients see it as NOSPACE.
+    Quota,
+    /// The state is damaged. Reads and writes are refused.
+    Corrupt,
+}
+
+impl AlarmKind {
+    /// Returns the name that etcd uses.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoSpace | Self::Quota => "NOSPACE",
+            Self::Corrupt => "CORRUPT",
+        }
+    }
+}
+
+/// How short of disk space a member is. The numbers appear in messages and metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub enum DiskLevel {
+    /// There is room for all writes.
+    #[default]
+    Ample = 0,
+    /// What is free is kept for the writes that need more than [spare space](crate::store::Space::Spare).
+    Low = 1,
+    /// It will be full within moments if writes continue.
+    Tight = 2,
+    /// The log uses its reserve, or a flush did not fit.
+    Full = 3,
+    /// The log cannot be written or a snapshot does not fit, so the member drops behind.
+    Stuck = 4,
+}
+
+impl DiskLevel {
+    pub(crate) const ALL: [Self; 5] = [Self::Ample, Self::Low, Self::Tight, Self::Full, Self::Stuck];
+}
+
+/// The disk space of the cluster, as one member sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Room {
+    /// This member's level.
+    pub own: DiskLevel,
+    /// `Low` refuses the writes that use spare space, and `Full` all writes that add data.
+    pub quorum: DiskLevel,
+}
+
+impl Room {
+    /// Whether this member is stuck and the others go on without it. If they cannot, it still serves reads.
+    pub(crate) fn drops_behind(self) -> bool {
+        self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full
+    }
+}
+
+/// One group, as this member's replica sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct GroupStatus {
+    /// Groups are numbered from 0.
+    pub group: u32,
+    /// The role of the local replica.
+    pub role: Role,
+    /// The leader's member id, or 0 if unknown.
+    pub leader: u64,
+    /// The leader's disk id, or 0 if unknown.
+    pub leader_disk: u64,
+    /// The term, ballot or epoch, depending on the protocol.
+    pub term: u64,
+    /// The last index known here to be committed.
+    pub commit: u64,
+    /// The last index applied here.
+    pub applied: u64,
+    /// The number of voters in the latest configuration.
+    pub voters: usize,
+    /// The group is idle and sends no heartbeats of its own.
+    pub asleep: bool,
+    /// Equal on all members at equal `applied`.
+    pub digest: u64,
+}
+
+/// This member's state. Indexes and figures are those of group 0.
+#[derive(Clone, Debug, PartialEq, Default)]
+pub struct Status {
+    /// The role of the local replica.
+    pub role: Role,
+    /// The leader's member id, or 0 if unknown.
+    pub leader: u64,
+    /// The last index known here to be committed.
+    pub commit: u64,
+    /// The last index applied here.
+    pub applied: u64,
+    /// A leader is known, and `applied` has reached `commit`.
+    pub caught_up: bool,
+    /// In a new cluster this is true before the member table gives the leader an id.
+    pub has_leader: bool,
+    /// The size of the store file. The shell fills it in.
+    pub db_bytes: u64,
+    /// Bytes of the rows in that file that count against the quota, and of the member table.
+    pub db_bytes_in_use: u64,
+    /// The quota, in bytes.
+    pub quota_bytes: u64,
+    /// The use of the shared limits, in all groups.
+    pub usage: Usage,
+    /// What the stores say about themselves, over all groups.
+    pub reports: Reports,
+    /// Equal on all members at equal `applied`.
+    pub digest: u64,
+    /// The active alarms, each with the id of the member that raised it.
+    pub alarms: Vec<(u64, AlarmKind)>,
+    /// How full the disks are.
+    pub room: Room,
+    /// Calls that wait here for a leader, a quorum or an apply.
+    pub pending: u64,
+    /// Counted since this member started.
+    pub leader_changes: u64,
+    /// Writes accepted here, and how many of them failed.
+    pub proposals: (u64, u64),
+    /// Groups with a replica here.
+    pub groups: u64,
+    /// Groups that this member leads.
+    pub groups_led: u64,
+    /// Groups whose leader is not known here.
+    pub groups_leaderless: u64,
+    /// See [`GroupStatus::asleep`].
+    pub groups_asleep: u64,
+    /// How far this machine's clock is ahead of the time of day that a majority has.
+    pub clock_skew_ms: i64,
+}
+
+/// At most one value of each type. A store defines the type of its report.
+#[derive(Clone, Debug, PartialEq, Default)]
+pub struct Reports(Vec<Value>);
+
+impl Reports {
+    /// Returns the default if no store has reported this type.
+    pub fn get<R: Message + Default>(&self) -> R {
+        self.0.iter().find_map(Value::get).cloned().unwrap_or_default()
+    }
+
+    /// Returns the report to add to, which starts as the default.
+    pub fn entry<R: Message + Default>(&mut self) -> &mut R {
+        if self.0.iter().all(|report| report.get::<R>().is_none()) {
+            self.0.push(Value::new(R::default()));
+        }
+        self.0.iter_mut().find_map(Value::get_mut).expect("it was added")
+    }
+}

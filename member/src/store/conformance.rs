@@ -1,0 +1,187 @@
+//! The suite that every store must pass. It tests rules 1 to 4 of [`Engine`] on random logs.
+//!
+//! Two replicas apply the same log. The *reference* is never disturbed. The *subject* has another clock, gets each
+//! operation through its encoding, finds the disk full, restarts from its rows and installs the reference's snapshots.
+//! After every entry both must give the same answers and the same digest.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a suite for tests, which fails by panicking")]
+
+use std::fmt::Debug;
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_storage::{Index, MemStore, OrderedStore, Position, StoreBatch};
+use triune_transport::Nanos;
+
+use super::engine::{Context, Deferrable, Effect, Engine, Failure, Operation, Origin, Outcome, Setup, Step};
+use crate::format::command::{Body, Command, Envelope, take_field};
+use crate::format::mark::{MARK_TABLE, Mark};
+use crate::ids::{CommandId, RequestId, Ticket};
+use crate::rng::Rng;
+
+/// `draw` makes a random operation. Together, `queries` should show all the data that those operations can change.
+///
+/// # Panics
+/// If the store breaks a rule. The message names the seed and the entry.
+pub fn run<E>(draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query])
+where
+    E: Engine<Settings: Default>,
+{
+    run_with::<E, _>(draw, queries, |answer| answer);
+}
+
+/// Like [`run`], for a store whose answers to queries must be completed by `finish` before they can be compared.
+pub fn run_with<E, V>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query], finish: fn(E::Answer) -> V)
+where
+    E: Engine<Settings: Default>,
+    V: Debug + PartialEq,
+{
+    let observe = |replica: &mut Replica<E>| -> Vec<Deferrable<V>> {
+        queries.iter().map(|query| Ok(replica.read(query.clone())?.map(finish))).collect()
+    };
+    let mut changes = 0;
+    for seed in 0..SEEDS {
+        let mut rng = Rng::new(seed);
+        let mut reference = Replica::<E>::open(Arc::new(MemStore::new()), Nanos::from_secs(1));
+        let mut subject = Replica::<E>::open(Arc::new(MemStore::new()), Nanos::from_secs(9_999));
+        for index in (1..=ENTRIES).map(Index) {
+            let mut op = draw(&mut rng);
+            if E::admit(&mut op, &E::Settings::default(), &mut rng).is_err() {
+                continue;
+            }
+            let at = format!("seed {seed}, entry {}, {op:?}", index.0);
+            let command = CommandId { session: 1, seq: index.0 };
+            let ticket = Some(Ticket::Command(index.0));
+            let origin = Origin { index, stamp_ms: 1_000 + index.0, seed: rng.draw(), command, ticket };
+            let others_hold = [None, None, Some(true), Some(false)][rng.draw() as usize % 4];
+            let decoded = round_trip(op.clone());
+            assert_eq!(decoded, op, "{at}: the encoding loses something");
+
+            let before = observe(&mut reference);
+            let outcome = reference.apply(&origin, op, others_hold);
+            assert_eq!(subject.apply(&origin, decoded, others_hold), outcome, "{at}: the replicas answer differently");
+            let after = observe(&mut reference);
+            assert!(outcome.is_ok() || after == before, "{at}: a refused operation changed data");
+            changes += u64::from(after != before);
+
+            match rng.draw() % 12 {
+                0 | 1 => subject.flush(index, true),
+                2 => subject.flush(index, false),
+                3 => subject = subject.restart(index),
+                4 => subject.install(reference.snapshot(index)),
+                _ => {}
+            }
+            assert_eq!(observe(&mut subject), observe(&mut reference), "{at}: the replicas hold different data");
+            assert_eq!(subject.store.digest(), reference.store.digest(), "{at}: the digests differ");
+        }
+    }
+    assert!(changes >= SEEDS, "the queries do not show what the operations change");
+}
+
+struct Replica<E: Engine> {
+    store: E,
+    rows: Arc<dyn OrderedStore>,
+    refused: StoreBatch,
+    now: Nanos,
+}
+
+impl<E: Engine<Settings: Default>> Replica<E> {
+    fn open(rows: Arc<dyn OrderedStore>, now: Nanos) -> Self {
+        let setup = Setup {
+            group: crate::ids::FIRST_GROUP,
+            groups: 1,
+            now,
+            election_min: Nanos::from_secs(1),
+            election_max: Nanos::from_secs(2),
+        };
+        let store = E::new(E::load(&rows).unwrap(), &E::Settings::default(), &setup);
+        Self { store, rows, refused: StoreBatch::default(), now }
+    }
+
+    /// `others_hold` is the verdict of the other stores in the entry, or `None` if the operation is alone.
+    fn apply(&mut self, origin: &Origin, op: E::Op, others_hold: Option<bool>) -> Outcome<E::Answer> {
+        let mut cx = Context::new(self.now);
+        let mut outcome = match others_hold {
+            None => self.store.apply(&mut cx, origin, op),
+            Some(others_hold) => {
+                let held = self.store.compares_hold(origin, &op)? && others_hold;
+                self.store.check(origin, &op, held)?;
+                self.store.execute(&mut cx, origin, op, held)
+            }
+        };
+        while matches!(outcome, Ok(Step::Paused)) {
+            outcome = self.store.resume(&mut cx);
+        }
+        assert!(others_hold.is_none() || matches!(outcome, Ok(Step::Done(_))), "{origin:?}: checked, but not done");
+        self.store.turn(&mut cx).unwrap();
+        outcome
+    }
+
+    fn read(&mut self, query: E::Query) -> Deferrable<E::Answer> {
+        let (mut cx, ticket) = (Context::new(self.now), Ticket::Call(RequestId(1)));
+        if let Some(answer) = self.store.read(&mut cx, ticket, query)? {
+            return Ok(Some(answer));
+        }
+        while self.store.next_turn() == Some(Nanos::ZERO) {
+            self.store.turn(&mut cx)?;
+        }
+        self.store.cancel(&[ticket].into());
+        let answer = cx.effects.into_iter().find_map(|effect| match effect {
+            Effect::Answer(to, result) if to == ticket => Some(result),
+            _ => None,
+        });
+        answer.transpose().map_err(Failure::Refused)
+    }
+
+    fn flush(&mut self, upto: Index, has_room: bool) {
+        let mut batch = StoreBatch::default();
+        self.store.take_rows(upto, &mut batch);
+        assert!(batch.ops.iter().all(|(table, ..)| E::TABLES.contains(table)), "a row is outside the store's tables");
+        batch.ops.push(Mark { position: Position::new(1, upto.0), ..Mark::default() }.row());
+        self.refused = std::mem::take(&mut self.refused).followed_by(batch);
+        if has_room {
+            self.rows.commit(std::mem::take(&mut self.refused)).unwrap();
+        }
+        self.store.rows_done(&mut Context::new(self.now), has_room);
+    }
+
+    fn restart(mut self, upto: Index) -> Self {
+        self.flush(upto, true);
+        Self::open(self.rows, self.now)
+    }
+
+    fn snapshot(&mut self, upto: Index) -> StoreBatch {
+        self.flush(upto, true);
+        let mut ops = Vec::new();
+        for table in E::TABLES.iter().copied().chain([MARK_TABLE]) {
+            let mut copy = |key: &[u8], row: &[u8]| {
+                ops.push((table, Bytes::copy_from_slice(key), Some(Bytes::copy_from_slice(row))));
+                true
+            };
+            self.rows.view().unwrap().scan(table, (Unbounded, Unbounded), false, &mut copy).unwrap();
+        }
+        StoreBatch { ops }
+    }
+
+    fn install(&mut self, snapshot: StoreBatch) {
+        (self.rows, self.refused) = (Arc::new(MemStore::new()), StoreBatch::default());
+        self.rows.commit(snapshot).unwrap();
+        self.store.install(&mut Context::new(self.now), E::load(&self.rows).unwrap());
+    }
+}
+
+fn round_trip<O: Operation>(op: O) -> O {
+    let mut body = Body::default();
+    op.encode(&mut body);
+    let Command { mut head, sections, .. } = Command::new(Envelope::default(), body);
+    let (number, field) = take_field(&mut head).unwrap();
+    let mut payload = sections.into_iter();
+    let op = O::decode(number, field, &mut payload).unwrap();
+    assert!(O::NUMBERS.contains(&number) && head.is_empty() && payload.next().is_none());
+    op
+}
+
+const SEEDS: u64 = 10;
+/// The length of each log.
+pub const ENTRIES: u64 = 200;

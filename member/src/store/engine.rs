@@ -1,0 +1,449 @@
+//! What a group requires of a store: [`Engine`] for replicated state, [`LeaderState`] for what only the leader holds.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table};
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::accounts::Account;
+use crate::error::{Refusal, StateError};
+use crate::format::command::{Body, CommandError, Payload};
+use crate::ids::{CommandId, Ticket};
+use crate::limits::LimitValues;
+use crate::rng::Rng;
+use crate::status::Status;
+use crate::time::Time;
+use crate::value::Message;
+
+/// The replicated state of one store in one group.
+///
+/// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
+///    [`Context::now`], a [`Ticket`] or a local setting.
+/// 2. A refused operation changes no data.
+/// 3. After `check` has accepted a branch, `execute` does not refuse it.
+/// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
+/// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
+///
+/// [`conformance`](super::conformance) tests rules 1 to 4. A [`Failure::Refused`] goes to the client, and any other
+/// error stops the member.
+#[expect(unused_variables, reason = "default methods name their parameters for the reader")]
+pub trait Engine: Sized + fmt::Debug + Send + 'static {
+    /// A write. It goes through the log.
+    type Op: Operation;
+    /// A read.
+    type Query: Message;
+    /// The result of an operation or a query.
+    type Answer: Message;
+    /// A one-way message from this member's process.
+    type Input: fmt::Debug + Send + 'static;
+    /// A one-way message to this member's process.
+    type Event: fmt::Debug + Send + 'static;
+    /// Local settings. They may differ between members.
+    type Settings: fmt::Debug + Send + Sync + 'static;
+    /// What `load` reads.
+    type Stored: fmt::Debug + Send + 'static;
+
+    /// The tables that hold this store's rows. No two stores share one. Tables from 200 on are free for your own.
+    const TABLES: &'static [Table];
+    /// If false, only group 0 has this store.
+    const IN_EVERY_GROUP: bool = true;
+    /// The longest that a call waits, in addition to two election timeouts. A read that has begun has no limit.
+    const WAIT_MAX: Nanos = Nanos::from_secs(5);
+    /// Whether one connection can make any number of calls at once. They then get only a part of the member's room.
+    const IS_MULTIPLEXED: bool = false;
+    /// Whether an operation that is [`Step::Deferred`] has changed nothing, and is in fact a long read.
+    const DEFERS_ONLY_READS: bool = false;
+    /// In this many groups, the leader holds data of this store outside the log. Its process then gets `Output::Lease`,
+    /// and `Output::HandOver` before a planned change of leader.
+    const LEASED_GROUPS: u32 = 0;
+    /// The tables that [`Self::open_file`] needs for itself. They are no part of the state.
+    const FILE_TABLES: &'static [Table] = &[];
+
+    /// Wraps a group's rows in a state file that keeps chunks on `disk`. At most one store of a member does this.
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        Ok(None)
+    }
+
+    /// Reads the rows. This may take long: while the member serves, it runs on another thread.
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError>;
+    /// Builds the store from what `load` has read.
+    fn new(stored: Self::Stored, settings: &Self::Settings, setup: &Setup) -> Self;
+    /// Replaces the state with a snapshot's. Deferred answers are still expected. Rows in flight are void.
+    fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
+
+    /// Takes the group's replicated limits. Follows `new` and `install`, and each entry that changes them.
+    fn set_limits(&mut self, limits: &LimitValues) {}
+
+    /// Validates and completes an operation at the member that the client called, before it is proposed.
+    fn admit(op: &mut Self::Op, settings: &Self::Settings, rng: &mut Rng) -> Result<(), Refusal> {
+        Ok(())
+    }
+    /// Validates a query. `corrupt` is true while the CORRUPT alarm is active.
+    fn admit_query(query: &Self::Query, settings: &Self::Settings, corrupt: bool) -> Result<(), Refusal> {
+        if corrupt { Err(Refusal::Corrupt) } else { Ok(()) }
+    }
+    /// Whether the query continues an earlier one. Those are still served during a shutdown.
+    fn is_continuation(query: &Self::Query) -> bool {
+        false
+    }
+
+    /// Whether a user without the role `root` may apply `op`. It is asked at apply, so it is part of the log's format.
+    fn may_apply(&self, account: &Account, op: &Self::Op) -> bool {
+        false
+    }
+    /// The same for a read. It is asked when the read is answered, and not for a continuation.
+    fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
+        false
+    }
+
+    /// Applies an operation that is alone in its entry.
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Answer> {
+        let held = self.compares_hold(origin, &op)?;
+        self.check(origin, &op, held)?;
+        self.execute(cx, origin, op, held)
+    }
+    /// Evaluates the operation's compares. An entry takes its success branch if they hold in all its stores.
+    fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
+        Ok(true)
+    }
+    /// Refuses the branch selected by `held` if it cannot run. No store of the entry changes then.
+    fn check(&self, origin: &Origin, op: &Self::Op, held: bool) -> Result<(), Failure> {
+        Ok(())
+    }
+    /// Runs a checked branch. In an entry with several operations the answer must not be [`Step::Deferred`].
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op, held: bool) -> Outcome<Self::Answer>;
+    /// Continues after [`Step::Paused`], once per turn. In between, only the result of [`Context::offload`] reaches
+    /// any store.
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Answer> {
+        unreachable!("this store never pauses")
+    }
+    /// Whether the paused operation waits for [`Context::offload`]. The member then takes no turns on its behalf.
+    fn awaits_input(&self) -> bool {
+        false
+    }
+
+    /// Answers a query, or returns `None` and answers later with [`Context::answer`].
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Answer>;
+    /// Nobody waits for these answers any more. Some of the tickets may belong to other stores.
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
+    /// Takes a message from this member's process, or the result of [`Context::offload`].
+    fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
+    /// Learns of a change in the group or the member.
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {}
+    /// Does a slice of local work. Runs at the end of each turn that touched the group or reached `next_turn`.
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        Ok(())
+    }
+    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over.
+    fn next_turn(&self) -> Option<Nanos> {
+        None
+    }
+
+    /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
+    fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
+    /// Follows each `take_rows`. If not `durable`, the disk was full and the group retries these rows with the next.
+    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
+    /// Equal on all members at equal index, and 0 as long as the store is unused.
+    fn digest(&self) -> u64;
+    /// Adds this store's figures. It is called every few seconds for every group, so it must be quick.
+    fn report(&self, status: &mut Status) {}
+    /// A counter of changes for the header of every answer. At most one store of a member has one.
+    fn revision(&self) -> i64 {
+        0
+    }
+    /// The bytes in group 0 that count against the member's quota. See [`Space::Quota`].
+    fn quota_bytes(&self) -> u64 {
+        0
+    }
+    /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
+    fn is_removing_rows(&self) -> bool {
+        false
+    }
+    /// Whether the stores of all groups together have used up their [`Space::Spare`].
+    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
+        false
+    }
+    /// Does the work that concerns several groups. Runs at the end of each turn, if there are several.
+    fn coordinate(groups: &mut impl Groups<Self>) {}
+}
+
+/// One store's replicas in all groups of a member. See [`Engine::coordinate`].
+pub trait Groups<E: Engine> {
+    /// The member's monotonic clock.
+    fn now(&self) -> Nanos;
+    /// How many groups the cluster has, or 0 until it has formed.
+    fn count(&self) -> u32;
+    /// Returns `None` if the member has no such group, or the group does not have the store.
+    fn get(&self, group: GroupId) -> Option<&E>;
+    /// Whether this member leads the group, and has applied everything that earlier leaders committed.
+    fn leads(&self, group: GroupId) -> bool;
+    /// Like [`Context::propose`], for a group that this member leads.
+    fn propose(&mut self, group: GroupId, op: E::Op);
+    /// Changes what is local in one store. Its replicated state must stay as it is.
+    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>));
+}
+
+/// What only a group's leader holds of a store, such as lease clocks. It starts blank in every term.
+#[expect(unused_variables, reason = "default methods name their parameters for the reader")]
+pub trait LeaderState: Engine {
+    /// A question that only the leader can answer. It may arrive more than once.
+    type Request: prost::Message + Default;
+    /// The leader's answer. A store without questions uses its `Answer` here, and `()` as its `Request`.
+    type Response: prost::Message + Default + Into<Self::Answer>;
+
+    /// This member leads and has applied everything that earlier leaders committed.
+    fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
+    /// The term is over. Prepared commands get no `conclude`.
+    /// They may still be applied, but only before the next `begin` on any member.
+    fn end(&mut self, cx: &mut Context<Self>) {}
+
+    /// Answers a request. A quorum has confirmed the leadership since the request arrived.
+    fn request(&mut self, cx: &mut Context<Self>, request: Self::Request) -> LeaderReply<Self::Response> {
+        LeaderReply::Retry
+    }
+    /// When `tick` must run next.
+    fn next_tick(&self) -> Option<Nanos> {
+        None
+    }
+    /// Does what the leader does by its clock, such as proposing an expiry.
+    fn tick(&mut self, cx: &mut Context<Self>) {}
+
+    /// Returns the operation to log in place of one whose `needs_prepare` is true, or `None` and passes it to
+    /// [`Context::prepared`] later. The command is proposed in this term or not at all. To refuse, log an operation
+    /// that `check` refuses.
+    fn prepare(&mut self, cx: &mut Context<Self>, id: CommandId, op: Self::Op) -> Option<Self::Op> {
+        Some(op)
+    }
+    /// Follows each `prepare`, once the whole entry is applied or the command is known to have no effect.
+    fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId, executed: bool) {}
+}
+
+/// An operation as it is stored in the log: one protobuf field of the head, and any number of payload sections.
+pub trait Operation: Message {
+    /// The field numbers reserved for this store. A number is never reused. Those from 1,000 on are free for your own.
+    const NUMBERS: RangeInclusive<u32>;
+
+    /// Calls [`Body::put_field`] once. Large values go into [`Body::sections`], which are not copied.
+    fn encode(self, body: &mut Body);
+    /// Takes as many sections from `payload` as `encode` added.
+    fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError>;
+    /// Decides which alarms refuse it.
+    fn weight(&self) -> Weight;
+    /// Decides which shortage refuses it first.
+    fn space(&self) -> Space {
+        Space::Any
+    }
+    /// Whether the leader must pass it to [`LeaderState::prepare`] first.
+    fn needs_prepare(&self) -> bool {
+        false
+    }
+}
+
+/// Decides which alarms refuse an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Weight {
+    /// No alarm refuses it: the cluster needs it to recover.
+    Essential,
+    /// CORRUPT refuses it.
+    Neutral,
+    /// It adds data, so NOSPACE refuses it too.
+    Growing,
+}
+
+/// The space that an operation needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Space {
+    /// Only its [`Weight`] matters.
+    Any,
+    /// It counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
+    Quota,
+    /// It leaves room on the disk for others. It is refused while disks are low, or while [`Engine::is_full`].
+    Spare,
+}
+
+/// Facts about the member that a store gets when it is created.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// The group that the store belongs to.
+    pub group: GroupId,
+    /// How many groups the cluster has.
+    pub groups: u32,
+    /// The member's monotonic clock.
+    pub now: Nanos,
+    /// The shortest election timeout.
+    pub election_min: Nanos,
+    /// The longest one.
+    pub election_max: Nanos,
+}
+
+/// The entry that holds an operation. Everything but `ticket` is equal on all members.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    /// Its place in the group's log.
+    pub index: Index,
+    /// Log time, which measures elapsed time. It never decreases.
+    pub stamp_ms: u64,
+    /// A random number drawn by the leader.
+    pub seed: u64,
+    /// The same for every copy of the command. Only the first is applied.
+    pub command: CommandId,
+    /// Set at the one member whose client waits. The others drop the answer.
+    pub ticket: Option<Ticket>,
+}
+
+/// A change in the group or the member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Notice {
+    /// The group's leader, as far as this member knows.
+    Leader(Option<NodeId>),
+    /// Large entries have blocked all requests for this long. The time must not count against any client.
+    Stalled(Nanos),
+    /// The member shuts down or was removed. Streams must end.
+    Stopping,
+    /// The offset of the time of day has changed, or the store was loaded. Equal on all members.
+    DayOffset(Time),
+    /// Log time has jumped this many ms without time passing. Deadlines must move with it. Equal on all members.
+    TimeJump(u64),
+    /// Whether the next entries were written with version 1 of the envelope, before limits were replicated.
+    /// It is sent only on a change. Start with `false`, and keep the value across `install`.
+    FirstVersion(bool),
+    /// This member was made a cluster of its own, so its groups may lack different entries. Equal on all members.
+    ForcedRecovery {
+        /// As in [`Origin`].
+        stamp_ms: u64,
+    },
+}
+
+/// The result of an operation.
+pub type Outcome<A> = Result<Step<A>, Failure>;
+/// The result of a read. `None` means that the answer follows through [`Context::answer`].
+pub type Deferrable<A> = Result<Option<A>, Failure>;
+
+/// How far an operation got.
+#[derive(Debug, PartialEq)]
+pub enum Step<A> {
+    /// It is applied, and this is its answer.
+    Done(A),
+    /// It is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
+    Deferred,
+    /// It is half applied: see [`Engine::resume`].
+    Paused,
+}
+
+/// Why an operation or a read has no answer.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum Failure {
+    /// The client gets this error.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The member must stop.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// What the leader does with a question.
+#[derive(Debug, PartialEq)]
+pub enum LeaderReply<R> {
+    /// It answers.
+    Now(R),
+    /// The request is sent again shortly.
+    Retry,
+}
+
+/// The time, and a store's way to do anything but return a value.
+#[derive(Debug)]
+pub struct Context<E: Engine> {
+    /// The member's monotonic clock.
+    pub now: Nanos,
+    /// What the store has asked for, in order. A test can read them.
+    pub effects: Vec<EffectOf<E>>,
+}
+
+type EffectOf<E> = Effect<<E as Engine>::Answer, <E as Engine>::Op, <E as Engine>::Event, <E as Engine>::Input>;
+
+/// Something that the group does for a store. See the methods of [`Context`].
+#[derive(Debug)]
+#[expect(missing_docs, reason = "each is documented at its method")]
+pub enum Effect<A, O, V, I> {
+    Answer(Ticket, Result<A, Refusal>),
+    Emit(V),
+    Propose(O),
+    Prepared(CommandId, O),
+    Flush { urgent: bool },
+    Chain(u64),
+    Offload(Job<I>),
+}
+
+/// Long work for another thread. See [`Context::offload`].
+pub struct Job<I>(Box<dyn FnOnce() -> I + Send>);
+
+impl<I: 'static> Job<I> {
+    /// Does the work, and returns the input for the store.
+    pub fn run(self) -> I {
+        (self.0)()
+    }
+
+    pub(crate) fn map<J: 'static>(self, convert: fn(I) -> J) -> Job<J> {
+        Job(Box::new(move || convert(self.run())))
+    }
+}
+
+impl<I> fmt::Debug for Job<I> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job").finish_non_exhaustive()
+    }
+}
+
+impl<E: Engine> Context<E> {
+    /// Starts without effects. The member does this for each call, and so does a test.
+    pub const fn new(now: Nanos) -> Self {
+        Self { now, effects: Vec::new() }
+    }
+
+    /// Gives a deferred answer. It is dropped if nobody waits for it.
+    pub fn answer(&mut self, ticket: Ticket, result: Result<E::Answer, Refusal>) {
+        self.effects.push(Effect::Answer(ticket, result));
+    }
+
+    /// Sends an event to this member's process.
+    pub fn emit(&mut self, event: E::Event) {
+        self.effects.push(Effect::Emit(event));
+    }
+
+    /// Runs `work` on another thread. Its result comes back through [`Engine::input`], even while an entry is paused.
+    /// Nothing waits for it at a shutdown.
+    pub fn offload(&mut self, work: impl FnOnce() -> E::Input + Send + 'static) {
+        self.effects.push(Effect::Offload(Job(Box::new(work))));
+    }
+
+    /// Asks for a flush even if no entry is applied. An `urgent` one waits a tenth of the usual time.
+    pub fn request_flush(&mut self, urgent: bool) {
+        self.effects.push(Effect::Flush { urgent });
+    }
+
+    /// Adds a result of the current entry to the group's digest. For stores that keep no digest of their own.
+    pub fn chain(&mut self, result: u64) {
+        self.effects.push(Effect::Chain(result));
+    }
+}
+
+impl<E: LeaderState> Context<E> {
+    /// Proposes an operation in this term or not at all. The store learns of success only by applying it.
+    pub fn propose(&mut self, op: E::Op) {
+        self.effects.push(Effect::Propose(op));
+    }
+
+    /// Completes a deferred [`LeaderState::prepare`].
+    pub fn prepared(&mut self, id: CommandId, op: E::Op) {
+        self.effects.push(Effect::Prepared(id, op));
+    }
+}

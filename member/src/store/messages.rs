@@ -1,0 +1,318 @@
+//! The messages of any store, as the member carries them. Each knows its store, and hides the store's own type.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_consensus::Configuration;
+use triune_transport::Nanos;
+
+use super::engine::{Engine, LeaderState, Operation, Space, Weight};
+use crate::accounts::Principal;
+use crate::format::command::{Body, PRINCIPAL};
+use crate::status::{GroupStatus, Status};
+use crate::value::{Message, Value};
+
+/// Identifies a store in frames and messages.
+pub(crate) const fn id_of<E: Engine>() -> u32 {
+    *E::Op::NUMBERS.start()
+}
+
+/// A logged operation of any store.
+pub struct Op(Box<dyn AnyOperation>);
+
+impl Op {
+    /// Returns `None` for an operation of another store.
+    pub fn get<O: Operation>(&self) -> Option<&O> {
+        (&*self.0 as &dyn Any).downcast_ref()
+    }
+
+    /// Like [`Self::get`].
+    pub fn get_mut<O: Operation>(&mut self) -> Option<&mut O> {
+        (&mut *self.0 as &mut dyn Any).downcast_mut()
+    }
+
+    /// Like [`Self::get`].
+    pub fn take<O: Operation>(self) -> Option<O> {
+        (self.0 as Box<dyn Any>).downcast().ok().map(|boxed| *boxed)
+    }
+
+    pub(crate) fn store(&self) -> u32 {
+        self.0.store()
+    }
+
+    pub(crate) fn needs_prepare(&self) -> bool {
+        self.0.needs_prepare()
+    }
+}
+
+impl<O: Operation> From<O> for Op {
+    fn from(op: O) -> Self {
+        Self(Box::new(op))
+    }
+}
+
+/// The operations of one log entry.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Ops {
+    /// The usual case.
+    One(Op),
+    /// Two or more operations, each of a different store. If the compares of all hold, all run their success branch;
+    /// otherwise all run their failure branch. If any store refuses its branch, none changes.
+    All(Vec<Op>),
+}
+
+impl Ops {
+    /// Lists the operations in the order in which they run.
+    pub fn as_slice(&self) -> &[Op] {
+        match self {
+            Self::One(op) => std::slice::from_ref(op),
+            Self::All(ops) => ops,
+        }
+    }
+
+    pub(crate) fn into_vec(self) -> Vec<Op> {
+        match self {
+            Self::One(op) => vec![op],
+            Self::All(ops) => ops,
+        }
+    }
+
+    pub(crate) fn weight(&self) -> Weight {
+        self.as_slice().iter().map(|op| op.0.weight()).fold(Weight::Essential, Weight::max)
+    }
+
+    pub(crate) fn needs(&self, space: Space) -> bool {
+        self.as_slice().iter().any(|op| op.0.space() == space)
+    }
+
+    pub(crate) fn encode(self, principal: Option<&Principal>) -> Body {
+        let mut body = Body::default();
+        principal.inspect(|principal| body.put_field(PRINCIPAL, *principal));
+        match self {
+            Self::One(op) => op.0.encode(&mut body),
+            Self::All(ops) => ops.into_iter().for_each(|op| op.0.encode(&mut body)),
+        }
+        body
+    }
+}
+
+/// A read of any store.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Query {
+    pub(crate) store: u32,
+    pub(crate) value: Value,
+    is_continuation: bool,
+}
+
+impl Query {
+    /// Addresses `query` to the store `E`.
+    pub fn new<E: Engine>(query: E::Query) -> Self {
+        Self { store: id_of::<E>(), is_continuation: E::is_continuation(&query), value: Value::new(query) }
+    }
+
+    /// Returns `None` for a query to another store.
+    pub fn get<E: Engine>(&self) -> Option<&E::Query> {
+        self.value.get().filter(|_| self.store == id_of::<E>())
+    }
+
+    /// See [`Engine::is_continuation`].
+    pub const fn is_continuation(&self) -> bool {
+        self.is_continuation
+    }
+}
+
+/// A question to any store that only its leader can answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeaderRequest {
+    pub(crate) question: Question,
+    pub(crate) wait_max: Nanos,
+}
+
+impl LeaderRequest {
+    /// Addresses `request` to the store `E`.
+    pub fn new<E: LeaderState>(request: &E::Request) -> Self {
+        Self { question: Question { store: id_of::<E>(), body: request.encode_to_vec().into() }, wait_max: E::WAIT_MAX }
+    }
+
+    /// Decodes a copy. Returns `None` for a question to another store.
+    pub fn get<E: LeaderState>(&self) -> Option<E::Request> {
+        self.question.decode::<E>()
+    }
+}
+
+/// A [`LeaderRequest`] as it travels between members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Question {
+    pub(crate) store: u32,
+    pub(crate) body: Bytes,
+}
+
+impl Question {
+    pub(crate) fn decode<E: LeaderState>(&self) -> Option<E::Request> {
+        (self.store == id_of::<E>()).then(|| E::Request::decode(self.body.clone()).ok())?
+    }
+}
+
+/// A one-way message to any store.
+#[derive(Debug)]
+pub struct Input(OneWay);
+
+impl Input {
+    /// Addresses `input` to the store `E`.
+    pub fn new<E: Engine>(input: E::Input) -> Self {
+        Self(OneWay { store: id_of::<E>(), value: Box::new(input) })
+    }
+
+    /// Returns `None` for a message to another store.
+    pub fn get<E: Engine>(&self) -> Option<&E::Input> {
+        self.0.get(id_of::<E>())
+    }
+
+    /// Like [`Self::get`].
+    pub fn take<E: Engine>(self) -> Option<E::Input> {
+        self.0.take(id_of::<E>())
+    }
+
+    pub(crate) const fn store(&self) -> u32 {
+        self.0.store
+    }
+}
+
+/// A one-way message from any store.
+#[derive(Debug)]
+pub struct Event(OneWay);
+
+impl Event {
+    /// Marks `event` as coming from the store `E`.
+    pub fn new<E: Engine>(event: E::Event) -> Self {
+        Self(OneWay { store: id_of::<E>(), value: Box::new(event) })
+    }
+
+    /// Returns `None` for a message from another store.
+    pub fn get<E: Engine>(&self) -> Option<&E::Event> {
+        self.0.get(id_of::<E>())
+    }
+
+    /// Like [`Self::get`].
+    pub fn take<E: Engine>(self) -> Option<E::Event> {
+        self.0.take(id_of::<E>())
+    }
+}
+
+/// The result of a call: a store's answer, or the member's own answer to the call of the same name.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "one variant for each call")]
+pub enum Reply {
+    /// The answer of the store that was called. See [`Reply::answer`].
+    Store(Value),
+    /// Answers [`Ops::All`]: whether all compares held, and one reply for each operation, in order.
+    Commit {
+        succeeded: bool,
+        replies: Vec<Self>,
+    },
+    Status(Box<Status>),
+    Groups(Vec<GroupStatus>),
+    /// The probe's index in the log, and the group's configuration there.
+    Probe {
+        index: u64,
+        config: Arc<Configuration>,
+    },
+    Digest(u64),
+    MoveLeader,
+    Health,
+    Defragment,
+}
+
+impl Reply {
+    /// Wraps a store's answer.
+    pub fn of(answer: impl Message) -> Self {
+        Self::Store(Value::new(answer))
+    }
+
+    /// Returns the store's answer, if this is one and has this type.
+    pub fn answer<A: Message>(self) -> Option<A> {
+        if let Self::Store(value) = self { value.take() } else { None }
+    }
+}
+
+#[derive(Debug)]
+struct OneWay {
+    store: u32,
+    value: Box<dyn AnyOneWay>,
+}
+
+impl OneWay {
+    fn get<T: Any>(&self, store: u32) -> Option<&T> {
+        (self.store == store).then(|| (&*self.value as &dyn Any).downcast_ref())?
+    }
+
+    fn take<T: Any>(self, store: u32) -> Option<T> {
+        (self.store == store).then(|| (self.value as Box<dyn Any>).downcast().ok().map(|boxed| *boxed))?
+    }
+}
+
+trait AnyOneWay: Any + fmt::Debug + Send {}
+
+impl<T: Any + fmt::Debug + Send> AnyOneWay for T {}
+
+/// The part of [`Operation`] that works behind a pointer.
+trait AnyOperation: Any + fmt::Debug + Send + Sync {
+    fn store(&self) -> u32;
+    fn weight(&self) -> Weight;
+    fn space(&self) -> Space;
+    fn needs_prepare(&self) -> bool;
+    fn encode(self: Box<Self>, body: &mut Body);
+    fn to_op(&self) -> Op;
+    fn equals(&self, other: &Op) -> bool;
+}
+
+impl<O: Operation> AnyOperation for O {
+    fn store(&self) -> u32 {
+        *O::NUMBERS.start()
+    }
+
+    fn weight(&self) -> Weight {
+        Operation::weight(self)
+    }
+
+    fn space(&self) -> Space {
+        Operation::space(self)
+    }
+
+    fn needs_prepare(&self) -> bool {
+        Operation::needs_prepare(self)
+    }
+
+    fn encode(self: Box<Self>, body: &mut Body) {
+        Operation::encode(*self, body);
+    }
+
+    fn to_op(&self) -> Op {
+        self.clone().into()
+    }
+
+    fn equals(&self, other: &Op) -> bool {
+        other.get() == Some(self)
+    }
+}
+
+impl Clone for Op {
+    fn clone(&self) -> Self {
+        self.0.to_op()
+    }
+}
+
+impl PartialEq for Op {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.equals(other)
+    }
+}
+
+impl fmt::Debug for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

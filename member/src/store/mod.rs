@@ -1,0 +1,25 @@
+//! What a store implements to run on a member, and the messages that carry its types through it.
+//!
+//! ```text
+//! write ─ admit ─▶ leader: prepare? ─▶ log ─▶ every member: apply, or compares_hold + check + execute ─▶ answer
+//! read ── admit_query ─▶ read index? ─▶ this member: read ─▶ answer
+//! ask ──▶ leader: read index ─▶ request ─▶ response
+//! ```
+//! A store is three implementations: [`Operation`] for what it logs, [`Engine`] for its replicated state, and
+//! [`LeaderState`] for what only the leader holds. Most methods have defaults. `examples/counter.rs` is a whole store.
+
+pub mod conformance;
+mod engine;
+mod messages;
+
+pub use self::engine::{
+    Context, Deferrable, Effect, Engine, Failure, Groups, Job, LeaderReply, LeaderState, Notice, Operation, Origin,
+    Outcome, Setup, Space, Step, Weight,
+};
+pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
+pub(crate) use self::messages::{Question, id_of};
+pub use crate::error::StateError;
+pub use crate::format::command::{Body, CommandError, Payload, take_field};
+pub use crate::ids::Ticket;
+pub use crate::rng::Rng;
+pub use crate::value::{Message, Value};

@@ -1,0 +1,258 @@
+//! The rules for adding, replacing, promoting and removing members.
+
+use std::sync::Arc;
+
+use triune_consensus::Configuration;
+use triune_storage::Index;
+use triune_transport::NodeId;
+
+use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
+use super::record::{Intent, MemberRecord};
+use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System, VOTERS_MAX};
+use crate::error::Refusal;
+use crate::rng::mix;
+
+impl System {
+    /// Records a request to replace a member's disk.
+    ///
+    /// A request can be logged late, after its disk was lost too and a newer one was accepted. The newer disk does not
+    /// ask again, so it must not be displaced. A request is therefore valid only while the member has the disks that it
+    /// had when the request was made.
+    ///
+    /// [`Refusal::MemberNotFound`] and [`Refusal::DiskIsGone`] are permanent, so they are returned only after the first
+    /// member table is written.
+    pub(crate) fn join(&mut self, join: &MemberJoin) -> Result<(), Refusal> {
+        if self.members.is_empty() {
+            return Err(Refusal::Unhealthy);
+        }
+        let record = self.members.values().find(|r| r.name == join.name).ok_or(Refusal::MemberNotFound)?;
+        let is_of = |r: &MemberRecord| r.standing_disks().contains(&join.disk);
+        let taken = self.members.values().any(|r| r.name != join.name && is_of(r));
+        // A late duplicate: a replaced disk is never accepted again.
+        let former = self.members.values().any(|r| r.former_disks.contains(&join.disk));
+        if taken || former || join.disk == 0 {
+            return Err(Refusal::MemberNotFound);
+        }
+        // The incoming disk already votes. Its replacement must finish, or the table would lose a voter.
+        if !is_of(record) && self.config.is_voter(NodeId(record.joining_disk)) {
+            return Err(Refusal::StillHere { name: join.name.clone() });
+        }
+        if self.is_gone(join.disk) {
+            return Err(Refusal::DiskIsGone);
+        }
+        // An unstarted member has no disk to replace. Its process must join instead.
+        if !record.is_started() {
+            return Err(Refusal::NotAdded);
+        }
+        if !is_of(record) && record.standing_disks() != join.over {
+            return Err(Refusal::Overtaken { name: join.name.clone() });
+        }
+        let mut next = record.clone();
+        if next.disk == join.disk {
+            next.peer_addr.clone_from(&join.peer_addr);
+        } else if next.next_disk == join.disk {
+            next.next_addr.clone_from(&join.peer_addr);
+        } else {
+            next.joining_disk = join.disk;
+            next.joining_addr.clone_from(&join.peer_addr);
+        }
+        self.put_member(next);
+        Ok(())
+    }
+
+    /// Adds a member that has not started. Its id comes from the command's seed, its number is the next one.
+    ///
+    /// Refused until the first member table is written, because only an empty table can be initialised.
+    pub(crate) fn add(&mut self, add: &MemberAdd, seed: u64) -> Result<MemberRecord, Refusal> {
+        if self.members.is_empty() {
+            return Err(Refusal::Unhealthy);
+        }
+        let taken = |addr: &str| addr == add.peer_addr;
+        if self.members.values().any(|r| taken(&r.peer_addr) || r.peers().any(|(_, addr)| taken(addr))) {
+            return Err(Refusal::PeerUrlExists);
+        }
+        if !add.name.is_empty() && self.members.values().any(|r| r.name == add.name) {
+            return Err(Refusal::MemberExists);
+        }
+        if add.learner {
+            if self.members.values().filter(|r| !r.is_to_vote()).count() >= LEARNERS_MAX {
+                return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
+            }
+        } else {
+            self.has_room_for_voter()?;
+        }
+        // Skip 0, which means "no member" in etcd's API, and the IDs of current and remembered members.
+        let is_taken = |id: u64| id == 0 || self.by_id(id).is_ok() || self.gone.values().any(|row| row.member == id);
+        let mut member_id = mix(seed);
+        while is_taken(member_id) {
+            member_id = mix(member_id.wrapping_add(1));
+        }
+        let record = MemberRecord {
+            name: add.name.clone(),
+            ordinal: self.ordinal_max + 1,
+            member_id,
+            peer_addr: add.peer_addr.clone(),
+            learner: true,
+            promote: !add.learner,
+            ..MemberRecord::default()
+        };
+        self.put_member(record.clone());
+        Ok(record)
+    }
+
+    fn has_room_for_voter(&self) -> Result<(), Refusal> {
+        let voters = self.members.values().filter(|r| r.is_to_vote()).count();
+        if voters >= VOTERS_MAX { Err(Refusal::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
+    }
+
+    /// Binds an added member to the name and disk of its process. A repeated request only updates the address.
+    pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), Refusal> {
+        if self.is_gone(bind.disk) || self.members.values().any(|r| r.former_disks.contains(&bind.disk)) {
+            return Err(Refusal::DiskIsGone);
+        }
+        if let Some(record) = self.by_disk(NodeId(bind.disk)) {
+            if record.name != bind.name {
+                return Err(Refusal::MemberExists);
+            }
+            let record = MemberRecord { peer_addr: bind.peer_addr.clone(), ..record.clone() };
+            self.put_member(record);
+            return Ok(());
+        }
+        let waits = |r: &&MemberRecord| !r.is_started() && (r.name.is_empty() || r.name == bind.name);
+        let mut waiting = self.members.values().filter(waits);
+        let by_addr = waiting.clone().find(|r| r.peer_addr == bind.peer_addr);
+        let found = by_addr.or_else(|| waiting.find(|r| r.name == bind.name));
+        let taken = |r: &MemberRecord| r.is_started() && r.name == bind.name;
+        let Some(record) = found.filter(|_| bind.disk != 0 && !bind.name.is_empty()) else {
+            let exists = self.members.values().any(taken);
+            return Err(if exists { Refusal::MemberExists } else { Refusal::NotAdded });
+        };
+        let other = |r: &MemberRecord| r.ordinal != record.ordinal;
+        if self.members.values().any(|r| other(r) && r.name == bind.name) {
+            return Err(Refusal::MemberExists);
+        }
+        if self.members.values().any(|r| other(r) && r.peers().any(|(_, addr)| addr == bind.peer_addr)) {
+            return Err(Refusal::PeerUrlExists);
+        }
+        let mut next = record.clone();
+        next.name.clone_from(&bind.name);
+        next.disk = bind.disk;
+        next.peer_addr.clone_from(&bind.peer_addr);
+        self.put_member(next);
+        Ok(())
+    }
+
+    /// Records a request to promote or remove a member. Returns whether it is already complete.
+    pub(crate) fn request_change(&mut self, op: MemberChange, index: Index) -> Result<bool, Refusal> {
+        let record = self.by_id(op.member)?.clone();
+        match op.intent() {
+            Intent::Promote => {
+                if !record.learner {
+                    return Err(Refusal::NotLearner);
+                }
+                if !record.is_started() {
+                    return Err(Refusal::LearnerNotReady);
+                }
+                if record.intent() == Intent::Remove {
+                    return Err(Refusal::MemberNotFound);
+                }
+                if !record.is_to_vote() {
+                    self.has_room_for_voter()?;
+                }
+            }
+            Intent::Remove => {
+                let there = record.peers().any(|(node, _)| self.config.contains(node));
+                if !there {
+                    self.drop_member(record.ordinal, index);
+                    return Ok(true);
+                }
+                let leaves =
+                    |r: &MemberRecord| r.learner || r.intent() == Intent::Remove || r.ordinal == record.ordinal;
+                if !record.learner && self.members.values().all(leaves) {
+                    return Err(Refusal::NotEnoughStarted);
+                }
+            }
+            Intent::None => return Ok(true),
+        }
+        self.put_member(MemberRecord { intent: op.intent, ..record });
+        Ok(false)
+    }
+
+    /// Cancels a pending promotion or removal. Returns whether it was pending.
+    pub(crate) fn withdraw(&mut self, op: MemberChange) -> bool {
+        let Ok(record) = self.by_id(op.member) else { return false };
+        if record.intent() != op.intent() || op.intent() == Intent::None {
+            return false;
+        }
+        let record = MemberRecord { intent: Intent::None.into(), ..record.clone() };
+        self.put_member(record);
+        true
+    }
+
+    /// Changes a member's peer address. At its next start, the member overwrites it with its own setting.
+    pub(crate) fn set_address(&mut self, op: &MemberAddress) -> Result<(), Refusal> {
+        let record = self.by_id(op.member)?.clone();
+        let other = |r: &&MemberRecord| r.ordinal != record.ordinal;
+        let taken = |r: &MemberRecord| r.peer_addr == op.peer_addr || r.peers().any(|(_, addr)| addr == op.peer_addr);
+        if self.members.values().filter(other).any(taken) {
+            return Err(Refusal::PeerUrlExists);
+        }
+        self.put_member(MemberRecord { peer_addr: op.peer_addr.clone(), ..record });
+        Ok(())
+    }
+
+    /// Updates the table for the configuration that took effect at `index`; `about` identifies the member. A
+    /// replacement is complete when the configuration has the new disk but not the old one.
+    ///
+    /// Invariant: the table lists every disk of the configuration, except those that the leader is removing. This holds
+    /// even if the table changed after the leader proposed the entry.
+    pub(crate) fn configured(&mut self, config: Configuration, about: &ConfigContext, index: Index) {
+        if about.forced_from != 0 {
+            self.forced(&config, about, index);
+        }
+        let member = self.by_id(about.member).ok().filter(|_| about.member != 0).cloned();
+        if let Some(mut record) = member {
+            // The incoming disk now votes, or the disk that it replaces has been removed.
+            let takes_over = config.is_voter(NodeId(about.disk))
+                || (config.contains(NodeId(about.disk)) && !config.contains(record.node()));
+            if about.removes {
+                self.drop_member(record.ordinal, index);
+            } else if takes_over && ![record.disk, record.joining_disk].contains(&about.disk) {
+                // A newer request displaced this disk while the leader was adding it. Queue the newer disk behind it.
+                record.next_disk = std::mem::replace(&mut record.joining_disk, about.disk);
+                record.next_addr = std::mem::replace(&mut record.joining_addr, about.peer_addr.clone());
+                self.put_member(record);
+            }
+        }
+        let arrived: Vec<MemberRecord> = self
+            .members
+            .values()
+            .filter(|r| r.joining_disk != 0 && config.contains(NodeId(r.joining_disk)) && !config.contains(r.node()))
+            .cloned()
+            .collect();
+        for mut record in arrived {
+            record.former_disks.push(std::mem::replace(&mut record.disk, std::mem::take(&mut record.joining_disk)));
+            if record.former_disks.len() > FORMER_DISKS_MAX {
+                record.former_disks.remove(0);
+            }
+            record.peer_addr = std::mem::take(&mut record.joining_addr);
+            record.joining_disk = std::mem::take(&mut record.next_disk);
+            record.joining_addr = std::mem::take(&mut record.next_addr);
+            self.put_member(record);
+        }
+        // A member that is not in the configuration yet counts as a learner.
+        let moved: Vec<MemberRecord> =
+            self.members.values().filter(|r| r.learner == config.is_voter(r.node())).cloned().collect();
+        for mut record in moved {
+            record.learner = !record.learner;
+            if !record.learner {
+                record.promote = false;
+                if record.intent() == Intent::Promote {
+                    record.intent = Intent::None.into();
+                }
+            }
+            self.put_member(record);
+        }
+        self.config = Arc::new(config);
+    }
+}

@@ -1,0 +1,252 @@
+//! The system tables as a store of group 0: the members, the alarms and the number of groups.
+
+mod membership;
+pub mod op;
+pub(crate) mod reconcile;
+mod record;
+#[cfg(test)]
+mod replacements;
+mod tables;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use prost::Message as _;
+use triune_consensus::Configuration;
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+use crate::accounts::Account;
+use crate::error::{Refusal, StateError};
+use crate::format::mark::MARK_TABLE;
+use crate::ids::Ticket;
+use crate::status::{AlarmKind, Status};
+use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Origin, Outcome, Setup, Step};
+pub use op::Op;
+use op::{ConfigContext, MemberChange};
+pub use record::{ClientAddrs, FormedMember, MemberRecord};
+pub(crate) use record::{Intent, first_records};
+pub(crate) use tables::alarm_number;
+pub use tables::{GONE_MAX, LEARNERS_MAX, System, VOTERS_MAX, group_count, member_table};
+
+/// A read of the system tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "as the calls of the same names")]
+pub enum Query {
+    MemberList,
+    RemovedOrdinals,
+    Alarms { member: u64, alarm: Option<AlarmKind> },
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant describes its fields")]
+pub enum Answer {
+    /// For operations that a member proposes by itself.
+    Done,
+    /// All members, by ordinal.
+    MemberList(Vec<MemberRecord>),
+    /// The ordinals of the last few members that were removed, newest first.
+    Ordinals(Vec<u32>),
+    /// The new member, which has no disk yet, and all members including it.
+    MemberAdd { member: Box<MemberRecord>, members: Vec<MemberRecord> },
+    /// The alarms that were listed, raised or cleared, each with its member id.
+    Alarms(Vec<(u64, AlarmKind)>),
+}
+
+/// The store of the system tables. Every member has it.
+#[derive(Debug)]
+pub struct SystemStore {
+    pub(crate) tables: System,
+    /// Increases whenever the member table may have changed. It is local to this member.
+    pub(crate) version: u64,
+    /// Promotions and removals whose clients wait until the configuration has changed.
+    changes: Vec<(Ticket, MemberChange)>,
+}
+
+impl Engine for SystemStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Infallible;
+    type Event = Infallible;
+    type Settings = ();
+    type Stored = System;
+
+    const TABLES: &'static [Table] = &[MARK_TABLE];
+    const IN_EVERY_GROUP: bool = false;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<System, StateError> {
+        System::read(&*rows.view()?)
+    }
+
+    fn new(tables: System, (): &(), _: &Setup) -> Self {
+        Self { tables, version: 0, changes: Vec::new() }
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, tables: System) {
+        self.tables = tables;
+        self.version += 1;
+    }
+
+    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn may_read(&self, _: &Account, query: &Query) -> bool {
+        matches!(query, Query::MemberList | Query::Alarms { .. })
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+        let (kind, result) = match op {
+            Op::MemberJoin(op) => (CHAIN_JOIN, self.tables.join(&op)),
+            Op::MemberAddress(op) => (CHAIN_ADDRESS, self.tables.set_address(&op)),
+            Op::MemberBind(op) => (CHAIN_BIND, self.tables.bind(&op)),
+            Op::MemberChange(op) => return self.request_change(cx, origin, op),
+            Op::MemberWithdraw(op) => return Ok(Step::Done(self.withdraw_change(cx, op))),
+            Op::MemberAdd(op) => {
+                let added = self.tables.add(&op, origin.seed);
+                self.record(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
+                return Ok(Step::Done(Answer::MemberAdd { member: Box::new(added?), members: self.members() }));
+            }
+            Op::FormCluster(op) => {
+                let formed = self.tables.form(op.members);
+                if formed {
+                    self.tables.form_groups(op.groups, op.protocols);
+                }
+                self.record(cx, CHAIN_FORM, formed.into());
+                return Ok(Step::Done(Answer::Done));
+            }
+            Op::MemberUpdate(op) => {
+                let changed = self.tables.update(&op);
+                self.record(cx, CHAIN_UPDATE, changed.into());
+                return Ok(Step::Done(Answer::Done));
+            }
+            Op::Alarm(op) => {
+                let alarms = self.tables.alarm(op);
+                cx.chain(CHAIN_ALARM + alarms.len() as u64);
+                return Ok(Step::Done(Answer::Alarms(alarms)));
+            }
+        };
+        self.record(cx, kind, result.is_ok().into());
+        result?;
+        Ok(Step::Done(Answer::MemberList(self.members())))
+    }
+
+    fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
+        Err(Refusal::Invalid("the system tables cannot commit together with other stores".into()).into())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<Answer> {
+        unreachable!("`check` refuses every operation")
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
+        match query {
+            // The first leader has not written the table yet.
+            Query::MemberList if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
+            Query::MemberList => Ok(Some(Answer::MemberList(self.members()))),
+            Query::RemovedOrdinals => Ok(Some(Answer::Ordinals(self.tables.removed_ordinals()))),
+            Query::Alarms { member, alarm } => Ok(Some(Answer::Alarms(self.tables.alarms_of(member, alarm)))),
+        }
+    }
+
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.changes.retain(|(ticket, _)| !tickets.contains(ticket));
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        self.tables.take_rows(batch);
+    }
+
+    /// The results go into the group's chain instead.
+    fn digest(&self) -> u64 {
+        0
+    }
+
+    fn report(&self, status: &mut Status) {
+        status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
+        status.alarms = self.tables.alarms_of(0, None);
+    }
+}
+
+impl LeaderState for SystemStore {
+    type Request = ();
+    type Response = ();
+}
+
+impl From<()> for Answer {
+    fn from((): ()) -> Self {
+        Self::Done
+    }
+}
+
+impl SystemStore {
+    /// Applies a configuration entry of group 0.
+    pub(crate) fn configure(
+        &mut self,
+        cx: &mut Context<Self>,
+        config: Configuration,
+        about: &ConfigContext,
+        at: Index,
+    ) {
+        self.tables.configured(config, about, at);
+        self.version += 1;
+        self.answer_changes(cx);
+    }
+
+    pub(crate) fn members(&self) -> Vec<MemberRecord> {
+        self.tables.members.values().cloned().collect()
+    }
+
+    fn request_change(&mut self, cx: &mut Context<Self>, origin: &Origin, op: MemberChange) -> Outcome<Answer> {
+        let result = self.tables.request_change(op, origin.index);
+        self.record(cx, CHAIN_CHANGE, result.is_ok().into());
+        result?;
+        self.changes.extend(origin.ticket.map(|ticket| (ticket, op)));
+        self.answer_changes(cx);
+        Ok(Step::Deferred)
+    }
+
+    fn withdraw_change(&mut self, cx: &mut Context<Self>, op: MemberChange) -> Answer {
+        let withdrawn = self.tables.withdraw(op);
+        self.record(cx, CHAIN_WITHDRAW, withdrawn.into());
+        let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
+        for (ticket, _) in self.changes.extract_if(.., |(_, change)| withdrawn && *change == op) {
+            cx.answer(ticket, Err(refusal.clone()));
+        }
+        Answer::Done
+    }
+
+    /// Answers the requested changes that have taken effect.
+    fn answer_changes(&mut self, cx: &mut Context<Self>) {
+        for (ticket, change) in std::mem::take(&mut self.changes) {
+            match (change.intent(), self.tables.by_id(change.member)) {
+                (Intent::Promote, Err(refusal)) => cx.answer(ticket, Err(refusal)),
+                (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
+                    self.changes.push((ticket, change));
+                }
+                _ => cx.answer(ticket, Ok(Answer::MemberList(self.members()))),
+            }
+        }
+    }
+
+    /// Records the result of an operation on the member table. 0 means that nothing changed.
+    fn record(&mut self, cx: &mut Context<Self>, kind: u64, result: u64) {
+        self.version += u64::from(result != 0);
+        cx.chain(kind.wrapping_add(result));
+    }
+}
+
+// These values are part of the digest, and so of the on-disk format.
+const CHAIN_FORM: u64 = 4;
+const CHAIN_UPDATE: u64 = 6;
+const CHAIN_JOIN: u64 = 8;
+const CHAIN_ALARM: u64 = 1 << 8;
+const CHAIN_ADD: u64 = 1 << 9;
+const CHAIN_CHANGE: u64 = 1 << 10;
+const CHAIN_ADDRESS: u64 = 1 << 11;
+const CHAIN_BIND: u64 = 1 << 12;
+const CHAIN_WITHDRAW: u64 = 1 << 13;

@@ -1,0 +1,184 @@
+//! The logged operations on the system tables. The member makes them from administrative calls.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::record::{ClientAddrs, Intent, MemberRecord};
+use crate::format::command::{Body, CommandError, Payload};
+use crate::store::{Operation, Weight};
+
+/// A change of the system tables.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "the types describe the variants")]
+pub enum Op {
+    FormCluster(FormCluster),
+    MemberUpdate(MemberUpdate),
+    MemberJoin(MemberJoin),
+    Alarm(AlarmOp),
+    MemberAdd(MemberAdd),
+    MemberChange(MemberChange),
+    MemberAddress(MemberAddress),
+    MemberBind(MemberBind),
+    /// The leader cannot make this change now, so its client gets an error.
+    MemberWithdraw(MemberChange),
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 17..=25;
+
+    fn encode(self, body: &mut Body) {
+        match &self {
+            Self::FormCluster(op) => body.put_field(17, op),
+            Self::MemberUpdate(op) => body.put_field(18, op),
+            Self::MemberJoin(op) => body.put_field(19, op),
+            Self::Alarm(op) => body.put_field(20, op),
+            Self::MemberAdd(op) => body.put_field(21, op),
+            Self::MemberChange(op) => body.put_field(22, op),
+            Self::MemberAddress(op) => body.put_field(23, op),
+            Self::MemberBind(op) => body.put_field(24, op),
+            Self::MemberWithdraw(op) => body.put_field(25, op),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            17 => Self::FormCluster(Message::decode(field)?),
+            18 => Self::MemberUpdate(Message::decode(field)?),
+            19 => Self::MemberJoin(Message::decode(field)?),
+            20 => Self::Alarm(Message::decode(field)?),
+            21 => Self::MemberAdd(Message::decode(field)?),
+            22 => Self::MemberChange(Message::decode(field)?),
+            23 => Self::MemberAddress(Message::decode(field)?),
+            24 => Self::MemberBind(Message::decode(field)?),
+            25 => Self::MemberWithdraw(Message::decode(field)?),
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        Weight::Essential
+    }
+}
+
+/// Writes the member table, if there is none yet.
+#[derive(Clone, PartialEq, Message)]
+pub struct FormCluster {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) members: Vec<MemberRecord>,
+    /// The number of groups. Older versions wrote 0, which means 1.
+    #[prost(uint32, tag = "2")]
+    pub(crate) groups: u32,
+    /// The value of `--protocol`. Older versions wrote an empty string, which means Raft.
+    #[prost(string, tag = "3")]
+    pub(crate) protocols: String,
+}
+
+/// The version and addresses that a member announces at startup.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberUpdate {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) disk: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) version: String,
+    #[prost(string, tag = "3")]
+    pub(crate) peer_addr: String,
+    #[prost(string, repeated, tag = "4")]
+    pub(crate) client_urls: Vec<String>,
+    #[prost(message, optional, boxed, tag = "5")]
+    pub(crate) addrs: Option<Box<ClientAddrs>>,
+}
+
+/// Requests that a new disk replace a member's lost one.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberJoin {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) disk: u64,
+    #[prost(string, tag = "3")]
+    pub(crate) peer_addr: String,
+    /// The member's current and incoming disks when the request was made. If they have changed, it is refused.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub(crate) over: Vec<u64>,
+}
+
+/// Adds a member that has not started. Its id is drawn from the envelope's seed.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberAdd {
+    #[prost(string, tag = "1")]
+    pub(crate) peer_addr: String,
+    /// If empty, the joining process supplies the name.
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    /// Disables the automatic promotion.
+    #[prost(bool, tag = "3")]
+    pub(crate) learner: bool,
+}
+
+/// Requests the promotion or removal of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct MemberChange {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) member: u64,
+    #[prost(enumeration = "Intent", tag = "2")]
+    pub(crate) intent: i32,
+}
+
+/// Changes a member's peer address.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberAddress {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) member: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) peer_addr: String,
+}
+
+/// Binds an added member to the name and disk of its process.
+#[derive(Clone, PartialEq, Message)]
+pub struct MemberBind {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) disk: u64,
+    #[prost(string, tag = "3")]
+    pub(crate) peer_addr: String,
+}
+
+/// Part of a configuration entry of group 0. It identifies the member, so that the table and the configuration change
+/// together even if the table changed after the entry was proposed.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct ConfigContext {
+    /// 0 if the entry removes a disk that the table does not list.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) member: u64,
+    /// The disk that is added or promoted, or 0.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) disk: u64,
+    /// The peer address of that disk's process.
+    #[prost(string, tag = "3")]
+    pub(crate) peer_addr: String,
+    /// Whether the member is removed.
+    #[prost(bool, tag = "4")]
+    pub(crate) removes: bool,
+    /// After `triune recover`, the survivor's previous disk ID. Otherwise 0.
+    #[prost(fixed64, tag = "5")]
+    pub(crate) forced_from: u64,
+    /// The survivor's name.
+    #[prost(string, tag = "6")]
+    pub(crate) forced_name: String,
+}
+
+/// Raises or clears an alarm.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct AlarmOp {
+    #[prost(bool, tag = "1")]
+    pub(crate) clear: bool,
+    /// The member ID. With `clear`, 0 means all members.
+    #[prost(fixed64, tag = "2")]
+    pub(crate) member: u64,
+    /// See `alarm_number`. With `clear`, 0 means all kinds.
+    #[prost(uint32, tag = "3")]
+    pub(crate) alarm: u32,
+}

@@ -1,0 +1,161 @@
+//! The rows of the member table.
+
+use triune_transport::{ClusterId, NodeId};
+
+use crate::rng::mix;
+
+/// One row of the replicated member table.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct MemberRecord {
+    /// Unique in the cluster. Empty if the member was added without a name and has not started.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Counts members from 1 and is never reused. It is also the Kafka broker ID.
+    #[prost(uint32, tag = "2")]
+    pub ordinal: u32,
+    /// The ID under which the member votes, or 0 if it has not started.
+    #[prost(uint64, tag = "3")]
+    pub disk: u64,
+    /// Its etcd member id; kept when the disk is replaced.
+    #[prost(uint64, tag = "4")]
+    pub member_id: u64,
+    /// The version of the binary it runs.
+    #[prost(string, tag = "5")]
+    pub version: String,
+    /// The `host:port` that other members connect to.
+    #[prost(string, tag = "6")]
+    pub peer_addr: String,
+    /// The URLs that the member advertises to etcd clients.
+    #[prost(string, repeated, tag = "7")]
+    pub client_urls: Vec<String>,
+    /// Whether the member is a learner. An unstarted member counts as one.
+    #[prost(bool, tag = "8")]
+    pub learner: bool,
+    /// The disk that will replace `disk`, or 0. It is a learner until the replacement is complete.
+    #[prost(uint64, tag = "9")]
+    pub joining_disk: u64,
+    /// Where peers reach the joining disk's process.
+    #[prost(string, tag = "10")]
+    pub joining_addr: String,
+    /// Replaced disks, oldest first. If one of them reconnects, it is instructed to stop.
+    #[prost(fixed64, repeated, tag = "11")]
+    pub former_disks: Vec<u64>,
+    /// Whether the leader promotes this learner once it has caught up.
+    #[prost(bool, tag = "12")]
+    pub promote: bool,
+    /// The pending change: 0 for none, 1 for removal, 2 for promotion.
+    #[prost(enumeration = "Intent", tag = "13")]
+    pub(crate) intent: i32,
+    /// A second replacement that waits for the first to complete, or 0.
+    #[prost(fixed64, tag = "14")]
+    pub(crate) next_disk: u64,
+    /// Where peers reach that disk's process.
+    #[prost(string, tag = "15")]
+    pub(crate) next_addr: String,
+    /// `None` until the member has started and announced them.
+    #[prost(message, optional, boxed, tag = "16")]
+    pub addrs: Option<Box<ClientAddrs>>,
+}
+
+/// The addresses that a member advertises to clients, each as `host:port`. An empty one means that the port is closed.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ClientAddrs {
+    /// Appears in Kafka's Metadata and FindCoordinator.
+    #[prost(string, tag = "1")]
+    pub kafka: String,
+    /// The port that behaves like a single Redis server.
+    #[prost(string, tag = "2")]
+    pub redis: String,
+    /// Appears in MOVED and in the CLUSTER commands.
+    #[prost(string, tag = "3")]
+    pub redis_cluster: String,
+    /// Kafka consumers in this rack read from the member.
+    #[prost(string, optional, tag = "8")]
+    pub kafka_rack: Option<String>,
+}
+
+impl MemberRecord {
+    /// The disk ID in the form that the consensus protocol uses.
+    pub const fn node(&self) -> NodeId {
+        NodeId(self.disk)
+    }
+
+    /// Whether a process has ever joined as this member.
+    pub const fn is_started(&self) -> bool {
+        self.disk != 0
+    }
+
+    /// The IDs and addresses of the member's current and incoming disks. An unstarted member has none.
+    pub fn peers(&self) -> impl Iterator<Item = (NodeId, &str)> {
+        let disks =
+            [(self.disk, &self.peer_addr), (self.joining_disk, &self.joining_addr), (self.next_disk, &self.next_addr)];
+        disks.into_iter().filter(|(disk, _)| *disk != 0).map(|(disk, addr)| (NodeId(disk), addr.as_str()))
+    }
+
+    /// The disks that [`Self::peers`] names, in that order.
+    pub(crate) fn standing_disks(&self) -> Vec<u64> {
+        self.peers().map(|(node, _)| node.0).collect()
+    }
+
+    /// Whether the member is a voter or will become one.
+    pub(super) fn is_to_vote(&self) -> bool {
+        !self.learner || self.promote || self.intent() == Intent::Promote
+    }
+
+    /// The current, incoming and former disks.
+    pub(super) fn all_disks(&self) -> impl Iterator<Item = u64> {
+        self.peers().map(|(node, _)| node.0).chain(self.former_disks.iter().copied())
+    }
+}
+
+/// What the table remembers about a removed member.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct GoneRow {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) member: u64,
+    #[prost(fixed64, repeated, tag = "2")]
+    pub(crate) disks: Vec<u64>,
+    #[prost(string, tag = "3")]
+    pub(crate) peer_addr: String,
+    /// 0 if only disks were removed.
+    #[prost(uint32, tag = "4")]
+    pub(crate) ordinal: u32,
+}
+
+/// A requested change that the leader has not made yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, prost::Enumeration)]
+#[repr(i32)]
+pub(crate) enum Intent {
+    None = 0,
+    Remove = 1,
+    Promote = 2,
+}
+
+/// One member of the list a cluster was formed from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FormedMember {
+    /// As listed in `--initial-cluster`.
+    pub name: String,
+    /// The disk ID that the member had at formation.
+    pub disk: NodeId,
+    /// The `host:port` from `--initial-cluster`.
+    pub peer_addr: String,
+}
+
+/// The initial member table. Ordinals follow the order of names, and member IDs are derived from disk IDs.
+pub(crate) fn first_records(cluster: ClusterId, formed: &[FormedMember]) -> Vec<MemberRecord> {
+    let mut sorted: Vec<&FormedMember> = formed.iter().collect();
+    sorted.sort_by(|a, b| a.name.cmp(&b.name));
+    (1..)
+        .zip(sorted)
+        .map(|(ordinal, member)| MemberRecord {
+            name: member.name.clone(),
+            ordinal,
+            disk: member.disk.0,
+            // In etcd's API, 0 means "no member".
+            member_id: mix(member.disk.0 ^ mix(cluster.0)).max(1),
+            peer_addr: member.peer_addr.clone(),
+            ..MemberRecord::default()
+        })
+        .collect()
+}

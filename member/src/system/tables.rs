@@ -1,0 +1,330 @@
+//! The system tables in memory, and their rows. `membership.rs` has the rules for changing the members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_consensus::Configuration;
+use triune_storage::{Index, StoreBatch, StoreView};
+use triune_transport::NodeId;
+
+use super::op::{AlarmOp, ConfigContext, MemberUpdate};
+use super::record::{GoneRow, MemberRecord};
+use crate::error::{Refusal, StateError};
+use crate::format::mark::{MARK_KEY, MARK_TABLE, Mark};
+use crate::rng::mix;
+use crate::status::AlarmKind;
+
+/// The member table in this store, by ordinal.
+///
+/// # Errors
+/// When a row cannot be read.
+pub fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, StateError> {
+    Ok(System::read(view)?.members.into_values().collect())
+}
+
+/// The number of groups recorded in this store, or 0 if the store is empty.
+///
+/// # Errors
+/// When a row cannot be read.
+pub fn group_count(view: &dyn StoreView) -> Result<u32, StateError> {
+    Ok(System::read(view)?.groups)
+}
+
+/// The settings of the groups, fixed at formation.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct GroupsRow {
+    /// Includes group 0.
+    #[prost(uint32, tag = "1")]
+    count: u32,
+    /// The value of `--protocol`.
+    #[prost(string, tag = "2")]
+    protocol: String,
+}
+
+/// The system tables in memory, and which of their rows the next flush must carry.
+///
+/// | row | value |
+/// |---|---|
+/// | `member/` ordinal u32 be | [`MemberRecord`] |
+/// | `groups` | `GroupsRow`; absent: one group, replicated by Raft |
+/// | `alarm/` member id u64 be, kind u8 | empty |
+/// | `ordinal` | the greatest ordinal ever given, u32 be |
+/// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last [`GONE_MAX`] |
+///
+/// Everything here changes by applied entries alone, and is equal on every member at equal index.
+#[derive(Clone, Debug, Default)]
+pub struct System {
+    /// A copy of group 0's configuration. It is stored in the group's mark.
+    pub(crate) config: Arc<Configuration>,
+    pub(crate) members: BTreeMap<u32, MemberRecord>,
+    pub(crate) alarms: BTreeSet<(u64, AlarmKind)>,
+    /// The members removed last, by the index of their removal.
+    pub(crate) gone: BTreeMap<u64, GoneRow>,
+    /// The greatest ordinal ever given.
+    pub(super) ordinal_max: u32,
+    /// 0 before formation.
+    pub(crate) groups: u32,
+    /// The value of `--protocol`; empty before formation.
+    pub(crate) protocols: String,
+    pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+impl System {
+    /// Reads the tables. A blank store gives blank tables.
+    pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
+        let mut system = Self { config: Mark::read(view)?.unwrap_or_default().config, ..Self::default() };
+        let mut bad = None;
+        view.scan(MARK_TABLE, (Bound::Unbounded, Bound::Unbounded), false, &mut |key, value| {
+            if key != MARK_KEY && !system.take_row(key, value) {
+                bad = Some(key.to_vec());
+            }
+            bad.is_none()
+        })?;
+        if let Some((ordinal, _)) = system.members.last_key_value() {
+            system.ordinal_max = system.ordinal_max.max(*ordinal);
+        }
+        if system.groups == 0 && !system.members.is_empty() {
+            (system.groups, system.protocols) = (1, FIRST_PROTOCOL.to_owned());
+        }
+        match bad {
+            Some(key) => Err(StateError::Corrupt { key }),
+            None => Ok(system),
+        }
+    }
+
+    fn take_row(&mut self, key: &[u8], value: &[u8]) -> bool {
+        if let Some(ordinal) = key.strip_prefix(MEMBER_PREFIX).and_then(|k| <[u8; 4]>::try_from(k).ok()) {
+            let Ok(record) = MemberRecord::decode(value) else { return false };
+            return self.members.insert(u32::from_be_bytes(ordinal), record).is_none();
+        }
+        if let Some((id, [kind])) = key.strip_prefix(ALARM_PREFIX).and_then(<[u8]>::split_first_chunk::<8>) {
+            let Some(kind) = alarm_of(u32::from(*kind)) else { return false };
+            return self.alarms.insert((u64::from_be_bytes(*id), kind));
+        }
+        if let Some(index) = key.strip_prefix(GONE_PREFIX).and_then(|k| <[u8; 8]>::try_from(k).ok()) {
+            let Ok(row) = GoneRow::decode(value) else { return false };
+            return self.gone.insert(u64::from_be_bytes(index), row).is_none();
+        }
+        if key == ORDINAL_KEY
+            && let Ok(ordinal) = <[u8; 4]>::try_from(value)
+        {
+            self.ordinal_max = u32::from_be_bytes(ordinal);
+            return true;
+        }
+        if key == GROUPS_KEY {
+            let Ok(row) = GroupsRow::decode(value) else { return false };
+            (self.groups, self.protocols) = (row.count, row.protocol);
+            return self.groups > 0 && !self.protocols.is_empty();
+        }
+        false
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        batch.ops.extend(std::mem::take(&mut self.dirty).into_iter().map(|(key, row)| (MARK_TABLE, key, row)));
+    }
+
+    /// The record of the member whose disk this is.
+    pub(crate) fn by_disk(&self, node: NodeId) -> Option<&MemberRecord> {
+        self.members.values().find(|record| record.is_started() && record.disk == node.0)
+    }
+
+    pub(super) fn by_id(&self, member: u64) -> Result<&MemberRecord, Refusal> {
+        self.members.values().find(|record| record.member_id == member).ok_or(Refusal::MemberNotFound)
+    }
+
+    /// Whether a disk belonged to a member that was removed.
+    pub(super) fn is_gone(&self, disk: u64) -> bool {
+        self.gone.values().any(|row| row.disks.contains(&disk))
+    }
+
+    /// Writes the initial member table unless one exists. Returns whether it did.
+    pub(crate) fn form(&mut self, members: Vec<MemberRecord>) -> bool {
+        if !self.members.is_empty() {
+            return false;
+        }
+        // A member that joined later replays the log without knowing the initial configuration.
+        self.config = Arc::new(Configuration::of(members.iter().map(MemberRecord::node)));
+        for record in members {
+            self.put_member(record);
+        }
+        true
+    }
+
+    /// Records the number of groups and their protocols.
+    pub(crate) fn form_groups(&mut self, count: u32, protocols: String) {
+        self.groups = count.max(1);
+        self.protocols = if protocols.is_empty() { FIRST_PROTOCOL.to_owned() } else { protocols };
+        if self.groups > 1 || self.protocols != FIRST_PROTOCOL {
+            let row = GroupsRow { count: self.groups, protocol: self.protocols.clone() };
+            self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
+        }
+    }
+
+    /// Records a member's version and addresses. Returns whether they changed.
+    pub(crate) fn update(&mut self, update: &MemberUpdate) -> bool {
+        let Some(record) = self.by_disk(NodeId(update.disk)) else { return false };
+        let mut next = record.clone();
+        next.version.clone_from(&update.version);
+        next.peer_addr.clone_from(&update.peer_addr);
+        next.client_urls.clone_from(&update.client_urls);
+        next.addrs.clone_from(&update.addrs);
+        let changed = next != *record;
+        if changed {
+            self.put_member(next);
+        }
+        changed
+    }
+
+    /// Applies `triune recover`: only the survivor remains, under its new disk ID.
+    pub(super) fn forced(&mut self, config: &Configuration, about: &ConfigContext, index: Index) {
+        let Some(node) = config.voters.first() else { return };
+        let is_it = |record: &&MemberRecord| record.all_disks().any(|disk| disk == about.forced_from);
+        let by_name = || self.members.values().find(|record| record.name == about.forced_name);
+        let mut record = match self.members.values().find(is_it).or_else(by_name) {
+            Some(record) => record.clone(),
+            // The survivor had been removed from its old cluster.
+            None => MemberRecord {
+                name: about.forced_name.clone(),
+                ordinal: self.ordinal_max + 1,
+                member_id: mix(node.0).max(1),
+                ..MemberRecord::default()
+            },
+        };
+        let mut others = std::mem::take(&mut self.members);
+        if let Some(own) = others.remove(&record.ordinal) {
+            self.members.insert(own.ordinal, own);
+        }
+        for ordinal in others.keys() {
+            self.dirty.insert(member_key(*ordinal), None);
+        }
+        let disks = others.values().flat_map(MemberRecord::all_disks).collect();
+        let row = GoneRow { disks, ..GoneRow::default() };
+        self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
+        self.gone.insert(index.0, row);
+        let orphans = self.alarms.iter().copied().filter(|(member, _)| *member != record.member_id);
+        for (member, kind) in orphans.collect::<Vec<_>>() {
+            self.alarms.remove(&(member, kind));
+            self.dirty.insert(alarm_key(member, kind), None);
+        }
+        record.former_disks = record.all_disks().filter(|disk| *disk != node.0).collect();
+        record.former_disks.dedup();
+        let spare = record.former_disks.len().saturating_sub(FORMER_DISKS_MAX);
+        record.former_disks.drain(..spare);
+        let MemberRecord { name, ordinal, member_id, version, peer_addr, client_urls, former_disks, .. } = record;
+        let disk = node.0;
+        let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
+        self.put_member(MemberRecord { former_disks, ..known });
+    }
+
+    /// Raises or clears alarms, and returns the affected ones.
+    pub(crate) fn alarm(&mut self, op: AlarmOp) -> Vec<(u64, AlarmKind)> {
+        let kind = alarm_of(op.alarm);
+        if !op.clear {
+            let Some(kind) = kind else { return Vec::new() };
+            if self.alarms.insert((op.member, kind)) {
+                self.dirty.insert(alarm_key(op.member, kind), Some(Bytes::new()));
+            }
+            return vec![(op.member, kind)];
+        }
+        let concerned = self.alarms_of(op.member, kind);
+        for (member, kind) in &concerned {
+            self.alarms.remove(&(*member, *kind));
+            self.dirty.insert(alarm_key(*member, *kind), None);
+        }
+        concerned
+    }
+
+    /// Filters the alarms by member (0 for any) and by the name of their kind (`None` for any).
+    pub(crate) fn alarms_of(&self, member: u64, kind: Option<AlarmKind>) -> Vec<(u64, AlarmKind)> {
+        let concerns = |(m, k): &&(u64, AlarmKind)| {
+            (member == 0 || *m == member) && kind.is_none_or(|kind| k.name() == kind.name())
+        };
+        self.alarms.iter().filter(concerns).copied().collect()
+    }
+
+    /// Whether an alarm of this kind is on anywhere.
+    pub(crate) fn is_alarmed(&self, kind: AlarmKind) -> bool {
+        self.alarms.iter().any(|(_, k)| *k == kind)
+    }
+
+    /// Five are enough to replace all voters.
+    pub(super) fn removed_ordinals(&self) -> Vec<u32> {
+        self.gone.values().rev().map(|row| row.ordinal).filter(|ordinal| *ordinal != 0).take(5).collect()
+    }
+
+    /// Moves a member to the list of removed members.
+    pub(super) fn drop_member(&mut self, ordinal: u32, index: Index) {
+        let Some(record) = self.members.remove(&ordinal) else { return };
+        self.dirty.insert(member_key(ordinal), None);
+        let disks = record.all_disks().collect();
+        let row = GoneRow { member: record.member_id, disks, peer_addr: record.peer_addr, ordinal };
+        self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
+        self.gone.insert(index.0, row);
+        while self.gone.len() > GONE_MAX
+            && let Some((oldest, _)) = self.gone.pop_first()
+        {
+            self.dirty.insert(gone_key(oldest), None);
+        }
+    }
+
+    pub(super) fn put_member(&mut self, record: MemberRecord) {
+        if record.ordinal > self.ordinal_max {
+            self.ordinal_max = record.ordinal;
+            let ordinal = Bytes::copy_from_slice(&record.ordinal.to_be_bytes());
+            self.dirty.insert(Bytes::from_static(ORDINAL_KEY), Some(ordinal));
+        }
+        self.dirty.insert(member_key(record.ordinal), Some(record.encode_to_vec().into()));
+        self.members.insert(record.ordinal, record);
+    }
+}
+
+/// The number of an alarm's kind in rows and commands.
+pub(crate) const fn alarm_number(kind: AlarmKind) -> u32 {
+    match kind {
+        AlarmKind::NoSpace => 1,
+        AlarmKind::Corrupt => 2,
+        AlarmKind::Quota => 16,
+    }
+}
+
+const fn alarm_of(number: u32) -> Option<AlarmKind> {
+    match number {
+        1 => Some(AlarmKind::NoSpace),
+        2 => Some(AlarmKind::Corrupt),
+        16 => Some(AlarmKind::Quota),
+        _ => None,
+    }
+}
+
+pub(super) fn member_key(ordinal: u32) -> Bytes {
+    [MEMBER_PREFIX, &ordinal.to_be_bytes()].concat().into()
+}
+
+fn alarm_key(member: u64, kind: AlarmKind) -> Bytes {
+    let number = u8::try_from(alarm_number(kind)).unwrap_or(0);
+    [ALARM_PREFIX, &member.to_be_bytes(), &[number]].concat().into()
+}
+
+fn gone_key(index: u64) -> Bytes {
+    [GONE_PREFIX, &index.to_be_bytes()].concat().into()
+}
+
+/// The maximum number of voters, including learners that wait for automatic promotion.
+pub const VOTERS_MAX: usize = 5;
+/// The maximum number of learners in addition to the voters. etcd's default is 1.
+pub const LEARNERS_MAX: usize = 27;
+/// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
+/// ignored.
+pub const GONE_MAX: usize = 256;
+/// The number of replaced disks remembered per member.
+pub(super) const FORMER_DISKS_MAX: usize = 16;
+const ORDINAL_KEY: &[u8] = b"ordinal";
+const GONE_PREFIX: &[u8] = b"gone/";
+const GROUPS_KEY: &[u8] = b"groups";
+/// The protocol of clusters that were created before `--protocol` existed.
+const FIRST_PROTOCOL: &str = "raft";
+const MEMBER_PREFIX: &[u8] = b"member/";
+const ALARM_PREFIX: &[u8] = b"alarm/";

@@ -1,0 +1,180 @@
+//! The users and roles of all ports. The table exists only in group 0.
+//!
+//! It never sees a password: the APIs hash and verify those. Each change is published as an immutable [`Accounts`]
+//! before any later answer leaves the member, so an API can check rights without a call.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+use crate::accounts::RowKey;
+pub use crate::accounts::{
+    Access, Account, Accounts, Namespace, Op, Password, Permission, Principal, ROOT, Resource, Role, Scram, TABLE,
+    Token, User,
+};
+use crate::error::{Refusal, StateError};
+use crate::format::command::{Body, CommandError, Payload};
+use crate::ids::Ticket;
+use crate::limits::{self, LimitValues};
+use crate::status::Status;
+use crate::store::{
+    Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Setup, Step, Weight,
+};
+
+/// A read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Returns the table.
+    Accounts,
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// Answers [`Query::Accounts`].
+    Accounts(Arc<Accounts>),
+    /// Answers everything else.
+    Done,
+}
+
+/// A message for the APIs.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// The table has changed.
+    Accounts(Arc<Accounts>),
+    /// Some member issued this token at this time, in ms since 1970.
+    Token(Token, u64),
+}
+
+/// The store of users and roles. Every member has it.
+#[derive(Debug)]
+pub struct UserStore {
+    pub(crate) accounts: Arc<Accounts>,
+    changed: BTreeSet<RowKey>,
+    records_max: usize,
+}
+
+impl Engine for UserStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Infallible;
+    type Event = Event;
+    type Settings = ();
+    type Stored = Accounts;
+
+    const TABLES: &'static [Table] = &[TABLE];
+    const IN_EVERY_GROUP: bool = false;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Accounts, StateError> {
+        Accounts::read(&*rows.view()?)
+    }
+
+    fn new(accounts: Accounts, (): &(), _: &Setup) -> Self {
+        Self { accounts: Arc::new(accounts), changed: BTreeSet::new(), records_max: usize::MAX }
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.records_max = limits.len(limits::AUTH_RECORDS);
+    }
+
+    fn install(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
+        self.changed.clear();
+        if accounts.revision() != self.accounts.revision() {
+            self.publish(cx, accounts);
+        }
+    }
+
+    /// An operator must be able to log in while an alarm is active, in order to clear it.
+    fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+        if let Op::IssueToken(token) = op {
+            cx.emit(Event::Token(token, origin.stamp_ms));
+        } else {
+            let (accounts, changes) = self.accounts.after(op)?;
+            accounts.check_growth(&self.accounts, self.records_max)?;
+            self.changed.extend(changes);
+            self.publish(cx, accounts.with_seed(origin.seed));
+            // A member that restarts without a quorum enforces the table on its disk.
+            cx.request_flush(true);
+        }
+        Ok(Step::Done(Answer::Done))
+    }
+
+    fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
+        Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<Answer> {
+        unreachable!("`check` accepts nothing")
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query::Accounts: Query) -> Deferrable<Answer> {
+        Ok(Some(Answer::Accounts(Arc::clone(&self.accounts))))
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        batch.ops.extend(std::mem::take(&mut self.changed).iter().map(|key| self.accounts.row(key)));
+    }
+
+    fn digest(&self) -> u64 {
+        self.accounts.revision() << 1 | u64::from(self.accounts.is_enabled())
+    }
+
+    fn report(&self, status: &mut Status) {
+        let [users, roles] = self.accounts.counts();
+        status.usage.record(limits::AUTH_RECORDS.setting, users.max(roles) as u64, self.records_max as u64);
+    }
+}
+
+impl UserStore {
+    fn publish(&mut self, cx: &mut Context<Self>, accounts: Accounts) {
+        self.accounts = Arc::new(accounts);
+        cx.emit(Event::Accounts(Arc::clone(&self.accounts)));
+    }
+}
+
+impl LeaderState for UserStore {
+    type Request = ();
+    type Response = ();
+}
+
+impl From<()> for Answer {
+    fn from((): ()) -> Self {
+        Self::Done
+    }
+}
+
+#[derive(Message)]
+struct Encoded {
+    #[prost(oneof = "Op", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    op: Option<Op>,
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 128..=128;
+
+    fn encode(self, body: &mut Body) {
+        body.put_field(*Self::NUMBERS.start(), &Encoded { op: Some(self) });
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        // Decoding from a slice copies, so that a long-lived token does not pin the log's buffer.
+        Encoded::decode(&field[..])?.op.ok_or(CommandError::Unknown { op: number })
+    }
+
+    fn weight(&self) -> Weight {
+        Weight::Essential
+    }
+}

@@ -1,0 +1,239 @@
+//! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+use triune_listener::HostPort;
+use triune_member::Topology;
+use triune_member::api::{Call, Reply};
+use triune_member::system::{self, MemberRecord};
+use triune_transport::{GroupId, NodeId};
+
+use super::errors::Rejection;
+use super::frames::Closed;
+use super::rights::{Need, Rights};
+use super::{HOLD_MAX, KafkaApi};
+use crate::store::{MqStore, Query};
+use crate::wire::{
+    ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
+    MetadataResponseBroker,
+};
+
+pub(super) struct Brokers {
+    pub(super) cluster_id: String,
+    /// The living members with an open Kafka port.
+    pub(super) all: Vec<MetadataResponseBroker>,
+    /// The other members with a Kafka port.
+    pub(super) dead: Vec<MetadataResponseBroker>,
+    /// Named as controller.
+    pub(super) preferred: MetadataResponseBroker,
+    /// The broker to name for each group.
+    leaders: Vec<MetadataResponseBroker>,
+    own_id: i32,
+}
+
+impl Brokers {
+    pub(super) fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
+        self.leaders.get(group.0 as usize).unwrap_or(&self.preferred)
+    }
+}
+
+impl KafkaApi {
+    /// The port opens before the member runs and knows the users. Requests that arrive in between are held here.
+    pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
+        let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
+        timeout(HOLD_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
+        timeout(HOLD_MAX, self.learn_shards()).await.or(Err(Closed::NoCluster))?;
+        match timeout(HOLD_MAX, self.bridge.topology().wait_for(has_joined)).await {
+            Ok(Ok(_)) => Ok(()),
+            _ => Err(Closed::NoCluster),
+        }
+    }
+
+    /// Returns `None` if this member was removed from the cluster.
+    pub(super) async fn brokers(&self) -> Option<Brokers> {
+        let answers = self.probe_leaders().await;
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
+        // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
+        let sees_most = 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len();
+        let dead = all
+            .extract_if(.., |(node, _)| sees_most && !self.reaches(&topology, *node))
+            .map(|(_, broker)| broker)
+            .collect();
+        let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
+        let own = find(topology.node)?;
+        let mut others = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
+        let turn = self.opened.elapsed().as_secs() as usize % all.len();
+        let substitute = if self.is_cut_off() { others.nth(turn).unwrap_or(own) } else { own };
+        let is_named = |group, node| {
+            answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
+        };
+        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
+        let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
+        Some(Brokers {
+            cluster_id: cluster_id(&topology),
+            preferred: leaders.first()?.clone(),
+            leaders,
+            dead,
+            own_id: own.1.node_id,
+            all: all.into_iter().map(|(_, broker)| broker).collect(),
+        })
+    }
+
+    /// Lists the members that were removed lately, each with the address of a living one.
+    ///
+    /// librdkafka waits forever for a coordinator that disappears from the metadata (its issue 5511). It follows this
+    /// address instead, and there its first TxnOffsetCommit makes it look for the real coordinator.
+    pub(super) async fn removed_brokers(&self, brokers: &Brokers) -> Vec<MetadataResponseBroker> {
+        // The preferred one answers lists, and would be asked for them twice.
+        let other = brokers.all.iter().find(|broker| broker.node_id != brokers.preferred.node_id);
+        let alias = |node_id| MetadataResponseBroker { node_id, ..other.unwrap_or(&brokers.preferred).clone() };
+        self.removed_lately().await.into_iter().map(alias).collect()
+    }
+
+    pub(super) async fn removed_lately(&self) -> Vec<i32> {
+        let ids = match self
+            .bridge
+            .ask(Call::read::<system::SystemStore>(system::Query::RemovedOrdinals, false))
+            .await
+            .map(Reply::answer)
+        {
+            Ok(Some(system::Answer::Ordinals(ordinals))) => ordinals.into_iter().map(u32::cast_signed),
+            _ => return Vec::new(),
+        };
+        let mut removed = self.removed.lock();
+        ids.filter(|id| removed.entry(*id).or_insert_with(Instant::now).elapsed() < REMOVED_LISTED_FOR).collect()
+    }
+
+    /// Clients ask every broker for its groups or transactions and concatenate the answers, so only one may list them.
+    pub(super) async fn answers_lists(&self) -> bool {
+        self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
+    }
+
+    /// Returns the group's leader, if it is known and connected.
+    pub(super) fn known_leader(&self, group: GroupId) -> Option<NodeId> {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
+    }
+
+    /// Returns a living voter in the consumer's rack, unless this member is in it (KIP-392).
+    pub(super) fn broker_in_rack(&self, rack: &str) -> Option<i32> {
+        if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
+            return None;
+        }
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let living = topology.members.iter().filter(|member| !member.learner && self.reaches(&topology, member.node()));
+        let mut brokers = living.filter_map(|member| self.broker(&topology, member));
+        brokers.find(|(_, broker)| broker.rack.as_deref() == Some(rack)).map(|(_, broker)| broker.node_id)
+    }
+
+    /// The number of members that have synced each acknowledged record.
+    pub(super) fn majority(&self) -> usize {
+        self.bridge.topology().borrow().members.iter().filter(|member| !member.learner).count() / 2 + 1
+    }
+
+    /// Tells a client whether its address still leads to the broker that it expects.
+    pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let is_own =
+            |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
+        match (&request.cluster_id, request.node_id) {
+            (None, -1) => ErrorCode::NONE,
+            (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
+            (Some(cluster), id) if *cluster == cluster_id(&topology) && is_own(id) => ErrorCode::NONE,
+            _ => ErrorCode::REBOOTSTRAP_REQUIRED,
+        }
+    }
+
+    pub(super) fn is_any_member_down(&self) -> bool {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        topology.members.iter().any(|member| member.is_started() && !self.reaches(&topology, member.node()))
+    }
+
+    pub(super) async fn find_coordinator(
+        &self,
+        rights: &Rights,
+        request: FindCoordinatorRequest,
+    ) -> FindCoordinatorResponse {
+        let brokers = self.brokers().await;
+        let broker = |key: &str| {
+            match request.key_type {
+                GROUP => rights.group(Need::Describe, key)?,
+                TRANSACTION => rights.transactional_id(Need::Describe, key)?,
+                _ => return Err(ErrorCode::INVALID_REQUEST.into()),
+            }
+            Ok(brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?.leader_of(self.group_of_name(key)).clone())
+        };
+        let find = |key: String| match broker(&key) {
+            Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
+                FoundCoordinator { key, node_id, host, port, ..Default::default() }
+            }
+            Err(Rejection { code, message }) => FoundCoordinator {
+                key,
+                node_id: -1,
+                port: -1,
+                error_code: self.metrics.count(code),
+                error_message: Some(message),
+                ..Default::default()
+            },
+        };
+        // The version decides whether the list or the single fields are sent.
+        let coordinators: Vec<_> = request.coordinator_keys.into_iter().map(find).collect();
+        let single = coordinators.first().cloned().unwrap_or_else(|| find(request.key));
+        let FoundCoordinator { node_id, host, port, error_code, error_message, .. } = single;
+        FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
+    }
+
+    /// A dead leader is only replaced after an election timeout. A read shows sooner whether it still answers. Each
+    /// leader is asked in its first group only, so that the others stay asleep.
+    async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
+        let mut first_groups = BTreeMap::new();
+        for group in self.groups().filter(|group| !self.may_lag_in(*group)) {
+            first_groups.entry(self.known_leader(group)).or_insert(group);
+        }
+        let probes = first_groups.into_iter().map(|(leader, group)| async move {
+            let (leader, probe) = (leader?, Call::read::<MqStore>(Query::Shard, true));
+            Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
+        });
+        join_all(probes).await.into_iter().flatten().collect()
+    }
+
+    /// There a read fails even if the leader answers, and this member is a poor substitute.
+    fn may_lag_in(&self, group: GroupId) -> bool {
+        self.bridge.lagging_group().is_some_and(|first| group >= first)
+    }
+
+    fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
+        let is_connected = || self.bridge.transport().is_some_and(|peers| peers.is_connected(node));
+        node == topology.node || (is_connected() && !topology.stuck.contains(&node))
+    }
+
+    fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
+        // Just after a start, the table does not have this member's address yet.
+        let is_own = member.node() == topology.node;
+        let addr: HostPort =
+            if is_own { self.settings.advertise.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
+        let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
+        let rack = if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.kafka_rack.clone() };
+        Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
+    }
+}
+
+fn cluster_id(topology: &Topology) -> String {
+    format!("{:016x}", topology.cluster_id)
+}
+
+/// After this time, a member names itself instead of the leader. A mistake only costs the client a hop.
+const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+/// By default, librdkafka forgets a coordinator that it has not used for 15 minutes.
+const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
+const GROUP: i8 = 0;
+const TRANSACTION: i8 = 1;

@@ -1,0 +1,524 @@
+//! One client's connection: reads requests, runs them and writes the responses.
+//!
+//! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
+//! run of Produce requests: all that have arrived share one log entry and one write to the socket.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{SemaphorePermit, watch};
+use tokio::time::{Instant, timeout};
+use triune_listener::{Client, Place};
+use triune_member::Presence;
+
+use super::errors::without_storage_error;
+use super::frames::{Closed, Frames, frame_bytes_max};
+use super::rights::Rights;
+use super::session::Session;
+use super::throttle::{Bucket, Turn, WAIT_MAX};
+use super::topic_ids::unnamed;
+use super::{KafkaApi, fence};
+use crate::store::limits;
+use crate::wire::{
+    ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
+    ProduceRequest, Request, RequestHeader, SaslAuthenticateResponse, ShareFetchRequest, ShareFetchResponse, Writer,
+};
+
+pub(super) struct Connection<'a, S> {
+    kafka: &'a Arc<KafkaApi>,
+    session: Session<'a>,
+    frames: Frames<'a, S>,
+    output: Output<'a>,
+    place: Place,
+    /// No request has been handled yet.
+    is_new: bool,
+    /// The current request is large, so it has waited for its quota before it was read.
+    turn: Option<Turn>,
+    stop: watch::Receiver<bool>,
+}
+
+/// The responses that are not written yet.
+#[derive(Default)]
+struct Output<'a> {
+    writer: Writer,
+    /// Their share of the budget for fetched records.
+    room: Option<SemaphorePermit<'a>>,
+}
+
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
+    pub(super) fn new(kafka: &'a Arc<KafkaApi>, stream: S, client: &Client, stop: watch::Receiver<bool>) -> Self {
+        let frames = Frames::new(stream, &kafka.large_frames);
+        let session = Session::new(&kafka.logins, client);
+        Self {
+            kafka,
+            session,
+            frames,
+            output: Output::default(),
+            place: client.place.clone(),
+            is_new: true,
+            turn: None,
+            stop,
+        }
+    }
+
+    pub(super) async fn run(mut self) -> Closed {
+        let Err(reason) = self.serve().await;
+        Box::pin(Presence::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
+        self.frames.close().await;
+        reason
+    }
+
+    async fn serve(&mut self) -> Result<Infallible, Closed> {
+        self.kafka.wait_for_cluster().await?;
+        self.kafka.refresh_quotas().await;
+        loop {
+            if self.session.rights().is_none() {
+                self.log_in().await?;
+                self.place.log_in();
+            }
+            self.serve_next(frame_bytes_max(self.kafka.bridge.gauges().max(limits::LARGE_REQUEST_BYTES))).await?;
+        }
+    }
+
+    async fn log_in(&mut self) -> Result<(), Closed> {
+        let exchange = async {
+            while self.session.rights().is_none() {
+                self.serve_next(LOGIN_FRAME_BYTES_MAX).await?;
+            }
+            Ok(())
+        };
+        timeout(LOGIN_TIME_MAX, exchange).await?
+    }
+
+    async fn serve_next(&mut self, bytes_max: usize) -> Result<(), Closed> {
+        let next = async {
+            // A request that waits for its quota must not hold memory that other clients need.
+            if let Some(header) = self.frames.peek_large(bytes_max).await?.and_then(RequestHeader::peek) {
+                self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
+            }
+            self.frames.next(bytes_max).await
+        };
+        let frame = tokio::select! {
+            biased;
+            _ = self.stop.wait_for(|stop| *stop) => return Err(Closed::Stopping),
+            frame = next => frame?,
+            never = fence::follow_terms(self.kafka) => match never {},
+        };
+        if !self.place.has_logged_in() && self.session.rights().is_some() {
+            self.place.log_in();
+        }
+        // Requests that precede a bad one are still answered.
+        let outcome = self.handle(frame).await;
+        self.turn = None;
+        fence::before_response(self.kafka, || self.frames.is_quiet());
+        let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
+        self.kafka.metrics.sent_bytes.inc_by(sent as u64);
+        self.output.writer.clear();
+        outcome
+    }
+
+    async fn handle(&mut self, frame: Bytes) -> Result<(), Closed> {
+        if self.session.expects_raw_token() {
+            let token = self.session.authenticate(&frame).await;
+            return token
+                .map(|token| self.output.writer.raw_token(&token))
+                .map_err(|error| Closed::LoginFailed(error.code));
+        }
+        match self.decode(frame) {
+            Ok((header, request)) => self.handle_decoded(header, request).await,
+            // A client opens with its newest version and expects the error in version 0 (KIP-511).
+            Err(DecodeError::Unsupported { key, correlation_id, .. }) if key == ApiKey::ApiVersions as i16 => {
+                let header =
+                    RequestHeader { key: ApiKey::ApiVersions, version: 0, correlation_id, client_id: Bytes::new() };
+                self.output.writer.response(&header, &api_versions(ErrorCode::UNSUPPORTED_VERSION));
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Serves the three APIs that need no login, and passes the others on.
+    async fn handle_decoded(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
+        let (began, out) = (Instant::now(), &mut self.output.writer);
+        let code = match request {
+            Request::ApiVersions(request) => {
+                let code = self.kafka.metrics.count(self.kafka.check_identity(&request));
+                let software = [request.client_software_name, request.client_software_version];
+                self.session.is_librdkafka =
+                    software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
+                self.is_new = false;
+                out.response(&header, &api_versions(code));
+                ErrorCode::NONE
+            }
+            Request::SaslHandshake(request) => {
+                let response = self.session.handshake(&request.mechanism, header.version);
+                out.response(&header, &response);
+                response.error_code
+            }
+            Request::SaslAuthenticate(request) => {
+                let mut response = SaslAuthenticateResponse::default();
+                match self.session.authenticate(&request.auth_bytes).await {
+                    Ok(token) => response.auth_bytes = token,
+                    Err(error) => (response.error_code, response.error_message) = (error.code, Some(error.message)),
+                }
+                out.response(&header, &response);
+                response.error_code
+            }
+            request => {
+                if self.session.rights().is_none() {
+                    // The user that a certificate names may be newer than this member's table.
+                    self.kafka.logins.catch_up().await;
+                }
+                return self.handle_protected(header, request).await;
+            }
+        };
+        self.kafka.metrics.served(header.key, 1, began);
+        self.kafka.metrics.count(code).into_result().map_err(Closed::LoginFailed)
+    }
+
+    async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
+        let is_first = std::mem::take(&mut self.is_new);
+        let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
+        if bucket.is_some() && self.turn.is_none() {
+            self.turn = Some(self.wait_for_quota(&header, &request).await?);
+        }
+        // A Fetch is charged at its end, and its long poll must not hold up the others.
+        self.turn.take_if(|_| header.key != ApiKey::Produce);
+        match request {
+            Request::Produce(request) => self.produce(header, request, bucket).await,
+            // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
+            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
+            // each connection with ApiVersions.
+            Request::Fetch(request) if is_first && self.kafka.is_any_member_down() => {
+                authorize(&mut self.session, header.key)?;
+                self.output.writer.response(&header, &self.kafka.refuse_fetch(request).await);
+                Ok(())
+            }
+            request => {
+                let may_wait_long =
+                    matches!(header.key, ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                tokio::select! {
+                    biased;
+                    outcome = dispatch(self.kafka, &mut self.session, &header, request, &mut self.output) => outcome,
+                    closed = self.frames.disconnected(), if may_wait_long => Err(closed),
+                    _ = self.stop.wait_for(|stop| *stop), if may_wait_long => Err(Closed::Stopping),
+                }
+            }
+        }
+    }
+
+    async fn wait_for_quota(&mut self, header: &RequestHeader, request: &Request) -> Result<Turn, Closed> {
+        // With acks=0, a producer may close its connection as soon as it has sent its records.
+        let awaits_response = !matches!(request, Request::Produce(ProduceRequest { acks: 0, .. }));
+        tokio::select! {
+            biased;
+            turn = wait_for_turn(self.kafka, &self.session.principal.name, header) => turn,
+            closed = self.frames.disconnected(), if awaits_response => Err(closed),
+            _ = self.stop.wait_for(|stop| *stop) => Err(Closed::Stopping),
+        }
+    }
+
+    async fn produce(
+        &mut self,
+        header: RequestHeader,
+        request: ProduceRequest,
+        bucket: Option<Bucket>,
+    ) -> Result<(), Closed> {
+        let (began, rights) = (Instant::now(), authorize(&mut self.session, header.key)?);
+        let is_produce = |frame: &[u8]| frame.starts_with(&(ApiKey::Produce as i16).to_be_bytes());
+        let charge = |request: &ProduceRequest| {
+            let bytes =
+                || request.topic_data.iter().flat_map(|topic| &topic.partition_data).map(|it| it.records.len()).sum();
+            bucket.clone().map_or(0, |bucket| self.kafka.charge(bucket, bytes()))
+        };
+        let mut throttle_time_ms = charge(&request);
+        let (mut run, mut decoded) = (vec![(header, request)], Ok(()));
+        while decoded.is_ok()
+            && throttle_time_ms == 0
+            && run.len() < RUN_REQUESTS_MAX
+            && let Some(frame) = self.frames.next_buffered(is_produce)
+        {
+            decoded = self.decode(frame).map(|next| match next {
+                (header, Request::Produce(request)) => {
+                    throttle_time_ms = charge(&request);
+                    run.push((header, request));
+                }
+                _ => unreachable!("the frame starts with the key of Produce"),
+            });
+        }
+        self.turn = None;
+        let count = run.len();
+        // A producer that wanted responses and has gone sends its batches again, and then newer ones, to another member.
+        let client = if run.iter().any(|(_, it)| it.acks != 0) { Presence::current() } else { Presence::default() };
+        if client.has_hung_up() {
+            return Err(Closed::ByClient);
+        }
+        let outcome = client.scope(self.kafka.produce(&rights, run, throttle_time_ms, &mut self.output.writer)).await;
+        self.kafka.metrics.served(ApiKey::Produce, count, began);
+        outcome.and(decoded.map_err(Closed::from))
+    }
+
+    fn decode(&self, frame: Bytes) -> Result<(RequestHeader, Request), DecodeError> {
+        self.kafka.metrics.received_bytes.inc_by(frame.len() as u64);
+        Request::decode(frame)
+    }
+}
+
+async fn wait_for_turn(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<Turn, Closed> {
+    let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(Turn::default()) };
+    let applies = || kafka.throttle.bucket(user, header).as_ref() == Some(&bucket);
+    timeout(WAIT_MAX, kafka.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
+}
+
+async fn dispatch<'a>(
+    kafka: &'a Arc<KafkaApi>,
+    session: &mut Session<'_>,
+    header: &RequestHeader,
+    request: Request,
+    Output { writer: out, room }: &mut Output<'a>,
+) -> Result<(), Closed> {
+    let (began, version) = (Instant::now(), header.version);
+    let rights = &authorize(session, header.key)?;
+    match request {
+        Request::Produce(_) | Request::ApiVersions(_) | Request::SaslHandshake(_) | Request::SaslAuthenticate(_) => {
+            unreachable!("the connection serves these itself")
+        }
+        Request::DescribeUserScramCredentials(request) => {
+            out.response(header, &kafka.describe_credentials(rights, request).await)
+        }
+        Request::AlterUserScramCredentials(request) => {
+            out.response(header, &kafka.alter_credentials(rights, &session.principal, request).await)
+        }
+        Request::Metadata(request) => {
+            out.response(header, &kafka.metadata(rights, request, version, session.is_librdkafka).await?)
+        }
+        Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(rights, request).await),
+        Request::CreateTopics(request) => out.response(header, &kafka.create_topics(rights, request).await),
+        Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(rights, request).await),
+        Request::CreatePartitions(request) => out.response(header, &kafka.create_partitions(rights, request).await),
+        Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(rights, request).await),
+        Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(rights, request).await),
+        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(rights, request).await),
+        Request::IncrementalAlterConfigs(request) => {
+            out.response(header, &kafka.alter_configs(rights, request, &[]).await)
+        }
+        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(rights, request).await),
+        Request::AddPartitionsToTxn(request) => {
+            let response = kafka.add_partitions_to_txn(rights, request, version).await;
+            let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+            let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
+            session.failed_to_add = has_failed.then(|| fence::now(kafka));
+            out.response(header, &response)
+        }
+        Request::AddOffsetsToTxn(request) => {
+            out.response(header, &kafka.add_offsets_to_txn(rights, request, version).await)
+        }
+        Request::TxnOffsetCommit(request) => {
+            let is_first = !std::mem::replace(&mut session.has_sent_offsets, true);
+            let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
+            out.response(header, &kafka.txn_offset_commit(rights, request, version, redirects).await)
+        }
+        Request::EndTxn(request) => {
+            let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
+            let may_cancel = failure.is_some() || session.is_librdkafka;
+            if let Some(moment) = failure {
+                // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
+                fence::rewind(moment);
+            }
+            out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
+        }
+        Request::DescribeTransactions(request) => {
+            out.response(header, &kafka.describe_transactions(rights, request).await)
+        }
+        Request::ListTransactions(request) => out.response(header, &kafka.list_transactions(rights, request).await),
+        Request::DescribeProducers(request) => out.response(header, &kafka.describe_producers(rights, request).await),
+        Request::InitProducerId(request) if request.transactional_id.is_some() => {
+            out.response(header, &kafka.init_transactions(rights, request, version).await)
+        }
+        Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(rights).await),
+        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, room).await?),
+        Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(rights, request).await),
+        Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(rights, request).await),
+        Request::JoinGroup(request) => {
+            out.response(header, &kafka.join_group(rights, request, header, session.address).await)
+        }
+        Request::ConsumerGroupHeartbeat(request) => {
+            out.response(header, &kafka.consumer_heartbeat(rights, request, header, session.address).await)
+        }
+        Request::ConsumerGroupDescribe(request) => {
+            out.response(header, &kafka.describe_consumers(rights, request).await)
+        }
+        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(rights, request).await),
+        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(rights, request).await),
+        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(rights, request, version).await),
+        Request::OffsetCommit(request) => out.response(header, &kafka.offset_commit(rights, request).await),
+        Request::OffsetFetch(request) => {
+            let mut response = kafka.offset_fetch(rights, request, version).await;
+            // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
+            // and follows the coordinator when a heartbeat fails or the connection ends.
+            for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
+                if session.is_librdkafka && *code == ErrorCode::NOT_COORDINATOR {
+                    *code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
+                }
+            }
+            out.response(header, &response)
+        }
+        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(rights, request).await),
+        Request::ListGroups(request) => out.response(header, &kafka.list_groups(rights, request).await),
+        Request::DescribeGroups(request) => {
+            out.response(header, &kafka.describe_groups(rights, request, version).await)
+        }
+        Request::DescribeClientQuotas(request) => out.response(header, &kafka.describe_quotas(rights, request).await),
+        Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(rights, request).await),
+        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(rights, request).await?),
+        Request::DescribeTopicPartitions(request) => {
+            out.response(header, &kafka.describe_partitions(rights, request).await?)
+        }
+        Request::DescribeLogDirs(request) => out.response(header, &kafka.describe_log_dirs(rights, request).await?),
+        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(rights, request).await),
+        Request::ListConfigResources(request) => {
+            out.response(header, &kafka.list_config_resources(rights, request, version).await?)
+        }
+        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(rights)),
+        Request::DescribeAcls(_) => out.response(header, &kafka.describe_acls()),
+        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(rights, request).await),
+        Request::ShareGroupHeartbeat(request) => {
+            out.response(header, &kafka.share_heartbeat(rights, request, header, session.address).await)
+        }
+        Request::ShareGroupDescribe(request) => out.response(header, &kafka.describe_shares(rights, request).await),
+        // These two are large, and every connection has room for its largest request.
+        Request::ShareFetch(request) => {
+            out.response(header, &Box::pin(share_fetch(kafka, session, header, request)).await)
+        }
+        Request::ShareAcknowledge(request) => {
+            out.response(header, &Box::pin(kafka.share_acknowledge(rights, request)).await)
+        }
+        Request::DescribeShareGroupOffsets(request) => {
+            out.response(header, &kafka.describe_share_offsets(rights, request).await)
+        }
+        Request::AlterShareGroupOffsets(request) => {
+            out.response(header, &kafka.alter_share_offsets(rights, request).await)
+        }
+        Request::DeleteShareGroupOffsets(request) => {
+            out.response(header, &kafka.delete_share_offsets(rights, request).await)
+        }
+    }
+    kafka.metrics.served(header.key, 1, began);
+    Ok(())
+}
+
+async fn fetch<'a>(
+    kafka: &'a KafkaApi,
+    session: &mut Session<'_>,
+    header: &RequestHeader,
+    mut request: FetchRequest,
+    room: &mut Option<SemaphorePermit<'a>>,
+) -> Result<FetchResponse, Closed> {
+    let bucket = kafka.throttle.bucket(&session.principal.name, header);
+    if let Some(bucket) = &bucket {
+        // A larger response would be followed by a long pause.
+        request.max_bytes = request.max_bytes.min(bucket.bytes_per_second.try_into().unwrap_or(i32::MAX));
+    }
+    let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
+    let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
+    let mut response = kafka.without_revoked(&authorize(session, header.key)?, response);
+    ids.restore_fetched(&mut response);
+    if header.version < 6 {
+        let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
+        partitions.for_each(|partition| partition.error_code = without_storage_error(partition.error_code));
+    }
+    if let Some(bucket) = bucket {
+        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
+        response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
+    }
+    Ok(response)
+}
+
+async fn share_fetch(
+    kafka: &KafkaApi,
+    session: &mut Session<'_>,
+    header: &RequestHeader,
+    request: ShareFetchRequest,
+) -> ShareFetchResponse {
+    let mut response = kafka.share_fetch(session, request).await;
+    if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
+        let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
+        response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
+    }
+    response
+}
+
+fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {
+    session.rights().filter(|rights| rights.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
+}
+
+fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
+    // No stock client knows FetchOrder, so listing it could only confuse one.
+    let api_keys = ApiKey::ALL.iter().filter(|key| **key != ApiKey::FetchOrder).map(|&key| ApiVersion {
+        api_key: key as i16,
+        // Unless version 0 is listed, librdkafka before 2.11.1 does not compress. Kafka lists it too (KAFKA-18659).
+        min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
+        max_version: *key.versions().end(),
+    });
+    let supported_features = [("group.version", 1), ("share.version", 2), ("transaction.version", 2)]
+        .map(|(name, max_version)| Feature { name: name.into(), min_version: 0, max_version })
+        .into();
+    ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
+}
+
+/// Bounds the time for which one connection occupies the thread.
+const RUN_REQUESTS_MAX: usize = 1024;
+/// For the whole login, including the delay after wrong passwords.
+const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
+const LOGIN_FRAME_BYTES_MAX: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+    use triune_listener::login::AuthSettings;
+
+    use triune_listener::User;
+
+    use super::*;
+    use crate::api::frames::FRAME_BYTES_MAX;
+    use crate::api::throttle::tests::limited;
+    use crate::wire::{PartitionProduceData, TopicProduceData};
+
+    fn kafka_and_client(auth: AuthSettings) -> (Arc<KafkaApi>, Client) {
+        let (logins, settings) = (
+            triune_listener::login::Logins::new(Arc::default(), auth),
+            crate::api::Settings::new("host:1".parse().unwrap()),
+        );
+        let kafka = Arc::new(KafkaApi::new(logins, settings, Arc::default()));
+        let address = ([127, 0, 0, 1], 1).into();
+        (kafka, Client { user: User::Anonymous, remote: address, local: address, place: Place::default() })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_request_waits_for_its_quota_without_shared_memory() {
+        let ((kafka, client), mut writer) = (kafka_and_client(AuthSettings::default()), Writer::default());
+        kafka.throttle.charge(limited(&kafka.throttle, 0), 1_000_000);
+        let partition_data = vec![PartitionProduceData { index: 0, records: vec![0; 6 << 20].into() }];
+        let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
+        writer.request(9, 0, "0", &ProduceRequest { topic_data, ..Default::default() });
+        let ((mut sender, stream), (_running, stop)) = (tokio::io::duplex(64 << 10), watch::channel(false));
+        tokio::spawn(async move { sender.write_all(&writer.to_bytes()).await.map(|()| sender) });
+        let mut connection = Connection::new(&kafka, stream, &client, stop);
+        let mut serving = std::pin::pin!(connection.serve_next(FRAME_BYTES_MAX));
+        let early = timeout(WAIT_MAX / 2, &mut serving).await;
+        assert!(early.is_err() && kafka.large_frames.available_permits() == 256 << 20);
+        assert!(matches!(serving.await, Err(Closed::OverQuota)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_does_not_log_in_is_disconnected() {
+        let (kafka, client) =
+            kafka_and_client(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
+        let ((_client, stream), (_running, stop)) = (tokio::io::duplex(64), watch::channel(false));
+        let outcome = timeout(2 * LOGIN_TIME_MAX, Connection::new(&kafka, stream, &client, stop).log_in()).await;
+        assert!(matches!(outcome, Ok(Err(Closed::TimedOut(_)))));
+    }
+}

@@ -1,0 +1,235 @@
+//! The calls with which administrative tools look at brokers, partitions and disks.
+//!
+//! Every member holds every partition, and the groups elect their own leaders. So nothing is ever reassigned.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_member::api::Call;
+
+use super::configs::RESOURCE_BROKER;
+use super::frames::Closed;
+use super::rights::Rights;
+use super::topics::describe;
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::store::{Answer, MqStore, Query};
+use crate::wire::{
+    ConfigResource, DescribeAclsResponse, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
+    DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse,
+    DescribedPartition, DescribedTopic, ElectLeadersRequest, ElectLeadersResponse, ErrorCode,
+    ListConfigResourcesRequest, ListConfigResourcesResponse, ListPartitionReassignmentsResponse, LogDir,
+    LogDirPartition, LogDirTopic, MetadataResponseBroker, MetadataResponsePartition, PartitionCursor,
+    PartitionElection, RESOURCE_GROUP, RESOURCE_TOPIC, TopicElection,
+};
+
+impl KafkaApi {
+    pub(super) async fn describe_cluster(
+        &self,
+        rights: &Rights,
+        request: DescribeClusterRequest,
+    ) -> Result<DescribeClusterResponse, Closed> {
+        let mut response = DescribeClusterResponse::default();
+        if request.endpoint_type != response.endpoint_type {
+            (response.error_code, response.error_message) =
+                self.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
+            return Ok(response);
+        }
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let with = |is_fenced| {
+            move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
+                broker_id: node_id,
+                host,
+                port,
+                rack,
+                is_fenced,
+            }
+        };
+        response.brokers.extend(brokers.all.into_iter().map(with(false)));
+        if request.include_fenced_brokers {
+            response.brokers.extend(brokers.dead.into_iter().map(with(true)));
+        }
+        if request.include_cluster_authorized_operations {
+            response.cluster_authorized_operations = rights.cluster_operations();
+        }
+        Ok(DescribeClusterResponse {
+            cluster_id: brokers.cluster_id,
+            controller_id: brokers.preferred.node_id,
+            ..response
+        })
+    }
+
+    /// Returns one page of partitions, ordered by the names of their topics (KIP-966).
+    pub(super) async fn describe_partitions(
+        &self,
+        rights: &Rights,
+        request: DescribeTopicPartitionsRequest,
+    ) -> Result<DescribeTopicPartitionsResponse, Closed> {
+        let (brokers, cursor) = (self.brokers().await.ok_or(Closed::NoCluster)?, request.cursor.unwrap_or_default());
+        let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
+        if names.is_empty() {
+            names.extend(self.topic_names(rights).await?);
+        }
+        let names = Vec::from_iter(names.split_off(&cursor.topic_name));
+        let (mut response, mut left) = (
+            DescribeTopicPartitionsResponse::default(),
+            request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX),
+        );
+        for (found, name) in self.find_topics(rights, &names, false).await.into_iter().zip(names) {
+            let mut described = DescribedTopic {
+                name: Some(name.clone()),
+                topic_authorized_operations: rights.topic_operations(&name),
+                ..Default::default()
+            };
+            match found {
+                Ok(_) if left == 0 => {
+                    response.next_cursor = Some(PartitionCursor { topic_name: name, partition_index: 0 });
+                    break;
+                }
+                Ok(topic) => {
+                    let first =
+                        if name == cursor.topic_name { cursor.partition_index.clamp(0, topic.partitions) } else { 0 };
+                    let (end, mut all) = (topic.partitions.min(first + left), describe(&topic, &brokers));
+                    described.topic_id = all.topic_id;
+                    described.partitions.extend(all.partitions.drain(first as usize..end as usize).map(to_described));
+                    left -= end - first;
+                    response.next_cursor =
+                        (end < topic.partitions).then_some(PartitionCursor { topic_name: name, partition_index: end });
+                }
+                Err(rejection) => described.error_code = self.metrics.count(rejection.code),
+            }
+            response.topics.push(described);
+            if response.next_cursor.is_some() {
+                break;
+            }
+        }
+        Ok(response)
+    }
+
+    pub(super) async fn describe_log_dirs(
+        &self,
+        rights: &Rights,
+        request: DescribeLogDirsRequest,
+    ) -> Result<DescribeLogDirsResponse, Closed> {
+        if let Err(code) = rights.cluster() {
+            return Ok(DescribeLogDirsResponse { error_code: self.metrics.count(code), ..Default::default() });
+        }
+        let wanted: Option<BTreeMap<_, _>> = request
+            .topics
+            .map(|topics| topics.into_iter().map(|it| (it.name, BTreeSet::from_iter(it.partitions))).collect());
+        let mut names = self.topic_names(rights).await?;
+        names.retain(|name| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(name)));
+        let topics = self.sizes(&names).await?.into_iter().zip(names).map(|(sizes, name)| {
+            let indexes = wanted.as_ref().and_then(|wanted| wanted.get(&name));
+            let sizes = (0..).zip(sizes).filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
+            let partitions = sizes.map(|(partition_index, partition_size)| LogDirPartition {
+                partition_index,
+                partition_size,
+                ..Default::default()
+            });
+            LogDirTopic { name, partitions: partitions.collect() }
+        });
+        let results = vec![LogDir { error_code: ErrorCode::NONE, log_dir: "mq".into(), topics: topics.collect() }];
+        Ok(DescribeLogDirsResponse { results, ..Default::default() })
+    }
+
+    /// As in Kafka, a request for all partitions leaves out those that need no election.
+    pub(super) async fn elect_leaders(&self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
+        if let Err(code) = rights.cluster() {
+            return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
+        }
+        let topics = request.topic_partitions.unwrap_or_default();
+        let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
+        let results = self.find_topics(rights, &names, false).await.into_iter().zip(topics).map(|(found, topic)| {
+            let partitions = topic.partitions.into_iter().map(|partition_id| {
+                let error_code = match &found {
+                    Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
+                    Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+                    Err(rejection) => rejection.code,
+                };
+                PartitionElection { partition_id, error_code, error_message: None }
+            });
+            TopicElection { topic: topic.name, partition_result: partitions.collect() }
+        });
+        ElectLeadersResponse { replica_election_results: results.collect(), ..Default::default() }
+    }
+
+    /// Version 0 lists only subscriptions to clients' metrics, and there are none.
+    pub(super) async fn list_config_resources(
+        &self,
+        rights: &Rights,
+        request: ListConfigResourcesRequest,
+        version: i16,
+    ) -> Result<ListConfigResourcesResponse, Closed> {
+        let mut response = ListConfigResourcesResponse {
+            error_code: self.metrics.count(rights.cluster().into()),
+            ..Default::default()
+        };
+        if version > 0 && response.error_code == ErrorCode::NONE {
+            let brokers = self
+                .brokers()
+                .await
+                .ok_or(Closed::NoCluster)?
+                .all
+                .iter()
+                .map(|broker| broker.node_id.to_string())
+                .collect();
+            let groups = self.group_config_names().await.unwrap_or_else(|code| {
+                response.error_code = self.metrics.count(code);
+                Vec::new()
+            });
+            for (resource_type, names) in [
+                (RESOURCE_BROKER, brokers),
+                (RESOURCE_TOPIC, self.topic_names(rights).await?),
+                (RESOURCE_GROUP, groups),
+            ] {
+                if request.resource_types.is_empty() || request.resource_types.contains(&resource_type) {
+                    response.config_resources.extend(
+                        Vec::into_iter(names).map(|resource_name| ConfigResource { resource_name, resource_type }),
+                    );
+                }
+            }
+        }
+        Ok(response)
+    }
+
+    pub(super) fn list_reassignments(&self, rights: &Rights) -> ListPartitionReassignmentsResponse {
+        ListPartitionReassignmentsResponse {
+            error_code: self.metrics.count(rights.cluster().into()),
+            ..Default::default()
+        }
+    }
+
+    /// Kafka gives this answer when it has no authorizer. MirrorMaker then skips copying ACLs.
+    pub(super) fn describe_acls(&self) -> DescribeAclsResponse {
+        let (error_code, error_message) = self.outcome::<()>(Err(ErrorCode::SECURITY_DISABLED.into()));
+        DescribeAclsResponse { error_code, error_message, ..Default::default() }
+    }
+
+    async fn topic_names(&self, rights: &Rights) -> Result<Vec<String>, Closed> {
+        Ok(self.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
+    }
+
+    /// Adds up what the local replicas of all groups hold of each partition.
+    async fn sizes(&self, names: &[String]) -> Result<Vec<Vec<u64>>, Closed> {
+        let mut all = vec![Vec::new(); names.len()];
+        for group in self.groups() {
+            let answer = self
+                .call_in(group, Call::read::<MqStore>(Query::Sizes(names.to_vec()), false), HOLD_MAX)
+                .await
+                .map_err(Closed::Refused)?;
+            let Answer::Sizes(topics) = answer else { unexpected(&answer) };
+            for (sums, sizes) in all.iter_mut().zip(topics) {
+                sums.resize(sums.len().max(sizes.len()), 0);
+                sums.iter_mut().zip(sizes).for_each(|(sum, size)| *sum += size);
+            }
+        }
+        Ok(all)
+    }
+}
+
+fn to_described(partition: MetadataResponsePartition) -> DescribedPartition {
+    let MetadataResponsePartition { partition_index, leader_id, replica_nodes, isr_nodes, .. } = partition;
+    DescribedPartition { partition_index, leader_id, replica_nodes, isr_nodes, ..Default::default() }
+}
+
+/// Kafka's default for `max.request.partition.size.limit`.
+const PAGE_PARTITIONS_MAX: i32 = 2_000;

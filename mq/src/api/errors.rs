@@ -1,0 +1,138 @@
+//! Maps the errors of the member and of the queue to Kafka's codes.
+
+use triune_member::api::Refusal;
+
+use crate::wire::ErrorCode;
+use crate::{BatchError, QueueError};
+
+/// An error for one topic or partition. Newer versions of some responses carry the message.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Rejection {
+    pub(super) code: ErrorCode,
+    pub(super) message: String,
+}
+
+/// Clients treat the same code differently in different responses.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Produce,
+    /// Fetch and ListOffsets.
+    Read,
+    Metadata,
+    Admin,
+    /// All requests to a coordinator are safe to repeat.
+    Group,
+    ProducerId,
+}
+
+/// An unknown outcome never becomes a code that tells the client that nothing happened.
+pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
+    use Refusal::{
+        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge,
+    };
+    match (kind, refusal) {
+        (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
+        // After the other coordinator errors, some producers stop asking.
+        (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
+        (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
+        (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,
+        (_, TooLarge { .. } | Invalid(_)) => ErrorCode::INVALID_REQUEST,
+        (Kind::Group, _) => ErrorCode::NOT_COORDINATOR,
+        (_, NoSpace | Corrupt) => ErrorCode::KAFKA_STORAGE_ERROR,
+        // Consumers pass a timeout on to the application, but handle this code themselves.
+        (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+        (_, Exhausted(_)) => ErrorCode::POLICY_VIOLATION,
+        (Kind::Produce, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => {
+            ErrorCode::NOT_LEADER_OR_FOLLOWER
+        }
+        (Kind::Admin, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => ErrorCode::NOT_CONTROLLER,
+        (Kind::Produce | Kind::Admin, _) => ErrorCode::REQUEST_TIMED_OUT,
+    }
+}
+
+/// A client from before `KAFKA_STORAGE_ERROR` existed would not retry it.
+pub(super) fn without_storage_error(code: ErrorCode) -> ErrorCode {
+    if code == ErrorCode::KAFKA_STORAGE_ERROR { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code }
+}
+
+impl Rejection {
+    pub(super) fn new(code: ErrorCode, message: impl ToString) -> Self {
+        Self { code, message: message.to_string() }
+    }
+
+    pub(super) fn refused(refusal: &Refusal, kind: Kind) -> Self {
+        Self::new(code_of(refusal, kind), refusal)
+    }
+}
+
+impl From<ErrorCode> for Rejection {
+    fn from(code: ErrorCode) -> Self {
+        Self::new(code, code)
+    }
+}
+
+impl From<BatchError> for Rejection {
+    fn from(error: BatchError) -> Self {
+        let code = match error {
+            BatchError::Corrupt => ErrorCode::CORRUPT_MESSAGE,
+            BatchError::TooLarge { .. } | BatchError::InflatesTooFar | BatchError::RequestInflatesTooFar => {
+                ErrorCode::MESSAGE_TOO_LARGE
+            }
+            BatchError::Invalid(_) => ErrorCode::INVALID_RECORD,
+        };
+        Self::new(code, error)
+    }
+}
+
+impl From<QueueError> for Rejection {
+    fn from(error: QueueError) -> Self {
+        let code = match error {
+            QueueError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+            QueueError::OtherShard => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+            QueueError::NoSuchShard | QueueError::PlacementFixed => ErrorCode::INVALID_CONFIG,
+            QueueError::NoDelayTarget | QueueError::DelayTargetFixed | QueueError::DelayWithCleanup => {
+                ErrorCode::INVALID_CONFIG
+            }
+            QueueError::TooManyDelayPartitions => ErrorCode::POLICY_VIOLATION,
+            QueueError::OutsideFirstShard | QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
+            QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
+            QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,
+            QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,
+            QueueError::InvalidPartitions | QueueError::PartitionsNotIncreased => ErrorCode::INVALID_PARTITIONS,
+            QueueError::KeyRequired => ErrorCode::INVALID_RECORD,
+            QueueError::TooManyPartitions | QueueError::OnlyCompacted => ErrorCode::POLICY_VIOLATION,
+            QueueError::TimestampTooNew => ErrorCode::INVALID_TIMESTAMP,
+            QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
+            QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+            QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,
+            QueueError::Transaction(code) => code,
+            // Every producer retries this code, and knows that nothing was stored.
+            QueueError::Storage | QueueError::TooManyProducers | QueueError::TooManyParticipants => {
+                ErrorCode::KAFKA_STORAGE_ERROR
+            }
+        };
+        Self::new(code, error)
+    }
+}
+
+/// One result for each topic or partition of a call, in order.
+pub(super) type Results<T> = Vec<Result<T, Rejection>>;
+
+pub(super) fn each<T>(results: Vec<Result<T, QueueError>>) -> Results<T> {
+    results.into_iter().map(|result| Ok(result?)).collect()
+}
+
+pub(super) fn all_refused<T: Clone>(count: usize, refusal: &Refusal, kind: Kind) -> Results<T> {
+    vec![Err(Rejection::refused(refusal, kind)); count]
+}
+
+/// Combines the API's own checks with the results of the items that passed them.
+pub(super) fn merge<T>(checks: Results<()>, results: Results<T>) -> impl Iterator<Item = Result<T, Rejection>> {
+    let mut results = results.into_iter();
+    checks.into_iter().map(move |check| check.and_then(|()| results.next().expect("the store answers every item")))
+}
+
+/// Returns the name to look up. A name is copied for each partition, so one that is too long to exist is not.
+pub(super) fn lookup_name(topic: &str) -> &str {
+    if crate::check_topic_name(topic).is_ok() { topic } else { "" }
+}

@@ -1,0 +1,256 @@
+//! Splits a byte stream into frames and writes responses to it, within limits of memory and time.
+//!
+//! 1. The buffer grows with the bytes that have arrived, never with the size that a frame announces.
+//! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs room in a budget that all connections share.
+//! 3. A client that does not read its responses stops being read.
+
+use std::io::{self, IoSlice};
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::unconstrained;
+use tokio::time::error::Elapsed;
+use tokio::time::timeout;
+use triune_member::Presence;
+use triune_member::api::Refusal;
+use triune_transport::tcp::Unread;
+
+use crate::wire::{ApiKey, DecodeError, ErrorCode, Writer};
+
+/// Why a connection ends.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Closed {
+    #[error("the client disconnected")]
+    ByClient,
+    #[error("the member is stopping")]
+    Stopping,
+    #[error("this member is not part of a cluster")]
+    NoCluster,
+    #[error("cannot list the topics: {0}")]
+    Refused(Refusal),
+    #[error("a Produce with acks=0 failed")]
+    UnacknowledgedFailure,
+    #[error("the client sent {0:?} without a login that allows it")]
+    Unauthorized(ApiKey),
+    #[error("the login failed: {0}")]
+    LoginFailed(ErrorCode),
+    #[error("a request has waited too long for the client's quota")]
+    OverQuota,
+    #[error("the client was silent for too long")]
+    TimedOut(#[from] Elapsed),
+    #[error("a request announces {0} bytes; the limit is {1}")]
+    Oversized(usize, usize),
+    #[error(transparent)]
+    Undecodable(#[from] DecodeError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl Closed {
+    pub(super) const fn is_bad_request(&self) -> bool {
+        matches!(self, Self::Oversized(..) | Self::Undecodable(_))
+    }
+}
+
+pub(super) struct Frames<'a, S> {
+    stream: S,
+    buffer: BytesMut,
+    /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
+    read_bytes: usize,
+    /// The size of the last frame, as a guess at the next one.
+    frame_bytes: usize,
+    budget: &'a Semaphore,
+    reserved: Option<SemaphorePermit<'a>>,
+}
+
+impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
+    pub(super) fn new(stream: S, budget: &'a Semaphore) -> Self {
+        Self { stream, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, frame_bytes: 0, budget, reserved: None }
+    }
+
+    /// Waits for the next frame and returns it without its size.
+    pub(super) async fn next(&mut self, bytes_max: usize) -> Result<Bytes, Closed> {
+        if self.peek_large(bytes_max).await?.is_some() {
+            let size = self.announced().unwrap_or(0);
+            self.reserved = self.budget.acquire_many(size as u32).await.ok();
+            timeout(STALL_MAX, self.fill(SIZE_BYTES + size)).await??;
+        }
+        Ok(self.next_buffered(|_| true).expect("the whole frame has arrived"))
+    }
+
+    /// Reads as much of the next frame as needs no room in the budget. Returns that part unless it is all.
+    pub(super) async fn peek_large(&mut self, bytes_max: usize) -> Result<Option<&[u8]>, Closed> {
+        if self.reserved.take().is_some() {
+            // Frees the allocation of the previous, large frame.
+            self.buffer = BytesMut::from(self.buffer.as_ref());
+        }
+        loop {
+            let size = self.announced().unwrap_or(0);
+            if size > bytes_max {
+                return Err(Closed::Oversized(size, bytes_max));
+            } else if self.buffer.len() >= SIZE_BYTES + size {
+                return Ok(None);
+            } else if self.buffer.len() >= READ_AHEAD_BYTES {
+                return Ok(self.buffer.get(SIZE_BYTES..));
+            }
+            timeout(if self.buffer.is_empty() { IDLE_MAX } else { STALL_MAX }, self.read()).await??;
+        }
+    }
+
+    /// Returns the next frame if it has arrived completely and `wanted` accepts it.
+    pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
+        let size = self.announced()?;
+        wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
+            self.frame_bytes = SIZE_BYTES + size;
+            self.buffer.advance(SIZE_BYTES);
+            self.buffer.split_to(size).freeze()
+        })
+    }
+
+    /// Whether all bytes that have arrived belong to frames that were returned.
+    pub(super) fn is_quiet(&mut self) -> bool {
+        // TLS may hold decrypted bytes, which only a read shows.
+        self.buffer.is_empty()
+            && Presence::current().unread() == Unread::Nothing
+            && unconstrained(self.stream.read_buf(&mut self.buffer)).now_or_never().is_none()
+    }
+
+    /// Reads ahead and returns if the client disconnects. Cancel safe.
+    pub(super) async fn disconnected(&mut self) -> Closed {
+        if let Err(closed) = self.fill(READ_AHEAD_BYTES).await {
+            return closed;
+        }
+        // A disconnect cannot be seen behind unread requests, so only a time limit frees the connection.
+        let Err(elapsed) = timeout(IDLE_MAX, std::future::pending::<std::convert::Infallible>()).await;
+        elapsed.into()
+    }
+
+    /// Returns the number of bytes written. A response that holds `room` in a shared budget times out sooner.
+    pub(super) async fn write(&mut self, output: &Writer, room: Option<SemaphorePermit<'_>>) -> Result<usize, Closed> {
+        let patience = if room.is_some() { STALL_MAX } else { IDLE_MAX };
+        let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
+        let (mut rest, mut total) = (slices.as_mut_slice(), 0);
+        while !rest.is_empty() {
+            let written = timeout(patience, self.stream.write_vectored(rest)).await??;
+            if written == 0 {
+                return Err(Closed::ByClient);
+            }
+            IoSlice::advance_slices(&mut rest, written);
+            total += written;
+        }
+        timeout(patience, self.stream.flush()).await??;
+        Ok(total)
+    }
+
+    /// Sends TLS's goodbye. Without it, librdkafka reports a TLS error instead of a disconnect.
+    pub(super) async fn close(&mut self) {
+        let _best_effort = timeout(Duration::ZERO, self.stream.shutdown()).await;
+    }
+
+    /// A negative size reads as a huge one.
+    fn announced(&self) -> Option<usize> {
+        self.buffer.first_chunk().map(|size| u32::from_be_bytes(*size) as usize)
+    }
+
+    async fn fill(&mut self, len: usize) -> Result<(), Closed> {
+        while self.buffer.len() < len {
+            self.read().await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&mut self) -> Result<(), Closed> {
+        if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
+            self.buffer.reserve(self.read_bytes);
+        }
+        let count = self.stream.read_buf(&mut self.buffer).await?;
+        self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
+        if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
+    }
+
+    /// Growing the buffer copies it. So it grows before a large frame begins, and afterwards only if that does not fit.
+    fn room_needed(&self) -> usize {
+        match (SIZE_BYTES + self.announced().unwrap_or(0)).checked_sub(self.buffer.len()) {
+            Some(missing @ 1..) if self.buffer.len() > CHEAP_COPY_BYTES_MAX => missing,
+            _ => self.frame_bytes.max(self.read_bytes / 2),
+        }
+    }
+}
+
+/// The size limit of a frame. One that exceeds the whole shared budget would wait forever.
+pub(super) fn frame_bytes_max(budget_bytes: usize) -> usize {
+    budget_bytes.clamp(READ_AHEAD_BYTES - SIZE_BYTES, FRAME_BYTES_MAX)
+}
+
+const SIZE_BYTES: usize = 4;
+/// Kafka's default for `socket.request.max.bytes`.
+pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
+/// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
+const READ_AHEAD_BYTES: usize = 2 << 20;
+const READ_BYTES_MIN: usize = 4 << 10;
+const CHEAP_COPY_BYTES_MAX: usize = 16 << 10;
+/// Kafka's default for `connections.max.idle.ms`.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+/// The longest pause within a frame, and the time for a frame that occupies the shared budget.
+const STALL_MAX: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::duplex;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_response_gives_its_room_back() {
+        let (budget, (_client, server), mut output) = (Semaphore::new(1), duplex(1), Writer::default());
+        crate::wire::Wire::encode(&0_i32, &mut output);
+        let mut frames = Frames::new(server, &budget);
+        let written = timeout(2 * STALL_MAX, frames.write(&output, budget.try_acquire().ok())).await;
+        assert!(matches!(written, Ok(Err(Closed::TimedOut(_)))) && budget.available_permits() == 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_sent_frame_times_out_and_takes_only_the_memory_that_arrived() {
+        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64));
+        client.write_all(&(FRAME_BYTES_MAX as u32).to_be_bytes()).await.unwrap();
+        let mut frames = Frames::new(server, &budget);
+        assert!(matches!(timeout(2 * STALL_MAX, frames.next(FRAME_BYTES_MAX)).await, Ok(Err(Closed::TimedOut(_)))));
+        assert!(frames.buffer.capacity() <= READ_BYTES_MIN);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_frames_of_a_busy_producer_stay_where_they_arrive() {
+        const SIZE: usize = 900_000;
+        let (budget, (mut client, server)) = (Semaphore::new(0), duplex(2 * SIZE));
+        let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE]].concat();
+        let (mut frames, mut logged) = (Frames::new(server, &budget), Vec::new());
+        for round in 0..4 {
+            let (start, rest) = wire.split_at(SIZE / 4);
+            client.write_all(start).await.unwrap();
+            assert!(timeout(STALL_MAX / 2, frames.next(FRAME_BYTES_MAX)).await.is_err());
+            let first_address = frames.buffer[SIZE_BYTES..].as_ptr();
+            let (middle, end) = rest.split_at(SIZE / 2);
+            client.write_all(middle).await.unwrap();
+            assert!(timeout(STALL_MAX / 2, frames.next(FRAME_BYTES_MAX)).await.is_err());
+            client.write_all(end).await.unwrap();
+            logged.push(frames.next(FRAME_BYTES_MAX).await.unwrap());
+            assert!(round == 0 || logged[round].as_ptr() == first_address, "frame {round} was copied");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_frame_waits_for_the_budget_and_gives_it_back() {
+        const SIZE: usize = 3 * READ_AHEAD_BYTES;
+        let (budget, (mut client, server)) = (Semaphore::new(SIZE - 1), duplex(64 << 10));
+        let wire = [&(SIZE as u32).to_be_bytes()[..], &vec![0; SIZE], b"\0\0\0\x01x"].concat();
+        tokio::spawn(async move { client.write_all(&wire).await });
+        let mut frames = Frames::new(server, &budget);
+        assert!(timeout(STALL_MAX, frames.next(FRAME_BYTES_MAX)).await.is_err());
+        budget.add_permits(1);
+        assert_eq!(frames.next(FRAME_BYTES_MAX).await.unwrap().len(), SIZE);
+        assert_eq!((frames.next(FRAME_BYTES_MAX).await.unwrap(), budget.available_permits()), ("x".into(), SIZE));
+    }
+}

@@ -1,0 +1,409 @@
+//! Consumer groups and committed offsets. The rules are in [`crate::group`].
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use triune_member::api::{Call, Refusal};
+
+use super::errors::{Kind, code_of};
+use super::rights::{Need, Rights};
+use super::topic_ids::unnamed;
+use super::topics::distinct;
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::group::{Answer, Heartbeat, Join, Op, Query};
+use crate::store::{self as mq, MqStore};
+use crate::wire::{
+    Added, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
+    ConsumerGroupHeartbeatResponse, DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse,
+    DescribeGroupsRequest, DescribeGroupsResponse, DescribedConsumerGroup, DescribedGroup, ErrorCode, HeartbeatRequest,
+    HeartbeatResponse, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListGroupsRequest,
+    ListGroupsResponse, MemberIdentity, OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponseTopic,
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse, OffsetFetchResponseGroup,
+    OffsetFetchResponsePartition, OffsetFetchResponseTopic, RequestHeader, SyncGroupRequest, SyncGroupResponse,
+    TopicPartitions,
+};
+
+impl KafkaApi {
+    pub(super) async fn join_group(
+        &self,
+        rights: &Rights,
+        request: JoinGroupRequest,
+        header: &RequestHeader,
+        address: IpAddr,
+    ) -> JoinGroupResponse {
+        let member_id = request.member_id.clone();
+        log_reason("a consumer asks to join its group", &request.group_id, request.reason.as_deref());
+        let join = Join {
+            request,
+            client_id: String::from_utf8_lossy(&header.client_id).into(),
+            client_host: format!("/{address}"),
+            two_steps: header.version >= 4,
+            initial_delay_ms: Added(Some(self.settings.initial_rebalance_delay_ms.into())),
+            can_skip_assignment: Added(Some(header.version >= 9)),
+        };
+        match self.change_group(rights, Op::Join(join)).await {
+            Answer::Joined(response) => response,
+            other => JoinGroupResponse { error_code: self.code(&other), member_id, ..Default::default() },
+        }
+    }
+
+    pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
+        match self.change_group(rights, Op::Sync(request)).await {
+            Answer::Synced(response) => response,
+            other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
+        }
+    }
+
+    /// Success without a leader is safe: the next leader restarts the session, and commits are fenced by the log.
+    pub(super) async fn heartbeat(self: &Arc<Self>, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
+        let error_code = if let Err(code) = rights.group(Need::Read, &request.group_id) {
+            self.metrics.count(code)
+        } else if self.known_leader(self.group_of_name(&request.group_id)).is_some() {
+            // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
+            let (kafka, group) = (Arc::clone(self), self.group_of_name(&request.group_id));
+            let call = Call::ask::<MqStore>(&request.into());
+            match timeout(HEARTBEAT_WAIT_MAX, tokio::spawn(async move { kafka.call_in(group, call, HOLD_MAX).await }))
+                .await
+            {
+                Ok(Ok(answer)) => self.code(&group_answer(answer)),
+                _ => ErrorCode::NONE,
+            }
+        } else if self.is_cut_off() {
+            self.metrics.count(UNAVAILABLE)
+        } else {
+            ErrorCode::NONE
+        };
+        HeartbeatResponse { throttle_time_ms: 0, error_code }
+    }
+
+    pub(super) async fn consumer_heartbeat(
+        &self,
+        rights: &Rights,
+        request: ConsumerGroupHeartbeatRequest,
+        header: &RequestHeader,
+        address: IpAddr,
+    ) -> ConsumerGroupHeartbeatResponse {
+        let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
+        let error_code = match self.subscription(rights, &request).await {
+            Ok(matches) => {
+                let heartbeat = Heartbeat { request, client_id, client_host, matches: Added(Some(matches)) };
+                match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
+                    Answer::Heartbeat(response) => return response,
+                    other => self.code(&other),
+                }
+            }
+            Err(code) => self.metrics.count(code),
+        };
+        let message = match error_code {
+            ErrorCode::GROUP_ID_NOT_FOUND => {
+                "the group is a share group, or has members that cannot be mixed with group.protocol=consumer".into()
+            }
+            code => code.to_string(),
+        };
+        ConsumerGroupHeartbeatResponse { error_code, error_message: Some(message), ..Default::default() }
+    }
+
+    pub(super) async fn describe_consumers(
+        &self,
+        rights: &Rights,
+        request: ConsumerGroupDescribeRequest,
+    ) -> ConsumerGroupDescribeResponse {
+        let answers = self.for_each_group(request.group_ids, |id| {
+            rights.group(Need::Describe, &id)?;
+            Ok(Call::read::<MqStore>(mq::Query::Group(Query::DescribeConsumers(id).into()), true))
+        });
+        let groups = answers.await.into_iter().map(|(group_id, answer)| {
+            let error_code = match answer {
+                Answer::Consumers(mut group) => {
+                    if request.include_authorized_operations {
+                        group.authorized_operations = rights.group_operations(&group_id);
+                    }
+                    let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
+                    let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
+                    let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
+                    let allowed = named.chain(assigned).try_for_each(|name| rights.topic(Need::Describe, name));
+                    let Err(code) = allowed else {
+                        return group;
+                    };
+                    self.metrics.count(code)
+                }
+                other => self.code(&other),
+            };
+            DescribedConsumerGroup { group_id, error_code, ..Default::default() }
+        });
+        ConsumerGroupDescribeResponse { throttle_time_ms: 0, groups: groups.collect() }
+    }
+
+    pub(super) async fn leave_group(
+        &self,
+        rights: &Rights,
+        mut request: LeaveGroupRequest,
+        version: i16,
+    ) -> LeaveGroupResponse {
+        let is_single = version < 3;
+        if is_single {
+            request.members = vec![MemberIdentity { member_id: request.member_id.clone(), ..Default::default() }];
+        }
+        let reason = request.members.first().and_then(|member| member.reason.as_deref());
+        log_reason("a consumer asks to leave its group", &request.group_id, reason);
+        match self.change_group(rights, Op::Leave(request)).await {
+            Answer::Left(members) => {
+                let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
+                LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
+            }
+            other => LeaveGroupResponse { error_code: self.code(&other), ..Default::default() },
+        }
+    }
+
+    pub(super) async fn offset_commit(
+        &self,
+        rights: &Rights,
+        mut request: OffsetCommitRequest,
+    ) -> OffsetCommitResponse {
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+        let denied = self.take_denied(rights, &mut request);
+        let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
+            Answer::Committed(topics) => topics,
+            other => request.results(|_, _| self.code(&other)),
+        };
+        topics.extend(denied);
+        ids.restore_committed(&mut topics);
+        OffsetCommitResponse { throttle_time_ms: 0, topics }
+    }
+
+    /// Removes the topics whose offsets the user must not commit, and returns their results.
+    pub(super) fn take_denied(
+        &self,
+        rights: &Rights,
+        request: &mut OffsetCommitRequest,
+    ) -> Vec<OffsetCommitResponseTopic> {
+        let group = rights.group(Need::Read, &request.group_id);
+        let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
+        let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
+        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
+    }
+
+    /// From version 8 on, a request covers several groups. Each is answered once.
+    pub(super) async fn offset_fetch(
+        &self,
+        rights: &Rights,
+        request: OffsetFetchRequest,
+        version: i16,
+    ) -> OffsetFetchResponse {
+        if version < 8 {
+            return self.offsets_of(rights, request).await;
+        }
+        let (mut groups, mut seen) = (Vec::<OffsetFetchResponseGroup>::new(), BTreeSet::new());
+        for mut asked in request.groups {
+            let group_id = asked.group_id.clone();
+            if !seen.insert(group_id.clone()) {
+                continue;
+            }
+            let one = OffsetFetchRequest {
+                group_id: group_id.clone(),
+                topics: asked.topics.take(),
+                groups: vec![asked],
+                require_stable: request.require_stable,
+            };
+            let OffsetFetchResponse { topics, error_code, .. } = match groups.last() {
+                Some(last) if last.error_code == UNAVAILABLE => {
+                    OffsetFetchResponse { error_code: UNAVAILABLE, ..Default::default() }
+                }
+                _ if version >= 10 => self.offsets_by_id(rights, one).await,
+                _ => self.offsets_of(rights, one).await,
+            };
+            groups.push(OffsetFetchResponseGroup { group_id, topics, error_code });
+        }
+        OffsetFetchResponse { groups, ..Default::default() }
+    }
+
+    async fn offsets_by_id(&self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
+        let (ids, wants_all) = (self.name_topics(wanted).await, request.topics.is_none());
+        let mut response = self.offsets_of(rights, request).await;
+        for topic in &mut response.topics {
+            topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
+        }
+        if wants_all {
+            let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
+            for (found, topic) in self.find_topics(rights, &names, false).await.into_iter().zip(&mut response.topics) {
+                topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
+            }
+            response.topics.retain(|topic| topic.topic_id != 0);
+        }
+        response
+    }
+
+    async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
+        let answer = match rights.group(Need::Describe, &request.group_id) {
+            Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
+            Err(code) => Answer::Code(code),
+        };
+        let (mut topics, error_code) = match answer {
+            Answer::Offsets(topics) => (topics, ErrorCode::NONE),
+            other => (Vec::new(), self.code(&other)),
+        };
+        topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
+        for topic in request.topics.into_iter().flatten() {
+            // Version 1 has only the codes of the partitions.
+            let Err(error_code) = error_code.into_result().and(rights.topic(Need::Describe, &topic.name)) else {
+                continue;
+            };
+            let failed = |partition_index| OffsetFetchResponsePartition {
+                partition_index,
+                committed_offset: -1,
+                error_code,
+                ..Default::default()
+            };
+            let partitions = topic.partition_indexes.into_iter().map(failed).collect();
+            topics.push(OffsetFetchResponseTopic { topic_id: 0, name: topic.name, partitions });
+        }
+        OffsetFetchResponse { topics, error_code, ..Default::default() }
+    }
+
+    pub(super) async fn offset_delete(
+        &self,
+        rights: &Rights,
+        mut request: OffsetDeleteRequest,
+    ) -> OffsetDeleteResponse {
+        let denied: Vec<_> =
+            request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
+        let answer = match rights.group(Need::Write, &request.group_id) {
+            Ok(()) => group_answer(self.write(Op::DeleteOffsets(request).into()).await),
+            Err(code) => Answer::Code(code),
+        };
+        let Answer::Committed(mut topics) = answer else {
+            return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
+        };
+        topics.extend(TopicPartitions::results(&denied, |_, _| {
+            self.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        }));
+        OffsetDeleteResponse { topics, ..Default::default() }
+    }
+
+    pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
+        let mut groups = match group_answer(self.read_all(|_| mq::Query::Group(Query::List.into())).await) {
+            Answer::Listed(groups) => groups,
+            other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
+        };
+        match self.list_shares().await {
+            Ok(shares) => groups.extend(shares),
+            Err(code) => return ListGroupsResponse { error_code: self.metrics.count(code), ..Default::default() },
+        }
+        if !self.answers_lists().await {
+            groups.clear();
+        }
+        groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());
+        let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
+        groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
+        let types: BTreeSet<_> = request.types_filter.iter().map(|name| name.to_lowercase()).collect();
+        groups.retain(|group| types.is_empty() || types.contains(&group.group_type));
+        ListGroupsResponse { groups, ..Default::default() }
+    }
+
+    pub(super) async fn describe_groups(
+        &self,
+        rights: &Rights,
+        request: DescribeGroupsRequest,
+        version: i16,
+    ) -> DescribeGroupsResponse {
+        let answers = self.for_each_group(request.groups, |id| {
+            rights.group(Need::Describe, &id)?;
+            Ok(Call::read::<MqStore>(mq::Query::Group(Query::Describe(id).into()), true))
+        });
+        let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
+            Answer::Described(group) if version >= 6 && group.group_state == "Dead" => {
+                let error_message = Some(format!("Group {group_id} not found."));
+                DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
+            }
+            Answer::Described(group) if request.include_authorized_operations => {
+                DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
+            }
+            Answer::Described(group) => group,
+            other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
+        });
+        DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
+    }
+
+    pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+        let answers = self.for_each_group(request.groups_names, |id| {
+            rights.group(Need::Write, &id)?;
+            Ok(Call::write(mq::Op::from(Op::Delete(id))))
+        });
+        let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.code(&answer) };
+        DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
+    }
+
+    /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
+    async fn change_group(&self, rights: &Rights, op: Op) -> Answer {
+        if let Err(code) = rights.group(Need::Read, op.group_id()) {
+            return Answer::Code(code);
+        }
+        let group = self.group_of_name(op.group_id());
+        let wait = match group_answer(self.write(op.into()).await) {
+            Answer::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
+            answer => return answer,
+        };
+        let mut outcome = std::pin::pin!(self.read_local(wait));
+        while !self.is_cut_off() || self.known_leader(group).is_some() {
+            if let Ok(answer) = timeout(HOLD_MAX, &mut outcome).await {
+                return group_answer(answer);
+            }
+        }
+        Answer::Code(UNAVAILABLE)
+    }
+
+    async fn read_group(&self, query: Query) -> Answer {
+        group_answer(self.read(mq::Query::Group(query.into())).await)
+    }
+
+    /// Makes one call per group, until one finds no leader.
+    async fn for_each_group(
+        &self,
+        ids: Vec<String>,
+        call: impl Fn(String) -> Result<Call, ErrorCode>,
+    ) -> Vec<(String, Answer)> {
+        let mut answers = Vec::new();
+        for id in distinct(ids) {
+            let answer = match answers.last() {
+                Some((_, Answer::Code(UNAVAILABLE))) => Answer::Code(UNAVAILABLE),
+                _ => match call(id.clone()) {
+                    Ok(call) => group_answer(self.call(call, HOLD_MAX).await),
+                    Err(code) => Answer::Code(code),
+                },
+            };
+            answers.push((id, answer));
+        }
+        answers
+    }
+
+    fn code(&self, answer: &Answer) -> ErrorCode {
+        match answer {
+            Answer::Code(code) => self.metrics.count(*code),
+            other => unexpected(other),
+        }
+    }
+}
+
+/// Clients explain their rebalances for the broker's log (KIP-800).
+fn log_reason(what: &str, group: &str, reason: Option<&str>) {
+    if let Some(reason) = reason.filter(|reason| !reason.is_empty()) {
+        tracing::debug!(group, reason, "{what}");
+    }
+}
+
+pub(super) fn group_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+    match answer {
+        Ok(mq::Answer::Group(answer)) => *answer,
+        Ok(other) => unexpected(&other),
+        Err(refusal) => Answer::Code(code_of(&refusal, Kind::Group)),
+    }
+}
+
+/// Some consumers stop reading while a heartbeat is held. It must exceed two round trips between members, or a
+/// consumer never learns of a rebalance.
+const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(1);
+const UNAVAILABLE: ErrorCode = ErrorCode::NOT_COORDINATOR;

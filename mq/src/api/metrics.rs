@@ -1,0 +1,73 @@
+//! What the Kafka port counts.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use tokio::time::Instant;
+use triune_listener::metrics::Page;
+
+use crate::wire::{ApiKey, ErrorCode};
+
+/// The figures of one member's Kafka port.
+#[derive(Debug, Default)]
+pub struct KafkaMetrics {
+    pub(crate) connections: Gauge,
+    pub(crate) bad_requests: Counter,
+    pub(crate) received_bytes: Counter,
+    pub(crate) sent_bytes: Counter,
+    pub(crate) throttled_requests: Counter,
+    pub(crate) shortened_fetches: Counter,
+    pub(crate) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
+    pub(crate) errors: Mutex<BTreeMap<ErrorCode, Counter>>,
+}
+
+impl KafkaMetrics {
+    pub(super) fn served(&self, api: ApiKey, requests: usize, began: Instant) {
+        let (elapsed, mut seconds) = (began.elapsed().as_secs_f64(), self.seconds.lock());
+        let histogram = seconds.entry(api).or_insert_with(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 17)));
+        (0..requests).for_each(|_| histogram.observe(elapsed));
+    }
+
+    /// Counts the code if it is an error, and returns it.
+    pub(super) fn count(&self, code: ErrorCode) -> ErrorCode {
+        if code != ErrorCode::NONE {
+            self.errors.lock().entry(code).or_default().inc();
+        }
+        code
+    }
+}
+
+impl KafkaMetrics {
+    /// Adds these figures to a scrape.
+    pub fn export(&self, page: &mut Page) {
+        let Self {
+            connections,
+            bad_requests,
+            received_bytes,
+            sent_bytes,
+            shortened_fetches,
+            throttled_requests,
+            seconds,
+            errors,
+        } = self;
+        page.gauge("triune_kafka_connections", "Open connections", connections.get());
+        page.counter("triune_kafka_bad_requests", "Connections closed for an undecodable request", bad_requests.get());
+        page.counter("triune_kafka_received_bytes", "Bytes of requests", received_bytes.get());
+        page.counter("triune_kafka_sent_bytes", "Bytes of responses", sent_bytes.get());
+        page.counter("triune_kafka_shortened_fetches", "Responses limited for lack of memory", shortened_fetches.get());
+        page.counter(
+            "triune_kafka_throttled_requests",
+            "Requests that exceeded a client quota",
+            throttled_requests.get(),
+        );
+        let seconds =
+            seconds.lock().clone().into_iter().map(|(api, histogram)| ([("api", format!("{api:?}"))], histogram));
+        page.family("triune_kafka_request_duration_seconds", "Time to answer a request, including long polls", seconds);
+        let errors =
+            errors.lock().clone().into_iter().map(|(code, counter)| ([("error", format!("{code:?}"))], counter));
+        page.family("triune_kafka_errors", "Error codes in responses", errors);
+    }
+}

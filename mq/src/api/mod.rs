@@ -1,0 +1,272 @@
+//! The Kafka port: turns requests into calls of the member, and its answers into responses.
+//!
+//! Every member serves every partition and group. Metadata names the leader only because that saves a hop. So a client
+//! can stay wherever it is, and an election looks like this:
+//!
+//! | request                   | while there is no leader      | after 10 s without one             |
+//! |---------------------------|-------------------------------|------------------------------------|
+//! | Metadata, FindCoordinator | names this member             | names the members in turn          |
+//! | Fetch                     | served from the local replica | an error instead of "nothing new"  |
+//! | Heartbeat                 | answered with success         | an error                           |
+//! | all others                | held                          | an error                           |
+//!
+//! The last column moves clients away from a member that is cut off from the others.
+
+mod branches;
+mod brokers;
+mod configs;
+mod connection;
+mod describe;
+mod errors;
+mod fence;
+mod fetch;
+mod frames;
+mod groups;
+mod metrics;
+mod order;
+mod partitions;
+mod patterns;
+mod produce;
+mod quotas;
+mod rights;
+mod routing;
+pub mod sasl;
+mod session;
+mod share;
+mod throttle;
+mod topic_ids;
+mod topics;
+mod transactions;
+mod users;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+use triune_listener::login::Logins;
+use triune_listener::{Client, HostPort, Listeners, Protocol};
+use triune_member::api::{Call, Refusal};
+use triune_member::host::Host;
+use triune_member::limits::Limit;
+use triune_member::{Bridge, Handle, Topology};
+use triune_transport::GroupId;
+
+use self::connection::Connection;
+use self::fence::Progress;
+pub use self::metrics::KafkaMetrics;
+use self::throttle::Throttle;
+use crate::store::{Answer, MqStore, Op, Query, limits};
+use crate::{Shard, tasks};
+
+/// Adds the queue with default settings to `host`, and serves it on `addr`. Clients are sent to the same address.
+///
+/// For other settings, use [`tasks::add_store`] and [`listen`].
+///
+/// # Errors
+/// If the port cannot be bound, or is not [one that clients can use](HostPort::advertising).
+pub async fn serve(host: &mut Host, listeners: &Listeners, addr: SocketAddr) -> anyhow::Result<Handle<MqStore>> {
+    listen(host, listeners, addr, Settings::new(HostPort::advertising(addr)?), Arc::default()).await?;
+    Ok(tasks::add_store(host, tasks::Settings::default()).0)
+}
+
+/// Serves Kafka's protocol on `addr` until the member ends. The member must have the queue.
+///
+/// # Errors
+/// If the port cannot be bound.
+pub async fn listen(
+    host: &mut Host,
+    listeners: &Listeners,
+    addr: SocketAddr,
+    settings: Settings,
+    metrics: Arc<KafkaMetrics>,
+) -> anyhow::Result<()> {
+    const PROTOCOL: Protocol = Protocol::binary("kafka");
+    let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
+    host.client_addrs.kafka = settings.advertise.to_string();
+    let (kafka, closing) = (Arc::new(KafkaApi::new(listeners.logins().clone(), settings, metrics)), host.closing());
+    host.client_addrs.kafka_rack.clone_from(&kafka.settings.rack);
+    host.serve(async move {
+        let (server, stop) = (Arc::clone(&kafka), closing.clone());
+        tokio::select! {
+            () = acceptor.serve(closing, move |stream, client| server.serve(stream, client, stop)) => {}
+            () = kafka.watch() => {}
+        }
+    });
+    Ok(())
+}
+
+/// The settings of one member's Kafka port.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The address that metadata gives for this member.
+    pub advertise: HostPort,
+    /// Consumers in the same rack read from this member (KIP-392). Default: none.
+    pub rack: Option<String>,
+    /// Whether a client's request for metadata may create a topic. Default true, as in Kafka.
+    pub auto_create_topics: bool,
+    /// How long an empty consumer group waits for further members. Default 0.
+    pub initial_rebalance_delay_ms: u16,
+    /// The settings that the queue was added with. Clients can ask for them.
+    pub queue: tasks::Settings,
+}
+
+impl Settings {
+    /// Returns the defaults for a member with this address.
+    pub fn new(advertise: HostPort) -> Self {
+        let queue = tasks::Settings::default();
+        Self { advertise, rack: None, auto_create_topics: true, initial_rebalance_delay_ms: 0, queue }
+    }
+}
+
+/// What all Kafka connections of one member share.
+#[derive(Debug)]
+pub(crate) struct KafkaApi {
+    bridge: Arc<Bridge>,
+    logins: Logins,
+    progress: Arc<Progress>,
+    settings: Settings,
+    metrics: Arc<KafkaMetrics>,
+    /// The memory that all connections share for large requests, large fetches and their responses. A permit is a byte.
+    large_frames: Semaphore,
+    fetch_requests: Semaphore,
+    fetch_responses: Semaphore,
+    throttle: Throttle,
+    share_sessions: share::Sessions,
+    shard: OnceLock<Shard>,
+    /// Some group has been without a known leader for [`HOLD_MAX`].
+    cut_off: AtomicBool,
+    /// The ids of removed brokers, and when this API learned of each.
+    removed: Mutex<BTreeMap<i32, Instant>>,
+    opened: Instant,
+}
+
+impl KafkaApi {
+    fn new(logins: Logins, settings: Settings, metrics: Arc<KafkaMetrics>) -> Self {
+        let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(Progress::default()));
+        bridge.observe(progress.clone());
+        let budget = |limit| Semaphore::new(permits(&bridge, limit));
+        Self {
+            logins,
+            progress,
+            settings,
+            metrics,
+            large_frames: budget(limits::LARGE_REQUEST_BYTES),
+            fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
+            fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
+            throttle: Throttle::new(bridge.gauges().max(limits::QUOTA_CLIENTS)),
+            share_sessions: share::Sessions::new(bridge.gauges().max(limits::SHARE_SESSION_BYTES)),
+            shard: OnceLock::new(),
+            cut_off: AtomicBool::new(false),
+            removed: Mutex::default(),
+            opened: Instant::now(),
+            bridge,
+        }
+    }
+
+    /// Serves one connection until it ends. After `stop` it finishes the current request, unless that is a long wait.
+    pub(crate) async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        self.metrics.connections.inc();
+        let reason = fence::scope(&self, Connection::new(&self, stream, &client, stop).run()).await;
+        self.metrics.connections.dec();
+        if reason.is_bad_request() {
+            self.metrics.bad_requests.inc();
+        }
+        tracing::debug!(%reason, "Kafka connection closed");
+    }
+
+    /// Follows the leaders and the quotas. Run it as long as connections are served.
+    pub(crate) async fn watch(self: &Arc<Self>) {
+        self.report_limits();
+        tokio::select! {
+            () = self.watch_leader() => {}
+            () = self.watch_quotas() => {}
+        }
+    }
+
+    fn report_limits(self: &Arc<Self>) {
+        let measure = |limit, used: fn(&Self, usize) -> usize| {
+            let (kafka, max) = (Arc::downgrade(self), permits(&self.bridge, limit));
+            self.bridge.gauges().measure(limit, move || kafka.upgrade().map_or(0, |kafka| used(&kafka, max) as u64));
+        };
+        measure(limits::LARGE_REQUEST_BYTES, |kafka, max| max - kafka.large_frames.available_permits());
+        measure(limits::FETCH_REQUEST_BYTES, |kafka, max| max - kafka.fetch_requests.available_permits());
+        measure(limits::FETCH_RESPONSE_BYTES, |kafka, max| max - kafka.fetch_responses.available_permits());
+        measure(limits::SHARE_SESSION_BYTES, |kafka, _| kafka.share_sessions.bytes());
+        measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.throttle.bucket_count());
+    }
+
+    /// Tracks whether this member is cut off.
+    async fn watch_leader(&self) {
+        let mut topology = self.bridge.topology();
+        self.learn_shards().await;
+        let is_led = |topology: &Topology| self.groups().all(|group| topology.leader_of(group).is_some());
+        let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
+        let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
+        while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
+            // An election is worth waiting for, but a full disk is not.
+            let _expired = timeout(HOLD_MAX, topology.wait_for(|now| serves(now) || is_stuck(now))).await.map(drop);
+            self.cut_off.store(!serves(&topology.borrow()), Ordering::Relaxed);
+            let _closed = topology.wait_for(serves).await.map(drop);
+            self.cut_off.store(false, Ordering::Relaxed);
+        }
+    }
+
+    fn is_cut_off(&self) -> bool {
+        self.cut_off.load(Ordering::Relaxed)
+    }
+
+    async fn write(&self, op: Op) -> Result<Answer, Refusal> {
+        self.call(Call::write(op), HOLD_MAX).await
+    }
+
+    /// Sees every write that was acknowledged before.
+    async fn read(&self, query: Query) -> Result<Answer, Refusal> {
+        self.call(Call::read::<MqStore>(query, true), HOLD_MAX).await
+    }
+
+    /// Needs no leader and may see old state. It waits as long as the query asks for.
+    async fn read_local(&self, query: Query) -> Result<Answer, Refusal> {
+        self.call(Call::read::<MqStore>(query, false), HOLD_MAX).await
+    }
+
+    /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
+    async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+        let deadline = Instant::now() + hold;
+        let is_local = matches!(call, Call::Read { linearizable: false, .. });
+        let call = fence::add(self, group, call);
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
+                Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
+                Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+                Err(error) => {
+                    fence::after_failure(&error.refusal);
+                    return Err(error.refusal);
+                }
+            }
+        }
+    }
+}
+
+fn permits(bridge: &Bridge, limit: Limit) -> usize {
+    bridge.gauges().max(limit).min(Semaphore::MAX_PERMITS)
+}
+
+/// Each kind of call has one kind of answer, so any other is a bug in the store.
+#[track_caller]
+fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
+    unreachable!("the answer does not match the call: {answer:?}")
+}
+
+/// Longer than an election, and shorter than the request timeout of common clients.
+const HOLD_MAX: Duration = Duration::from_secs(10);
+const BUSY_PAUSE: Duration = Duration::from_millis(10);

@@ -1,0 +1,49 @@
+//! FetchOrder: the total order of the partitions in one group.
+
+use tokio::sync::Semaphore;
+use triune_member::api::Call;
+
+use super::errors::{Kind, Rejection};
+use super::rights::{Need, Rights};
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::store::{Answer, MqStore, Query};
+use crate::tasks::reads::blocking;
+use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
+use crate::{OrderQuery, Run};
+
+impl KafkaApi {
+    pub(super) async fn fetch_order(&self, rights: &Rights, request: FetchOrderRequest) -> FetchOrderResponse {
+        let result = self.next_runs(rights, request.partitions).await;
+        let runs = result.iter().flatten();
+        let runs = runs.map(|run| FetchOrderRun { index: run.query as i32, end_offset: run.offsets.end }).collect();
+        let (error_code, error_message) = self.outcome(result);
+        FetchOrderResponse { error_code, error_message, runs }
+    }
+
+    async fn next_runs(&self, rights: &Rights, wanted: Vec<FetchOrderPartition>) -> Result<Vec<Run>, Rejection> {
+        if wanted.len() > PARTITIONS_MAX {
+            let message = format!("a total order can be read from at most {PARTITIONS_MAX} partitions");
+            return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
+        }
+        wanted.iter().try_for_each(|partition| rights.topic(Need::Read, &partition.topic))?;
+        let queries =
+            wanted.into_iter().map(|it| OrderQuery { topic: it.topic, partition: it.partition, offset: it.offset });
+        let mut parts = self.split(queries.collect(), |query| (&query.topic, query.partition)).await;
+        let Some(part) = parts.pop() else { return Ok(Vec::new()) };
+        if !parts.is_empty() {
+            return Err(Rejection::new(ErrorCode::INVALID_REQUEST, SEVERAL_GROUPS));
+        }
+        // A replica that lags would take the consumer's offsets for out of range.
+        let answer = self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), HOLD_MAX).await;
+        let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
+            Answer::Order(plan) => plan?,
+            other => unexpected(&other),
+        };
+        Ok(blocking(&READERS, || plan.finish()).await?)
+    }
+}
+
+static READERS: Semaphore = Semaphore::const_new(2);
+const PARTITIONS_MAX: usize = crate::TOPIC_PARTITIONS_MAX as usize;
+const SEVERAL_GROUPS: &str = "these partitions are in different groups, so they have no common order; create the \
+    topics with the same triune.group";

@@ -1,0 +1,138 @@
+//! CreatePartitions, DeleteRecords and OffsetForLeaderEpoch.
+
+use std::collections::BTreeSet;
+
+use triune_member::api::Call;
+use triune_transport::GroupId;
+
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::rights::{Need, Rights};
+use super::topics::topics_of;
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::store::{Answer, Op, Query};
+use crate::wire::{
+    CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
+    DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult, EpochEndOffset, ErrorCode,
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, OffsetForLeaderEpochRequest,
+    OffsetForLeaderEpochResponse, OffsetForLeaderTopicResult,
+};
+use crate::{DeleteRecords, TopicChange, TopicDescription};
+
+impl KafkaApi {
+    /// Every member holds every partition, so assignments are ignored.
+    pub(super) async fn create_partitions(
+        &self,
+        rights: &Rights,
+        request: CreatePartitionsRequest,
+    ) -> CreatePartitionsResponse {
+        let changes = request.topics.iter().map(|topic| {
+            rights.topic(Need::Manage, &topic.name)?;
+            Ok(TopicChange { name: lookup_name(&topic.name).into(), partitions: Some(topic.count), edits: Vec::new() })
+        });
+        let results = self.alter_topics(changes.collect(), request.validate_only).await;
+        let results = request.topics.into_iter().zip(results).map(|(topic, result)| {
+            let (error_code, error_message) = self.outcome(result);
+            CreatePartitionsTopicResult { name: topic.name, error_code, error_message }
+        });
+        CreatePartitionsResponse { throttle_time_ms: 0, results: results.collect() }
+    }
+
+    pub(super) async fn delete_records(&self, rights: &Rights, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+        let (mut allowed, mut checks) = (Vec::new(), Vec::new());
+        for topic in &request.topics {
+            let (name, right) = (lookup_name(&topic.name), rights.topic(Need::Manage, &topic.name));
+            for wanted in &topic.partitions {
+                let (partition, below) = (wanted.partition_index, Some(wanted.offset).filter(|offset| *offset != END));
+                let check = right.map(|()| allowed.push(DeleteRecords { topic: name.into(), partition, below }));
+                checks.push(check.map_err(Rejection::from));
+            }
+        }
+        let log = |group, deletions| self.log_deletions(group, deletions);
+        let results = if allowed.is_empty() {
+            Vec::new()
+        } else {
+            self.scatter(allowed, |it| (&it.topic, it.partition), log).await
+        };
+        let mut results = merge(checks, results);
+        let topics = request.topics.into_iter().map(|topic| {
+            let partitions =
+                topic.partitions.iter().zip(&mut results).map(|(wanted, result)| DeleteRecordsPartitionResult {
+                    partition_index: wanted.partition_index,
+                    low_watermark: *result.as_ref().unwrap_or(&-1),
+                    error_code: self.outcome(result).0,
+                });
+            DeleteRecordsTopicResult { partitions: partitions.collect(), name: topic.name }
+        });
+        DeleteRecordsResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    /// All records have epoch 0, which ends at the high watermark. As in Kafka, an unknown epoch has no end.
+    pub(super) async fn epoch_ends(
+        &self,
+        rights: &Rights,
+        request: OffsetForLeaderEpochRequest,
+    ) -> OffsetForLeaderEpochResponse {
+        let topics = request.topics.iter().map(|topic| {
+            let end_of =
+                |partition_index| ListOffsetsPartition { partition_index, timestamp: END, ..Default::default() };
+            let partitions = topic.partitions.iter().map(|wanted| end_of(wanted.partition)).collect();
+            ListOffsetsTopic { name: topic.topic.clone(), partitions }
+        });
+        let ends =
+            self.list_offsets(rights, ListOffsetsRequest { topics: topics.collect(), ..Default::default() }).await;
+        let topics = request.topics.into_iter().zip(ends.topics).map(|(topic, ends)| {
+            let partitions = topic.partitions.iter().zip(ends.partitions).map(|(wanted, end)| {
+                let is_known = wanted.leader_epoch == 0 && end.error_code == ErrorCode::NONE;
+                let (leader_epoch, end_offset) = if is_known { (0, end.offset) } else { (-1, -1) };
+                EpochEndOffset { error_code: end.error_code, partition: wanted.partition, leader_epoch, end_offset }
+            });
+            OffsetForLeaderTopicResult { partitions: partitions.collect(), topic: topic.topic }
+        });
+        OffsetForLeaderEpochResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    /// Makes the changes that have passed the API's checks, unless two of them name the same topic.
+    pub(super) async fn alter_topics(
+        &self,
+        changes: Results<TopicChange>,
+        validate_only: bool,
+    ) -> Results<TopicDescription> {
+        let (mut seen, mut valid) = (BTreeSet::new(), Vec::new());
+        let names = changes.iter().flatten().map(|change| &change.name);
+        let repeated: BTreeSet<_> = names.filter(|name| !name.is_empty() && !seen.insert(*name)).cloned().collect();
+        let checks = changes.into_iter().map(|change| match change? {
+            change if repeated.contains(&change.name) => {
+                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
+            }
+            change => {
+                valid.push(change);
+                Ok(())
+            }
+        });
+        let (checks, count) = (checks.collect(), valid.len());
+        let answer = if validate_only || count == 0 {
+            self.read(Query::ValidateChanges(valid)).await
+        } else {
+            self.write(Op::AlterTopics(valid)).await
+        };
+        merge(checks, topics_of(answer, count, Kind::Admin)).collect()
+    }
+
+    /// Counts an error, and returns it as the two fields of a response.
+    pub(super) fn outcome<T>(&self, result: Result<T, Rejection>) -> (ErrorCode, Option<String>) {
+        result.err().map(|error| (self.metrics.count(error.code), Some(error.message))).unwrap_or_default()
+    }
+
+    async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {
+        let count = deletions.len();
+        match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), HOLD_MAX).await {
+            Ok(Answer::StartOffsets(offsets)) => each(offsets),
+            Ok(other) => unexpected(&other),
+            // Clients send this request to the partition's leader, and retry the same errors as for Produce.
+            Err(refusal) => all_refused(count, &refusal, Kind::Produce),
+        }
+    }
+}
+
+/// Stands for the high watermark.
+const END: i64 = -1;

@@ -1,0 +1,89 @@
+//! Matches clients' regular expressions, on threads that may block.
+//!
+//! A consumer sends its pattern once. Each heartbeat matches it again, so it follows new topics and changed rights.
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::KafkaApi;
+use super::groups::group_answer;
+use super::rights::{Need, Rights};
+use crate::group::{Answer, Matches, Query};
+use crate::tasks::reads::blocking;
+use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
+use crate::{Pattern, store as mq};
+
+impl KafkaApi {
+    /// Checks the rights for a heartbeat. Returns what its pattern matches, or nothing if the coordinator knows that.
+    pub(super) async fn subscription(
+        &self,
+        rights: &Rights,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<Matches, ErrorCode> {
+        rights.group(Need::Read, &request.group_id)?;
+        request.subscribed_topic_names.iter().flatten().try_for_each(|name| rights.topic(Need::Describe, name))?;
+        if let Some(pattern) = &request.subscribed_topic_regex {
+            return self.match_topics(rights, pattern).await;
+        }
+        let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
+        let Answer::Matches(known) = group_answer(self.read_local(mq::Query::Group(query.into())).await) else {
+            return Err(ErrorCode::NOT_COORDINATOR);
+        };
+        Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)
+    }
+
+    async fn match_topics(&self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
+        if pattern.is_empty() {
+            return Ok(Matches::default());
+        }
+        let all = self.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
+        let topics = select(pattern.into(), all, |topic| &topic.name).await?;
+        Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
+    }
+}
+
+/// Keeps the items whose names match.
+pub(super) async fn select<T: Send + 'static>(
+    pattern: String,
+    mut items: Vec<T>,
+    name: fn(&T) -> &str,
+) -> Result<Vec<T>, ErrorCode> {
+    let work = move || {
+        let (pattern, began) = (Pattern::new(&pattern)?, Instant::now());
+        let has_time = || began.elapsed() < MATCH_TIME_MAX;
+        items.retain(|item| has_time() && pattern.matches(name(item)));
+        if has_time() { Ok(items) } else { Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS) }
+    };
+    blocking(&MATCHERS, work).await
+}
+
+/// The limit includes the wait for a thread, so that the patterns of other clients cannot make a session expire.
+async fn if_changed(known: &Matches, matching: impl Future<Output = Result<Matches, ErrorCode>>) -> Matches {
+    match timeout(MATCH_TIME_MAX, matching).await {
+        Ok(Ok(found)) if found != *known => found,
+        _ => Matches::default(),
+    }
+}
+
+static MATCHERS: Semaphore = Semaphore::const_new(2);
+const MATCH_TIME_MAX: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_heartbeat_keeps_its_topics_while_all_matchers_are_busy() {
+        let _busy = MATCHERS.acquire_many(2).await;
+        let matching = async {
+            let topics = select("t".into(), vec!["t".to_owned()], String::as_str).await?;
+            Ok(Matches { pattern: "t".into(), topics })
+        };
+        assert_eq!(
+            timeout(2 * MATCH_TIME_MAX, if_changed(&Matches::default(), matching)).await,
+            Ok(Matches::default())
+        );
+    }
+}

@@ -1,0 +1,177 @@
+//! DescribeClientQuotas and AlterClientQuotas. `throttle` enforces the quotas.
+
+use std::collections::BTreeMap;
+
+use super::errors::{Rejection, Results};
+use super::rights::Rights;
+use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
+use super::{KafkaApi, unexpected};
+use crate::store::{Answer, Op, Query};
+use crate::wire::{
+    AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, DescribeClientQuotasRequest,
+    DescribeClientQuotasResponse, ErrorCode, QuotaAlteration, QuotaEntity, QuotaEntry, QuotaFilter, QuotaOp,
+    QuotaValue,
+};
+use crate::{Entity, QuotaChange, QuotaKey, Quotas};
+
+impl KafkaApi {
+    /// Follows the quotas of the local replica. It never returns.
+    pub(super) async fn watch_quotas(&self) {
+        loop {
+            if self.metrics.connections.get() > 0 {
+                self.refresh_quotas().await;
+            }
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn refresh_quotas(&self) {
+        if let Ok(Answer::Quotas(Some(quotas))) = self.read_local(Query::Quotas).await {
+            self.throttle.set_quotas(quotas);
+        }
+    }
+
+    /// Counts bytes against a quota, and returns the response's `throttle_time_ms`.
+    pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
+        let pause_ms = self.throttle.charge(bucket, bytes);
+        self.metrics.throttled_requests.inc_by((pause_ms > 0).into());
+        pause_ms
+    }
+
+    pub(super) async fn describe_quotas(
+        &self,
+        rights: &Rights,
+        request: DescribeClientQuotasRequest,
+    ) -> DescribeClientQuotasResponse {
+        let found = self.find_quotas(rights, &request).await;
+        let (error_code, error_message) = self.outcome(found.as_ref().map_err(Rejection::clone));
+        DescribeClientQuotasResponse { throttle_time_ms: 0, error_code, error_message, entries: found.ok() }
+    }
+
+    pub(super) async fn alter_quotas(
+        &self,
+        rights: &Rights,
+        request: AlterClientQuotasRequest,
+    ) -> AlterClientQuotasResponse {
+        let mut all = Vec::new();
+        let checks: Results<()> =
+            request.entries.iter().map(|entry| changes(rights, entry).map(|changes| all.extend(changes))).collect();
+        let stored = if request.validate_only || all.is_empty() { Ok(()) } else { self.store_quotas(all).await };
+        let entries = request.entries.into_iter().zip(checks).map(|(entry, check)| {
+            let (error_code, error_message) = self.outcome(check.and(stored.clone()));
+            AlteredQuota { error_code, error_message, entity: entry.entity }
+        });
+        AlterClientQuotasResponse { throttle_time_ms: 0, entries: entries.collect() }
+    }
+
+    async fn store_quotas(&self, changes: Vec<QuotaChange>) -> Result<(), Rejection> {
+        if changes.len() > CHANGES_MAX {
+            return Err(Rejection::new(
+                ErrorCode::POLICY_VIOLATION,
+                format!("one request changes at most {CHANGES_MAX} quotas"),
+            ));
+        }
+        self.throttle.set_quotas(quotas_of(self.write(Op::AlterQuotas(changes)).await?)?);
+        Ok(())
+    }
+
+    async fn find_quotas(
+        &self,
+        rights: &Rights,
+        request: &DescribeClientQuotasRequest,
+    ) -> Result<Vec<QuotaEntry>, Rejection> {
+        rights.cluster()?;
+        let filters = &request.components;
+        if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
+            return Err(invalid("a filter has at most two components, each with a known match type"));
+        }
+        let (quotas, mut by_entity) = (quotas_of(self.read(Query::Quotas).await?)?, BTreeMap::<_, Vec<_>>::new());
+        for (QuotaKey { entity, consumes }, rate) in quotas.iter() {
+            let key = if *consumes { CONSUMER_RATE } else { PRODUCER_RATE }.into();
+            by_entity.entry(entity).or_default().push(QuotaValue { key, value_bits: (*rate as f64).to_bits() });
+        }
+        let entries = by_entity.into_iter().map(|(entity, values)| QuotaEntry { entity: to_wire(entity), values });
+        let is_wanted = |QuotaEntry { entity, .. }: &QuotaEntry| {
+            filters.iter().all(|filter| entity.iter().any(|part| matches(filter, part)))
+                && (!request.strict || entity.len() == filters.len())
+        };
+        Ok(entries.filter(is_wanted).collect())
+    }
+}
+
+fn quotas_of(answer: Answer) -> Result<Quotas, Rejection> {
+    match answer {
+        Answer::Quotas(quotas) => quotas.ok_or_else(too_many),
+        other => unexpected(&other),
+    }
+}
+
+fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
+    rights.cluster()?;
+    let entity = from_wire(&entry.entity).ok_or_else(|| {
+        invalid("a quota applies to a user, a client-id or both, and their names have 1 to 255 bytes")
+    })?;
+    let change = |op: &QuotaOp| {
+        let rate = f64::from_bits(op.value_bits);
+        if ![PRODUCER_RATE, CONSUMER_RATE].contains(&&*op.key) {
+            Err(invalid("the supported quotas are producer_byte_rate and consumer_byte_rate"))
+        } else if op.remove || (rate >= 1.0 && rate.fract() == 0.0) {
+            let key = QuotaKey { entity: entity.clone(), consumes: op.key == CONSUMER_RATE };
+            Ok(QuotaChange { key, bytes_per_second: if op.remove { 0 } else { rate as u64 } })
+        } else {
+            Err(invalid("a quota must be a positive integer"))
+        }
+    };
+    entry.ops.iter().map(change).collect()
+}
+
+fn from_wire(parts: &[QuotaEntity]) -> Option<Entity> {
+    let mut entity = Entity::default();
+    for QuotaEntity { entity_type, entity_name } in parts {
+        let slot = match &**entity_type {
+            USER => &mut entity.user,
+            CLIENT_ID => &mut entity.client_id,
+            _ => return None,
+        };
+        let is_valid =
+            slot.is_none() && entity_name.as_ref().is_none_or(|name| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        *slot = Some(is_valid.then(|| entity_name.clone().unwrap_or_default())?);
+    }
+    (!parts.is_empty()).then_some(entity)
+}
+
+fn to_wire(entity: &Entity) -> Vec<QuotaEntity> {
+    let parts = [(USER, &entity.user), (CLIENT_ID, &entity.client_id)].into_iter().filter(|(_, name)| name.is_some());
+    parts
+        .map(|(kind, name)| QuotaEntity {
+            entity_type: kind.into(),
+            entity_name: name.clone().filter(|name| !name.is_empty()),
+        })
+        .collect()
+}
+
+/// A filter for the default has no name, like the default itself.
+fn matches(filter: &QuotaFilter, part: &QuotaEntity) -> bool {
+    filter.entity_type == part.entity_type && (filter.match_type == ANY || filter.name == part.entity_name)
+}
+
+fn invalid(message: &str) -> Rejection {
+    Rejection::new(ErrorCode::INVALID_REQUEST, message)
+}
+
+fn too_many() -> Rejection {
+    Rejection::new(
+        ErrorCode::POLICY_VIOLATION,
+        "there are too many quotas; remove some or raise --mq-client-quotas-max",
+    )
+}
+
+const USER: &str = "user";
+const CLIENT_ID: &str = "client-id";
+const PRODUCER_RATE: &str = "producer_byte_rate";
+const CONSUMER_RATE: &str = "consumer_byte_rate";
+// The first and the last match type of a filter.
+const EXACT: i8 = 0;
+const ANY: i8 = 2;
+/// Bounds the size of the log entry.
+const CHANGES_MAX: usize = 10_000;

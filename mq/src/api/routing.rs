@@ -1,0 +1,164 @@
+//! Finds the group for each call. This member has a replica of all of them, so no client is ever redirected.
+//!
+//! | about | group |
+//! |---|---|
+//! | a partition | as its topic's placement says |
+//! | a consumer group or a transactional id | by the hash of the name |
+//! | all consumer groups or transactions | every group |
+//! | anything else | group 0 |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+use triune_member::api::{Call, FIRST_GROUP, Refusal};
+use triune_member::store::Ops;
+use triune_transport::GroupId;
+
+use super::errors::Results;
+use super::{BUSY_PAUSE, HOLD_MAX, KafkaApi, unexpected};
+use crate::store::{Answer, MqStore, Op, Query};
+use crate::wire::TopicPartitions;
+use crate::{Shard, group, transaction};
+
+/// The items of a request that belong to one group.
+pub(super) struct Part<T> {
+    pub(super) group: GroupId,
+    /// Where each item stands in the request.
+    pub(super) places: Vec<usize>,
+    pub(super) items: Vec<T>,
+}
+
+/// Returns the topic and the partition that an item names.
+type PartitionOf<T> = fn(&T) -> (&str, i32);
+
+impl KafkaApi {
+    /// A new cluster spreads the queue just after it has formed. No request is served before that.
+    pub(super) async fn learn_shards(&self) {
+        while self.shard.get().is_none() {
+            match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Shard, false), HOLD_MAX).await {
+                Ok(Answer::Shard(Some(shard))) => _ = self.shard.set(shard),
+                _ => sleep(BUSY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Lists the groups that hold a part of the queue.
+    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        (0..self.shard().count).map(GroupId)
+    }
+
+    pub(super) fn is_spread(&self) -> bool {
+        self.shard().count > 1
+    }
+
+    pub(super) fn group_of_name(&self, name: &str) -> GroupId {
+        GroupId(self.shard().of_name(name))
+    }
+
+    /// Like `call_in`, for any call that is not about partitions.
+    pub(super) async fn call(&self, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+        self.call_in(name_of(&call).map_or(FIRST_GROUP, |name| self.group_of_name(name)), call, hold).await
+    }
+
+    /// Makes one linearizable read in each group, and combines the lists that they return.
+    pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<Answer, Refusal> {
+        let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), HOLD_MAX);
+        let mut answers = join_all(self.groups().map(read)).await.into_iter();
+        let first = answers.next().expect("group 0 exists")?;
+        answers.try_fold(first, |all, next| Ok(combine(all, next?)))
+    }
+
+    /// Runs `call` in all groups of the items at once, and returns the results in the order of the items.
+    pub(super) async fn scatter<T, R, F: Future<Output = Results<R>>>(
+        &self,
+        items: Vec<T>,
+        partition_of: PartitionOf<T>,
+        call: impl Fn(GroupId, Vec<T>) -> F,
+    ) -> Results<R> {
+        if !self.is_spread() {
+            return call(FIRST_GROUP, items).await;
+        }
+        let parts = self.split(items, partition_of).await.into_iter();
+        let (places, calls): (Vec<_>, Vec<_>) = parts.map(|part| (part.places, call(part.group, part.items))).unzip();
+        in_request_order(places.concat(), join_all(calls).await)
+    }
+
+    /// Returns the parts in the order of their first items. Topics that this member does not know go to group 0, which
+    /// can say whether they exist.
+    pub(super) async fn split<T>(&self, items: Vec<T>, partition_of: PartitionOf<T>) -> Vec<Part<T>> {
+        let mut names: Vec<_> = items.iter().map(|item| partition_of(item).0).collect();
+        names.dedup();
+        let query = Query::Topics(Some(names.into_iter().map(str::to_owned).collect()));
+        let placements: BTreeMap<_, _> = match self.read_local(query).await {
+            Ok(Answer::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
+            _ => BTreeMap::new(),
+        };
+        let mut parts = Vec::<Part<T>>::new();
+        for (place, item) in items.into_iter().enumerate() {
+            let (topic, partition) = partition_of(&item);
+            let group = GroupId(placements.get(topic).map_or(0, |placement| placement.shard_of(partition)));
+            match parts.iter_mut().find(|part| part.group == group) {
+                Some(part) => {
+                    part.places.push(place);
+                    part.items.push(item);
+                }
+                None => parts.push(Part { group, places: vec![place], items: vec![item] }),
+            }
+        }
+        parts
+    }
+
+    fn shard(&self) -> Shard {
+        self.shard.get().copied().unwrap_or_default()
+    }
+}
+
+/// Reverses [`KafkaApi::split`], given the places and the results of all parts.
+pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> Vec<R> {
+    let mut slots: Vec<_> = places.iter().map(|_| None).collect();
+    for (place, result) in places.into_iter().zip(results.into_iter().flatten()) {
+        *slots.get_mut(place).expect("each item has one place") = Some(result);
+    }
+    slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
+}
+
+/// Names each topic once for a run of its partitions.
+pub(super) fn by_topic<T>(items: &[T], partition_of: PartitionOf<T>) -> Vec<TopicPartitions> {
+    let topics = items.chunk_by(|a, b| partition_of(a).0 == partition_of(b).0).filter_map(|run| {
+        let partitions = run.iter().map(|item| partition_of(item).1).collect();
+        Some(TopicPartitions { name: partition_of(run.first()?).0.into(), partitions })
+    });
+    topics.collect()
+}
+
+fn name_of(call: &Call) -> Option<&str> {
+    match call {
+        Call::Write { ops: Ops::One(op), .. } => match op.get()? {
+            Op::Group(op) => Some(op.group_id()),
+            Op::Transaction(op) => Some(op.routing_name()),
+            _ => None,
+        },
+        Call::Read { query, .. } => match query.get::<MqStore>()? {
+            Query::Group(query) => query.group_id(),
+            Query::Transaction(transaction::Query::Check(id, _)) => Some(id),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn combine(mut all: Answer, next: Answer) -> Answer {
+    use transaction::Answer::{Described, Listed};
+    match (&mut all, next) {
+        (Answer::Transaction(Listed(all)), Answer::Transaction(Listed(next))) => all.extend(next),
+        (Answer::Transaction(Described(all)), Answer::Transaction(Described(next))) => all.extend(next),
+        (Answer::Group(all), Answer::Group(next)) => match (&mut **all, *next) {
+            (group::Answer::Listed(all), group::Answer::Listed(next)) => all.extend(next),
+            other => unexpected(&other),
+        },
+        other => unexpected(&other),
+    }
+    all
+}

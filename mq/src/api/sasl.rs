@@ -1,0 +1,108 @@
+//! The server's side of the SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802). Like Kafka, it has no channel binding.
+//!
+//! ```text
+//! client  n,,n=NAME,r=CLIENT_NONCE
+//! server  r=BOTH_NONCES,s=SALT,i=ITERATIONS
+//! client  c=biws,r=BOTH_NONCES,p=PROOF
+//! server  v=SIGNATURE
+//! ```
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use ring::{digest, hmac};
+use triune_listener::login::{ITERATIONS, Mechanism, SALT_BYTES};
+use triune_member::users::{Password, Scram};
+
+/// Returns the name and the password in a PLAIN token. A client cannot ask to act as another user.
+pub fn plain(token: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut parts = token.splitn(3, |byte| *byte == 0);
+    let (acts_as, name, password) = (parts.next()?, parts.next()?, parts.next()?);
+    (acts_as.is_empty() || acts_as == name).then_some((name, password))
+}
+
+/// The message that opens a SCRAM exchange.
+#[derive(Debug)]
+pub struct ClientFirst<'a> {
+    pub(super) name: String,
+    header: &'a str,
+    bare: &'a str,
+    nonce: &'a str,
+}
+
+/// A SCRAM exchange that waits for the client's proof.
+pub struct Exchange {
+    pub(super) mechanism: Mechanism,
+    verifier: Scram,
+    /// The first header in base64, which the client must repeat.
+    binding: String,
+    nonce: String,
+    /// The first two messages, as they are signed.
+    transcript: String,
+}
+
+impl<'a> ClientFirst<'a> {
+    /// Returns `None` if the token is malformed or requires a feature that the server lacks.
+    pub fn parse(token: &'a [u8]) -> Option<Self> {
+        let text = str::from_utf8(token).ok()?;
+        let (acts_as, bare) = text.strip_prefix(['n', 'y'])?.strip_prefix(',')?.split_once(',')?;
+        let mut fields = bare.split(',');
+        let (name, nonce) = (fields.next()?.strip_prefix("n=")?, fields.next()?.strip_prefix("r=")?);
+        let valid = (acts_as.is_empty() || acts_as.strip_prefix("a=") == Some(name))
+            && name.split('=').skip(1).all(|escape| escape.starts_with("2C") || escape.starts_with("3D"))
+            && !nonce.is_empty();
+        let header = text.strip_suffix(bare)?;
+        valid.then(|| Self { name: name.replace("=2C", ",").replace("=3D", "="), header, bare, nonce })
+    }
+
+    /// Returns the server's first message. `server_nonce` must be unpredictable and free of commas.
+    pub fn answer(&self, mechanism: Mechanism, verifier: &Scram, server_nonce: &str) -> (Exchange, String) {
+        let nonce = [self.nonce, server_nonce].concat();
+        let answer = format!("r={nonce},s={},i={}", BASE64_STANDARD.encode(&verifier.salt), verifier.iterations);
+        let (binding, transcript) = (BASE64_STANDARD.encode(self.header), [self.bare, &answer].join(","));
+        (Exchange { mechanism, verifier: verifier.clone(), binding, nonce, transcript }, answer)
+    }
+}
+
+impl Exchange {
+    /// Returns the server's last message if the proof is valid.
+    pub fn finish(&self, token: &[u8]) -> Option<String> {
+        let (unproven, proof) = str::from_utf8(token).ok()?.rsplit_once(",p=")?;
+        let mut fields = unproven.split(',');
+        let (binding, nonce) = (fields.next()?.strip_prefix("c=")?, fields.next()?.strip_prefix("r=")?);
+        let (algorithm, signed) = (self.mechanism.hmac(), [&self.transcript, unproven].join(","));
+        let sign = |key: &[u8]| hmac::sign(&hmac::Key::new(algorithm, key), signed.as_bytes());
+        let (mut client_key, signature) = (BASE64_STANDARD.decode(proof).ok()?, sign(&self.verifier.stored_key));
+        client_key.iter_mut().zip(signature.as_ref()).for_each(|(byte, mask)| *byte ^= mask);
+        // Equal keys give equal signatures, and `verify` compares those in constant time.
+        let claimed = hmac::Key::new(algorithm, digest::digest(algorithm.digest_algorithm(), &client_key).as_ref());
+        hmac::verify(&claimed, signed.as_bytes(), signature.as_ref()).ok()?;
+        // librdkafka before 2.6.1 sends its own part of the nonce twice.
+        (binding == self.binding && nonce.ends_with(&self.nonce))
+            .then(|| format!("v={}", BASE64_STANDARD.encode(sign(&self.verifier.server_key))))
+    }
+}
+
+/// An exchange has one salt, so only the newest password with a verifier for the mechanism can be used.
+pub(super) fn verifier(passwords: &[Password], mechanism: Mechanism) -> Option<&Scram> {
+    passwords.iter().rev().find_map(|password| match mechanism {
+        Mechanism::Sha256 => password.scram_sha256.as_ref(),
+        Mechanism::Sha512 => password.scram_sha512.as_ref(),
+    })
+}
+
+/// Makes a verifier for an unknown user. It accepts no proof, and its salt is the same at every attempt and member.
+pub(super) fn decoy(mechanism: Mechanism, secret: u64, name: &str) -> Scram {
+    let draw = |algorithm| hmac::sign(&hmac::Key::new(algorithm, &secret.to_be_bytes()), name.as_bytes());
+    let random = draw(mechanism.hmac());
+    let random = random.as_ref().iter().copied();
+    let salt = if draw(hmac::HMAC_SHA384).as_ref().first() < Some(&128) {
+        random.take(SALT_BYTES).collect()
+    } else {
+        // Kafka's tools choose the salt themselves: 130 bits in base 36.
+        let digits = random.zip([2].into_iter().chain([36; 25])).map(|(byte, base)| byte % base);
+        digits
+            .skip_while(|digit| *digit == 0)
+            .map(|digit| if digit < 10 { b'0' + digit } else { b'a' + digit - 10 })
+            .collect()
+    };
+    Scram { salt, iterations: ITERATIONS, ..Scram::default() }
+}

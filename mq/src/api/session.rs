@@ -1,0 +1,164 @@
+//! The identity of one connection, and the SASL exchange that establishes it (KIP-43, KIP-152).
+//!
+//! ```text
+//! Start ─ SaslHandshake ─┬─▶ Plain ───────────────────────── password ─┬─▶ Done
+//!                        └─▶ ScramFirst ─ name ─▶ ScramFinal ── proof ─┘
+//! ```
+//! 1. At the start, the client is the user named in its certificate, or anonymous.
+//! 2. A connection gets one attempt. It has no rights during the attempt, and is closed if that fails.
+//! 3. The rights are looked up again only when the user table has changed.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use tokio::sync::watch;
+use triune_listener::login::{Logins, Mechanism, random};
+use triune_listener::{Client, User};
+use triune_member::users::{Accounts, Principal};
+
+use super::errors::Rejection;
+use super::rights::Rights;
+use super::sasl::{self, ClientFirst, Exchange};
+use super::share::ConnectionId;
+use crate::wire::{ErrorCode, SaslHandshakeResponse};
+
+pub(super) struct Session<'a> {
+    pub(super) address: IpAddr,
+    pub(super) connection: ConnectionId,
+    pub(super) principal: Principal,
+    /// As the client says in ApiVersions.
+    pub(super) is_librdkafka: bool,
+    /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
+    pub(super) failed_to_add: Option<super::fence::Moment>,
+    /// It has sent a TxnOffsetCommit.
+    pub(super) has_sent_offsets: bool,
+    logins: &'a Logins,
+    accounts: watch::Receiver<Arc<Accounts>>,
+    rights: Option<Rights>,
+    step: Step,
+    handshake_version: i16,
+}
+
+enum Step {
+    Start,
+    Plain,
+    ScramFirst(Mechanism),
+    /// With the login that a valid proof establishes.
+    ScramFinal(Box<Exchange>, Principal),
+    Done,
+    Failed,
+}
+
+impl<'a> Session<'a> {
+    pub(super) fn new(logins: &'a Logins, client: &Client) -> Self {
+        let principal = match &client.user {
+            User::Anonymous => Principal::default(),
+            User::Certificate(name) => Principal::of_certificate(name),
+        };
+        let (address, mut accounts) = (client.remote.ip(), logins.subscribe());
+        accounts.mark_changed();
+        Self {
+            address,
+            connection: ConnectionId::new(),
+            principal,
+            is_librdkafka: false,
+            failed_to_add: None,
+            has_sent_offsets: false,
+            logins,
+            accounts,
+            rights: None,
+            step: Step::Start,
+            handshake_version: 0,
+        }
+    }
+
+    /// Returns `None` unless the client has a valid login or needs none.
+    pub(super) fn rights(&mut self) -> Option<&Rights> {
+        if self.accounts.has_changed().unwrap_or(true) {
+            let accounts = self.accounts.borrow_and_update();
+            self.rights = match accounts.resolve(&self.principal) {
+                _ if !accounts.is_enabled() => Some(Rights::All),
+                Ok(account) if account.is_root() => Some(Rights::All),
+                account => account.ok().cloned().map(Rights::Of),
+            };
+        }
+        self.rights.as_ref().filter(|_| !self.is_logging_in())
+    }
+
+    /// After a handshake in version 0, tokens are sent as frames without a header.
+    pub(super) const fn expects_raw_token(&self) -> bool {
+        self.is_logging_in() && self.handshake_version == 0
+    }
+
+    pub(super) fn handshake(&mut self, mechanism: &str, version: i16) -> SaslHandshakeResponse {
+        let offered = [
+            ("PLAIN", Step::Plain),
+            ("SCRAM-SHA-256", Step::ScramFirst(Mechanism::Sha256)),
+            ("SCRAM-SHA-512", Step::ScramFirst(Mechanism::Sha512)),
+        ];
+        let mechanisms = offered.iter().map(|(name, _)| (*name).into()).collect();
+        let (step, error_code) = match (&self.step, offered.into_iter().find(|(name, _)| *name == mechanism)) {
+            (Step::Start, Some((_, step))) => (step, ErrorCode::NONE),
+            (Step::Start, None) => (Step::Failed, ErrorCode::UNSUPPORTED_SASL_MECHANISM),
+            _ => (Step::Failed, ErrorCode::ILLEGAL_SASL_STATE),
+        };
+        (self.step, self.handshake_version) = (step, version);
+        SaslHandshakeResponse { error_code, mechanisms }
+    }
+
+    /// Takes the client's next token and returns the server's. The messages are Kafka's.
+    pub(super) async fn authenticate(&mut self, token: &[u8]) -> Result<Bytes, Rejection> {
+        let (answer, mechanism) = match std::mem::replace(&mut self.step, Step::Failed) {
+            Step::Plain => (self.plain(token).await, None),
+            Step::ScramFirst(mechanism) => (self.scram_first(mechanism, token).await, Some(mechanism)),
+            Step::ScramFinal(exchange, login) => {
+                (self.scram_final(&exchange, login, token).await, Some(exchange.mechanism))
+            }
+            Step::Start | Step::Done | Step::Failed => return Err(ErrorCode::ILLEGAL_SASL_STATE.into()),
+        };
+        answer.map(Bytes::from).ok_or_else(|| {
+            let scram = "Authentication failed during authentication due to invalid credentials with SASL mechanism";
+            let message = match mechanism {
+                None => "Authentication failed: Invalid username or password".into(),
+                Some(Mechanism::Sha256) => format!("{scram} SCRAM-SHA-256"),
+                Some(Mechanism::Sha512) => format!("{scram} SCRAM-SHA-512"),
+            };
+            Rejection { code: ErrorCode::SASL_AUTHENTICATION_FAILED, message }
+        })
+    }
+
+    async fn plain(&mut self, token: &[u8]) -> Option<String> {
+        let (name, password) = sasl::plain(token)?;
+        self.log_in(self.logins.login(self.address, name, password).await.ok()?);
+        Some(String::new())
+    }
+
+    async fn scram_first(&mut self, mechanism: Mechanism, token: &[u8]) -> Option<String> {
+        let first = ClientFirst::parse(token)?;
+        let accounts = self.logins.catch_up().await;
+        let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
+        let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
+        let verifier = user.and_then(|user| sasl::verifier(&user.passwords, mechanism)).unwrap_or(&decoy);
+        let (exchange, answer) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
+        let login = Principal { name: first.name.into(), login_revision: accounts.revision() };
+        self.step = Step::ScramFinal(exchange.into(), login);
+        Some(answer)
+    }
+
+    async fn scram_final(&mut self, exchange: &Exchange, login: Principal, token: &[u8]) -> Option<String> {
+        let answer = self.logins.attempt(self.address, &login.name, async { exchange.finish(token) }).await.ok()?;
+        self.log_in(login);
+        Some(answer)
+    }
+
+    fn log_in(&mut self, principal: Principal) {
+        (self.principal, self.step) = (principal, Step::Done);
+        self.accounts.mark_changed();
+    }
+
+    const fn is_logging_in(&self) -> bool {
+        !matches!(self.step, Step::Start | Step::Done)
+    }
+}

@@ -1,0 +1,267 @@
+//! ShareAcknowledge, the acknowledgements in a ShareFetch, and the end of a session.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use triune_member::api::Refusal;
+use triune_transport::GroupId;
+
+use super::super::errors::{Kind, Rejection, Results, all_refused};
+use super::super::rights::{Need, Rights};
+use super::super::{KafkaApi, unexpected};
+use super::sessions::{CLOSE, Change, ConnectionId, Consumer, Name, OPEN};
+use crate::share::{Ack, Answer, Copies, Op, Partition, Rest, Rules, Settle, Settlement};
+use crate::store::{self as mq, ShareQuery};
+use crate::tasks::reads::finish;
+use crate::wire::{
+    ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition, ShareAcknowledgedTopic,
+    ShareTopic,
+};
+use crate::{QueueError, TopicDescription};
+
+/// The topics of one request by their ids.
+pub(super) struct Topics(BTreeMap<u128, Result<TopicDescription, ErrorCode>>);
+
+impl Topics {
+    /// Returns an empty name for an unknown id.
+    pub(super) fn name(&self, id: u128) -> &str {
+        self.0.get(&id).and_then(|topic| topic.as_ref().ok()).map_or("", |topic| &topic.name)
+    }
+
+    /// Returns the replicated group of a partition that exists and that the user may read.
+    pub(super) fn group_of(&self, rights: &Rights, (id, index): Partition) -> Result<GroupId, ErrorCode> {
+        let topic = self.0.get(&id).ok_or(ErrorCode::UNKNOWN_TOPIC_ID)?.as_ref().map_err(|code| *code)?;
+        rights.topic(Need::Read, &topic.name)?;
+        let group = (0..topic.partitions).contains(&index).then(|| GroupId(topic.placement.shard_of(index)));
+        group.ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
+    }
+}
+
+impl KafkaApi {
+    pub(in crate::api) async fn share_acknowledge(
+        &self,
+        rights: &Rights,
+        request: ShareAcknowledgeRequest,
+    ) -> ShareAcknowledgeResponse {
+        self.try_share_acknowledge(rights, request).await.unwrap_or_else(|code| ShareAcknowledgeResponse {
+            error_code: self.metrics.count(code),
+            error_message: Some(code.to_string()),
+            ..Default::default()
+        })
+    }
+
+    /// Ends the share sessions of a connection that has closed. A lock that is not released in time ends by itself.
+    pub(in crate::api) async fn close_share_sessions(&self, connection: ConnectionId) {
+        let names = self.share_sessions.of_connection(connection).into_iter();
+        let consumers: Vec<_> = names.filter_map(|name| self.share_sessions.close(name)).collect();
+        let release = async {
+            for consumer in &consumers {
+                self.release_locks(consumer).await;
+            }
+        };
+        _ = timeout(RELEASE_WAIT_MAX, release).await;
+    }
+
+    pub(super) async fn close_share_session(&self, name: Name) {
+        if let Some(consumer) = self.share_sessions.close(name) {
+            self.release_locks(&consumer).await;
+        }
+    }
+
+    pub(super) async fn share_topics(&self, ids: impl Iterator<Item = u128>) -> Topics {
+        let mut ids: Vec<_> = ids.collect();
+        ids.sort_unstable();
+        ids.dedup();
+        let found = self.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
+        Topics(ids.into_iter().zip(found).collect())
+    }
+
+    /// Returns a result for each partition that has acknowledgements.
+    pub(super) async fn acknowledge(
+        &self,
+        consumer: &Consumer,
+        group_of: impl Fn(Partition) -> Result<GroupId, ErrorCode>,
+        topics: Vec<ShareTopic>,
+    ) -> BTreeMap<Partition, Result<(), Rejection>> {
+        let mut batches = BTreeMap::<_, Vec<_>>::new();
+        for ShareTopic { topic_id, partitions } in topics {
+            for it in partitions.into_iter().filter(|it| !it.acknowledgement_batches.is_empty()) {
+                batches.entry((topic_id, it.partition_index)).or_default().extend(it.acknowledgement_batches);
+            }
+        }
+        let (mut results, mut parts) = (BTreeMap::new(), BTreeMap::<_, Vec<_>>::new());
+        for (partition, batches) in batches {
+            match group_of(partition).and_then(|group| Ok((group, Ack::parse(&batches)?))) {
+                Ok((group, acks)) => {
+                    parts.entry(group).or_default().push(Settlement { partition, acks, copies: Copies::new() })
+                }
+                Err(code) => _ = results.insert(partition, Err(code.into())),
+            }
+        }
+        let calls = parts.into_iter().map(|(group, settlements)| async move {
+            let partitions: Vec<_> = settlements.iter().map(|it| it.partition).collect();
+            partitions.into_iter().zip(self.settle(consumer, group, settlements, false).await)
+        });
+        results.extend(join_all(calls).await.into_iter().flatten());
+        results
+    }
+
+    /// Moves exhausted records to the dead-letter topic. After a failure, the next fetch finds them again.
+    pub(super) async fn settle_exhausted(&self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
+        self.settle(consumer, group, without_acks(partitions), false).await;
+    }
+
+    async fn try_share_acknowledge(
+        &self,
+        rights: &Rights,
+        request: ShareAcknowledgeRequest,
+    ) -> Result<ShareAcknowledgeResponse, ErrorCode> {
+        let (name, epoch) = (name_of(rights, request.group_id, request.member_id)?, request.share_session_epoch);
+        if epoch == OPEN {
+            return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
+        }
+        let consumer = self.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
+        let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
+        let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
+        results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
+        let settings = self.share_settings(&consumer.name.0, false).await.unwrap_or_default().0;
+        if epoch == CLOSE {
+            self.close_share_session(consumer.name).await;
+        }
+        let results = results.into_iter().map(|((topic_id, partition_index), result)| {
+            let (error_code, error_message) = self.outcome(result);
+            (topic_id, ShareAcknowledgedPartition { partition_index, error_code, error_message, ..Default::default() })
+        });
+        let responses = by_topic(results).map(|(topic_id, partitions)| ShareAcknowledgedTopic { topic_id, partitions });
+        Ok(ShareAcknowledgeResponse {
+            acquisition_lock_timeout_ms: settings.rules().lock_ms,
+            responses: responses.collect(),
+            ..Default::default()
+        })
+    }
+
+    async fn release_locks(&self, consumer: &Consumer) {
+        let known = self.share_topics(consumer.partitions.iter().map(|(id, _)| *id)).await;
+        let mut parts = BTreeMap::<_, Vec<_>>::new();
+        for partition in &consumer.partitions {
+            if let Ok(group) = known.group_of(&Rights::All, *partition) {
+                parts.entry(group).or_default().push(*partition);
+            }
+        }
+        join_all(parts.into_iter().map(|(group, all)| self.settle(consumer, group, without_acks(all), true))).await;
+    }
+
+    async fn settle(
+        &self,
+        consumer: &Consumer,
+        group: GroupId,
+        settlements: Vec<Settlement>,
+        ends_session: bool,
+    ) -> Results<()> {
+        // With old settings, a failed record could miss a dead-letter topic that was just configured.
+        let may_fail = settlements.iter().any(Settlement::may_fail);
+        let rules = match self.share_settings(&consumer.name.0, may_fail).await {
+            Ok((settings, _)) if may_fail => settings.rules(),
+            // Without the topic, a full outbox does not delay the operation.
+            Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
+            Err(refusal) => return all_refused(settlements.len(), &refusal, Kind::Read),
+        };
+        let (group_id, holder) = (consumer.name.0.clone(), consumer.holder);
+        let blank = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
+        let (partitions, mut results) = (settlements.iter().map(|it| it.partition).collect::<Vec<_>>(), Vec::new());
+        let rests = self.log_settle(group, Settle { settlements, ..blank.clone() }).await;
+        for (partition, rest) in partitions.into_iter().zip(rests) {
+            results.push(match rest {
+                Ok(rest) => self.settle_rest(group, &blank, partition, rest).await,
+                Err(rejection) => Err(rejection),
+            });
+        }
+        consumer.peers.settled.notify_waiters();
+        results
+    }
+
+    /// Logs the rest again, with copies of its records if the dead letters need them.
+    async fn settle_rest(
+        &self,
+        group: GroupId,
+        blank: &Settle,
+        partition: Partition,
+        mut rest: Rest,
+    ) -> Result<(), Rejection> {
+        while !rest.offsets.is_empty() {
+            let copies =
+                if blank.rules.copies_records { self.copies(group, partition, &rest).await? } else { Copies::new() };
+            let settlements = vec![Settlement { partition, acks: rest.acks.clone(), copies }];
+            let next = self.log_settle(group, Settle { settlements, ..blank.clone() }).await.remove(0)?;
+            if next == rest {
+                return Err(QueueError::Storage.into());
+            }
+            rest = next;
+        }
+        Ok(())
+    }
+
+    async fn copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
+        match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), false).await {
+            Ok(mq::Answer::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
+            Ok(other) => unexpected(&other),
+            Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
+        }
+    }
+
+    async fn log_settle(&self, group: GroupId, settle: Settle) -> Results<Rest> {
+        let (count, group_id) = (settle.settlements.len(), settle.group_id.clone());
+        let topic = settle.rules.dead_letter_topic.clone();
+        let explain = |code| {
+            if code != ErrorCode::INVALID_CONFIG {
+                return Rejection::from(code);
+            }
+            tracing::warn!(group = group_id, topic, "{UNUSABLE}");
+            Rejection::new(code, format!("{topic}: {UNUSABLE}"))
+        };
+        let fallback = (!settle.rules.copies_records).then(|| settle.clone());
+        let mut outcome = self.write_share(group, Op::Settle(settle)).await;
+        if let (Err(Refusal::NoSpace), Some(mut settle)) = (&outcome, fallback) {
+            // Letters that lack their copies are left as the rest, so this settles all other records and appends nothing.
+            settle.rules.copies_records = true;
+            outcome = self.write_share(group, Op::Settle(settle)).await;
+            if let Ok(Answer::Settled(rests)) = &mut outcome {
+                let waiting = rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty()));
+                waiting.for_each(|rest| *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR));
+            }
+        }
+        match outcome {
+            Ok(Answer::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
+            Ok(other) => vec![Err(super::code_in(&other).into()); count],
+            Err(refusal) => all_refused(count, &refusal, Kind::Produce),
+        }
+    }
+}
+
+/// Checks the two ids of a request, and the right to its group.
+pub(super) fn name_of(rights: &Rights, group_id: Option<String>, member_id: Option<String>) -> Result<Name, ErrorCode> {
+    let name = group_id.zip(member_id).ok_or(ErrorCode::INVALID_REQUEST)?;
+    rights.group(Need::Read, &name.0)?;
+    if crate::share::are_valid_ids(&name.0, &name.1) { Ok(name) } else { Err(ErrorCode::INVALID_REQUEST) }
+}
+
+pub(super) fn partitions_of(topics: &[ShareTopic]) -> Vec<Partition> {
+    topics.iter().flat_map(|topic| topic.partitions.iter().map(|it| (topic.topic_id, it.partition_index))).collect()
+}
+
+pub(super) fn by_topic<T>(items: impl Iterator<Item = (u128, T)>) -> impl Iterator<Item = (u128, Vec<T>)> {
+    let mut topics = BTreeMap::<_, Vec<_>>::new();
+    items.for_each(|(topic_id, item)| topics.entry(topic_id).or_default().push(item));
+    topics.into_iter()
+}
+
+fn without_acks(partitions: Vec<Partition>) -> Vec<Settlement> {
+    partitions.into_iter().map(|partition| Settlement { partition, ..Default::default() }).collect()
+}
+
+/// A member that stops waits for its connections.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
+const UNUSABLE: &str = "the dead-letter topic cannot take a failed record; it must exist, have \
+    errors.deadletterqueue.group.enable=true, and not be compacted";

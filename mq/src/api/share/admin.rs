@@ -1,0 +1,248 @@
+//! The members and start offsets of share groups.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use futures_util::future::join_all;
+
+use super::super::errors::{Kind, Rejection, Results, code_of};
+use super::super::rights::{Need, Rights};
+use super::super::topics::distinct;
+use super::super::{KafkaApi, unexpected};
+use super::{code_in, share_answer};
+use crate::TopicDescription;
+use crate::share::{Answer, Heartbeat, Op, Partition, Query, Reset};
+use crate::store::ShareQuery;
+use crate::wire::{
+    AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
+    ConsumerGroupHeartbeatResponse, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
+    DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, DescribedShareGroup, ErrorCode, ListedGroup,
+    RequestHeader, ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest,
+    ShareOffsetsGroup, ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
+};
+
+impl KafkaApi {
+    pub(in crate::api) async fn share_heartbeat(
+        &self,
+        rights: &Rights,
+        request: ShareGroupHeartbeatRequest,
+        header: &RequestHeader,
+        address: IpAddr,
+    ) -> ConsumerGroupHeartbeatResponse {
+        let (client_id, client_host) = (String::from_utf8_lossy(&header.client_id).into(), format!("/{address}"));
+        let mut names = request.subscribed_topic_names.iter().flatten();
+        let allowed = rights.group(Need::Read, &request.group_id);
+        let code = match allowed.and_then(|()| names.try_for_each(|name| rights.topic(Need::Describe, name))) {
+            Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
+                Answer::Heartbeat(response) => return response,
+                other => code_in(&other),
+            },
+            Err(code) => code,
+        };
+        let message = match code {
+            ErrorCode::GROUP_ID_NOT_FOUND => "this id belongs to a consumer group; choose another one".into(),
+            code => code.to_string(),
+        };
+        let error_code = self.metrics.count(code);
+        ConsumerGroupHeartbeatResponse { error_code, error_message: Some(message), ..Default::default() }
+    }
+
+    pub(in crate::api) async fn describe_shares(
+        &self,
+        rights: &Rights,
+        request: ShareGroupDescribeRequest,
+    ) -> ShareGroupDescribeResponse {
+        let mut groups = Vec::<DescribedShareGroup>::new();
+        for group_id in distinct(request.group_ids) {
+            let described = match groups.last() {
+                Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
+                _ => self.describe_share(rights, &group_id).await,
+            };
+            groups.push(match described {
+                Ok(group) if request.include_authorized_operations => {
+                    DescribedShareGroup { authorized_operations: rights.group_operations(&group_id), ..group }
+                }
+                Ok(group) => group,
+                Err(code) => {
+                    let (error_code, error_message) = self.outcome(Err::<(), _>(code.into()));
+                    DescribedShareGroup { group_id, error_code, error_message, ..Default::default() }
+                }
+            });
+        }
+        ShareGroupDescribeResponse { throttle_time_ms: 0, groups }
+    }
+
+    pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
+        let lists =
+            self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
+                match answer {
+                    Answer::Listed(groups) => groups,
+                    other => unexpected(&other),
+                }
+            });
+        Ok(lists.flatten().collect())
+    }
+
+    pub(in crate::api) async fn describe_share_offsets(
+        &self,
+        rights: &Rights,
+        mut request: DescribeShareGroupOffsetsRequest,
+    ) -> DescribeShareGroupOffsetsResponse {
+        request.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
+        request.groups.dedup_by(|a, b| a.group_id == b.group_id);
+        let mut groups = Vec::<ShareOffsetsGroup>::new();
+        for wanted in request.groups {
+            let found = match groups.last() {
+                Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
+                _ => self.offsets_of_share(rights, &wanted).await,
+            };
+            let (error_code, error_message) = self.outcome(found.as_ref().map_err(|code| (*code).into()));
+            let (group_id, topics) = (wanted.group_id, found.unwrap_or_default());
+            groups.push(ShareOffsetsGroup { group_id, topics, error_code, error_message });
+        }
+        DescribeShareGroupOffsetsResponse { throttle_time_ms: 0, groups }
+    }
+
+    pub(in crate::api) async fn alter_share_offsets(
+        &self,
+        rights: &Rights,
+        request: AlterShareGroupOffsetsRequest,
+    ) -> AlterShareGroupOffsetsResponse {
+        let altered = self.try_alter_share_offsets(rights, request).await;
+        let (error_code, error_message) = self.outcome(altered.as_ref().map_err(|code| (*code).into()));
+        let responses = altered.unwrap_or_default();
+        AlterShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses }
+    }
+
+    pub(in crate::api) async fn delete_share_offsets(
+        &self,
+        rights: &Rights,
+        request: DeleteShareGroupOffsetsRequest,
+    ) -> DeleteShareGroupOffsetsResponse {
+        let (group_id, names) = (request.group_id, distinct(request.topics.into_iter().map(|it| it.topic_name)));
+        let topics = self.readable_topics(rights, &names).await;
+        let forgotten = topics.iter().flatten().map(id_of).collect();
+        let code = match rights.group(Need::Write, &group_id) {
+            Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
+            Err(code) => code,
+        };
+        let results = names.into_iter().zip(topics).filter(|_| code == ErrorCode::NONE).map(|(topic_name, topic)| {
+            let (topic_id, (error_code, error_message)) = (topic.as_ref().map_or(0, id_of), self.outcome(topic));
+            DeletedShareTopic { topic_name, topic_id, error_code, error_message }
+        });
+        let (error_code, error_message) = self.outcome(code.into_result().map_err(Rejection::from));
+        DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
+    }
+
+    /// Makes one linearizable read in each replicated group.
+    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<Answer>, ErrorCode> {
+        let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
+        let answers = join_all(self.groups().map(read)).await.into_iter();
+        answers.map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::Group))).collect()
+    }
+
+    async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
+        rights.group(Need::Describe, id)?;
+        let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
+        let answer = self.read_share(self.group_of_name(id), query, true).await;
+        match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::Group))?) {
+            Answer::Described(group) => {
+                let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
+                names.try_for_each(|name| rights.topic(Need::Describe, name))?;
+                Ok(group)
+            }
+            other => Err(code_in(&other)),
+        }
+    }
+
+    /// Returns all start offsets of a group, by the names of their topics.
+    async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
+        let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
+        for answer in self.read_all_shares(Query::Offsets(id.into())).await? {
+            let Answer::Offsets(topics) = answer else { unexpected(&answer) };
+            for mut topic in topics {
+                topic.partitions.extend(all.remove(&topic.topic_name).into_iter().flat_map(|old| old.partitions));
+                topic.partitions.sort_by_key(|partition| partition.partition_index);
+                all.insert(topic.topic_name.clone(), topic);
+            }
+        }
+        Ok(all)
+    }
+
+    async fn offsets_of_share(
+        &self,
+        rights: &Rights,
+        wanted: &ShareOffsetsOfGroup,
+    ) -> Result<Vec<ShareOffsetsTopic>, ErrorCode> {
+        rights.group(Need::Describe, &wanted.group_id)?;
+        let mut all = self.share_offsets(&wanted.group_id).await?;
+        all.retain(|name, _| rights.topic(Need::Describe, name).is_ok());
+        let Some(topics) = &wanted.topics else { return Ok(all.into_values().collect()) };
+        let topics = topics.iter().map(|topic| {
+            let (known, error_code) = (all.get(&topic.name), rights.topic(Need::Describe, &topic.name).into());
+            let partitions = topic.partitions.iter().map(|&partition_index| {
+                let blank = ShareOffsetsPartition { partition_index, error_code, ..Default::default() };
+                find(known, partition_index).cloned().unwrap_or(blank)
+            });
+            let topic_id = known.map_or(0, |known| known.topic_id);
+            ShareOffsetsTopic { topic_name: topic.name.clone(), topic_id, partitions: partitions.collect() }
+        });
+        Ok(topics.collect())
+    }
+
+    async fn try_alter_share_offsets(
+        &self,
+        rights: &Rights,
+        AlterShareGroupOffsetsRequest { group_id, topics }: AlterShareGroupOffsetsRequest,
+    ) -> Result<Vec<AlteredShareTopic>, ErrorCode> {
+        rights.group(Need::Read, &group_id)?;
+        let names: Vec<_> = topics.iter().map(|topic| topic.topic_name.clone()).collect();
+        let found = self.readable_topics(rights, &names).await;
+        let check = |found: &Result<TopicDescription, Rejection>, index, offset: i64| -> Result<Partition, ErrorCode> {
+            match found {
+                Ok(topic) if !(0..topic.partitions).contains(&index) => Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
+                Ok(_) if offset < 0 => Err(ErrorCode::INVALID_REQUEST),
+                Ok(topic) => Ok((id_of(topic), index)),
+                Err(rejection) => Err(rejection.code),
+            }
+        };
+        let wanted =
+            topics.iter().zip(&found).flat_map(|(topic, found)| topic.partitions.iter().map(move |it| (found, it)));
+        let starts = wanted
+            .flat_map(|(found, it)| Some((check(found, it.partition_index, it.start_offset).ok()?, it.start_offset)));
+        let reset = Reset { group_id: group_id.clone(), starts: starts.collect(), forgotten: Vec::new() };
+        if !reset.starts.is_empty() {
+            code_in(&self.coordinate(Op::Reset(reset)).await).into_result()?;
+        }
+        // A replicated group that has no room for another partition cannot tell the coordinator.
+        let stored = self.share_offsets(&group_id).await?;
+        let results = topics.into_iter().zip(&found).map(|(topic, found)| {
+            let partitions = topic.partitions.iter().map(|it| {
+                let is_stored =
+                    find(stored.get(&topic.topic_name), it.partition_index).ok_or(ErrorCode::POLICY_VIOLATION);
+                let result = check(found, it.partition_index, it.start_offset).and(is_stored);
+                let (error_code, error_message) = self.outcome(result.map_err(Rejection::from));
+                AlteredSharePartition { partition_index: it.partition_index, error_code, error_message }
+            });
+            let topic_id = found.as_ref().map_or(0, id_of);
+            AlteredShareTopic { partitions: partitions.collect(), topic_name: topic.topic_name, topic_id }
+        });
+        Ok(results.collect())
+    }
+
+    async fn readable_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
+        let found = self.find_topics(rights, names, false).await.into_iter().zip(names);
+        found.map(|(topic, name)| rights.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
+    }
+}
+
+fn find(topic: Option<&ShareOffsetsTopic>, index: i32) -> Option<&ShareOffsetsPartition> {
+    let partitions = &topic?.partitions;
+    partitions.get(partitions.binary_search_by_key(&index, |it| it.partition_index).ok()?)
+}
+
+const fn id_of(topic: &TopicDescription) -> u128 {
+    u128::from_be_bytes(topic.id)
+}
+
+const UNAVAILABLE: ErrorCode = ErrorCode::NOT_COORDINATOR;

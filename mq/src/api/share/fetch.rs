@@ -1,0 +1,303 @@
+//! ShareFetch: applies the acknowledgements, then acquires records or waits for them.
+//!
+//! 1. A poll that finds nothing reads only the local replica, and logs nothing.
+//! 2. A response has the records of one replicated group, and at most 1 MiB of them beyond its first batch.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, select_all};
+use tokio::time::{Instant, sleep};
+use triune_member::api::Refusal;
+use triune_transport::GroupId;
+
+use super::super::errors::{Kind, Rejection, code_of};
+use super::super::rights::Rights;
+use super::super::session::Session;
+use super::super::{KafkaApi, unexpected};
+use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
+use super::code_in;
+use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use crate::share::{Acquire, Answer, OfferPlan, Op, Outlook, Partition, Poll, Start};
+use crate::store::{self as mq, ShareQuery};
+use crate::tasks::reads::finish;
+use crate::wire::{
+    ErrorCode, Records, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition, ShareFetchedTopic,
+};
+use crate::{Fetch, OffsetQuery};
+
+/// The partitions of a response.
+#[derive(Default)]
+struct Found(BTreeMap<Partition, ShareFetchedPartition>);
+
+/// One ShareFetch while it looks for records.
+struct Search<'a> {
+    consumer: &'a Consumer,
+    topics: &'a Topics,
+    /// A poll for each replicated group, in the order in which they are tried.
+    polls: Vec<(GroupId, Poll)>,
+    /// Exhausted records are settled once, because the dead-letter topic may refuse them again.
+    has_settled: Vec<GroupId>,
+    found: &'a mut Found,
+}
+
+impl KafkaApi {
+    pub(in crate::api) async fn share_fetch(
+        &self,
+        session: &mut Session<'_>,
+        request: ShareFetchRequest,
+    ) -> ShareFetchResponse {
+        self.try_share_fetch(session, request).await.unwrap_or_else(|code| ShareFetchResponse {
+            error_code: self.metrics.count(code),
+            error_message: Some(code.to_string()),
+            ..Default::default()
+        })
+    }
+
+    async fn try_share_fetch(
+        &self,
+        session: &mut Session<'_>,
+        mut request: ShareFetchRequest,
+    ) -> Result<ShareFetchResponse, ErrorCode> {
+        let rights = &session.rights().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
+        let (named, epoch) = (partitions_of(&request.topics), request.share_session_epoch);
+        let name = name_of(rights, request.group_id.take(), request.member_id.take())?;
+        let known = self.share_topics(named.iter().map(|(id, _)| *id)).await;
+        let unusable = named.iter().copied().filter(|it| known.group_of(rights, *it).is_err()).collect();
+        let consumer = self.enter_session(name, session, &request, unusable)?;
+        let topics = self.share_topics(consumer.partitions.iter().chain(&named).map(|(id, _)| *id)).await;
+        let mut found = Found::default();
+        named.into_iter().for_each(|partition| _ = found.at(partition));
+        let acks = std::mem::take(&mut request.topics);
+        for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(rights, it), acks).await {
+            let slot = found.at(partition);
+            (slot.acknowledge_error_code, slot.acknowledge_error_message) = self.outcome(result);
+        }
+        // A new consumer must see the settings that were made before it started.
+        let settings = self.share_settings(&consumer.name.0, epoch == OPEN).await;
+        let is_unavailable = settings.is_err();
+        let rules = settings.unwrap_or_default().0.rules();
+        let acquisition_lock_timeout_ms = rules.lock_ms;
+        if epoch == CLOSE {
+            self.close_share_session(consumer.name.clone()).await;
+        } else if is_unavailable {
+            found.fail(&consumer.partitions, unavailable(Refusal::NoLeader));
+        } else if !request.is_renew_ack && request.max_records > 0 {
+            let poll = Poll {
+                group_id: consumer.name.0.clone(),
+                rules,
+                partitions: Vec::new(),
+                records_max: request.max_records as usize,
+                whole_batches: request.share_acquire_mode == 0,
+                bytes_max: request.max_bytes.clamp(0, BYTES_MAX) as usize,
+                now_ms: 0,
+            };
+            let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
+            self.search(Search::new(rights, &consumer, &topics, &poll, &mut found), Instant::now() + wait).await;
+        }
+        // A long poll must not deliver records that were written after its user lost the right to them.
+        let rights = session.rights().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
+        let partitions = found.0.into_iter().map(|(partition, mut slot)| {
+            if let Err(code) = topics.group_of(rights, partition) {
+                (slot.error_code, slot.records, slot.acquired_records) = (code, Records::default(), Vec::new());
+            }
+            self.metrics.count(slot.error_code);
+            (partition.0, slot)
+        });
+        let responses = by_topic(partitions).map(|(topic_id, partitions)| ShareFetchedTopic { topic_id, partitions });
+        Ok(ShareFetchResponse { acquisition_lock_timeout_ms, responses: responses.collect(), ..Default::default() })
+    }
+
+    fn enter_session(
+        &self,
+        name: Name,
+        session: &Session<'_>,
+        request: &ShareFetchRequest,
+        unusable: Vec<Partition>,
+    ) -> Result<Consumer, ErrorCode> {
+        let (epoch, mut partitions) =
+            (request.share_session_epoch, request.topics.iter().flat_map(|it| &it.partitions));
+        if epoch == OPEN {
+            if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
+                return Err(ErrorCode::INVALID_REQUEST);
+            }
+            self.share_sessions.open(&name, session.connection, self.groups().count())?;
+        }
+        let forgotten = request.forgotten_topics_data.iter();
+        let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
+        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
+    }
+
+    async fn search(&self, mut search: Search<'_>, deadline: Instant) {
+        loop {
+            // It is created first, so that it sees the acknowledgements that come during the reads.
+            let settled = search.consumer.peers.settled.notified();
+            let (mut pause, mut idle) = (PAUSE_MAX, Vec::new());
+            for (group, poll) in search.polls.clone() {
+                match self.acquire(&mut search, group, poll.clone()).await {
+                    Ok(None) => return,
+                    Ok(Some((partitions, retry))) => {
+                        pause = pause.min(retry);
+                        idle.push((group, Fetch { read_committed: poll.rules.read_committed, ..partitions }));
+                    }
+                    Err(code) => search.found.fail(&poll.partitions, code),
+                }
+            }
+            if self.is_cut_off() {
+                search.found.fail(&search.consumer.partitions, unavailable(Refusal::NoLeader));
+            }
+            if search.found.0.values().any(|slot| slot.error_code != ErrorCode::NONE) {
+                return sleep(ERROR_DELAY).await;
+            }
+            let wait = pause.min(deadline.saturating_duration_since(Instant::now()));
+            if wait.is_zero() {
+                return;
+            }
+            let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
+            let appends =
+                appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
+            select_all(appends.chain([sleep(wait).boxed(), settled.boxed()])).await;
+        }
+    }
+
+    /// Returns `None` if it got records. Otherwise returns a fetch that waits for new ones, and when to look again.
+    async fn acquire(
+        &self,
+        search: &mut Search<'_>,
+        group: GroupId,
+        poll: Poll,
+    ) -> Result<Option<(Fetch, Duration)>, ErrorCode> {
+        let consumer = search.consumer;
+        let _turn = consumer.peers.turns.get(group.0 as usize).expect("each group has one").lock().await;
+        let mut outlook = self.outlook(group, &poll).await?;
+        let settles = !outlook.exhausted.is_empty() && !search.has_settled.contains(&group);
+        if settles || !outlook.unstarted.is_empty() {
+            if let Err(code) = self.start(search, group, &outlook.unstarted).await {
+                search.found.fail(&outlook.unstarted, code);
+            }
+            if settles {
+                search.has_settled.push(group);
+                self.settle_exhausted(consumer, group, outlook.exhausted).await;
+            }
+            outlook = self.outlook(group, &poll).await?;
+        }
+        let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
+        let mut retry = next_expiry_ms
+            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
+        if !plan.partitions().is_empty() {
+            if self.claim(search, group, &poll, plan).await? {
+                return Ok(None);
+            }
+            // The offsets had no records, another member was faster, or the leader's clock is behind this one.
+            retry = CLAIM_PAUSE;
+        }
+        Ok(Some((Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry)))
+    }
+
+    async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
+        let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
+        match self.read_share(group, query, false).await.map_err(unavailable)? {
+            mq::Answer::Outlook(outlook) => Ok(*outlook),
+            other => unexpected(&other),
+        }
+    }
+
+    /// Sets the start offsets of partitions that the group has not consumed before.
+    async fn start(&self, search: &Search<'_>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
+        if partitions.is_empty() {
+            return Ok(());
+        }
+        let group_id = search.consumer.name.0.clone();
+        let (settings, exists) = self.share_settings(&group_id, true).await.map_err(unavailable)?;
+        // Nobody could delete the offsets of a group that does not exist. The consumer's next heartbeat creates it.
+        if !exists {
+            return Ok(());
+        }
+        let mut starts = BTreeMap::new();
+        let target = settings.first_record(self.bridge.clock.now().day_ms());
+        let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
+        let found = self.find_offsets(group, partitions.iter().map(query).collect(), false).await;
+        for (partition, found) in partitions.iter().zip(found) {
+            let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
+            starts.insert(*partition, offset);
+        }
+        let answer = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
+        // A consumer retries after this code, and gives up after the one for a limit.
+        code_in(&answer).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
+    }
+
+    /// Reads the records and locks them. Returns whether it got any.
+    async fn claim(
+        &self,
+        search: &mut Search<'_>,
+        group: GroupId,
+        poll: &Poll,
+        plan: OfferPlan,
+    ) -> Result<bool, ErrorCode> {
+        let mut offers = Vec::new();
+        for (partition, offer) in plan.partitions().into_iter().zip(finish(plan).await) {
+            match offer {
+                Ok(offer) => offers.extend(Some(offer).filter(|offer| !offer.claim.pieces.is_empty())),
+                Err(error) => search.found.at(partition).error_code = Rejection::from(error).code,
+            }
+        }
+        if offers.is_empty() {
+            return Ok(false);
+        }
+        let Consumer { name, holder, .. } = search.consumer;
+        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
+        let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
+        let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };
+        let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {
+            Answer::Acquired(acquired) => acquired,
+            other => return Err(code_in(&other)),
+        };
+        let mut has_records = false;
+        for (offer, acquired) in offers.iter().zip(acquired).filter(|(_, acquired)| !acquired.is_empty()) {
+            let slot = search.found.at(offer.claim.partition);
+            (slot.records, slot.acquired_records, has_records) = (Records(offer.records(&acquired)), acquired, true);
+        }
+        Ok(has_records)
+    }
+}
+
+impl<'a> Search<'a> {
+    fn new(rights: &Rights, consumer: &'a Consumer, topics: &'a Topics, poll: &Poll, found: &'a mut Found) -> Self {
+        let mut polls = Vec::<(GroupId, Poll)>::new();
+        for &partition in &consumer.partitions {
+            match topics.group_of(rights, partition) {
+                Ok(group) => match polls.iter_mut().find(|(other, _)| *other == group) {
+                    Some((_, poll)) => poll.partitions.push(partition),
+                    None => polls.push((group, Poll { partitions: vec![partition], ..poll.clone() })),
+                },
+                Err(code) => found.at(partition).error_code = code,
+            }
+        }
+        Self { consumer, topics, polls, has_settled: Vec::new(), found }
+    }
+}
+
+impl Found {
+    fn fail(&mut self, partitions: &[Partition], code: ErrorCode) {
+        partitions.iter().for_each(|partition| self.at(*partition).error_code = code);
+    }
+
+    fn at(&mut self, partition: Partition) -> &mut ShareFetchedPartition {
+        let blank = || ShareFetchedPartition { partition_index: partition.1, ..Default::default() };
+        self.0.entry(partition).or_insert_with(blank)
+    }
+}
+
+fn unavailable(refusal: Refusal) -> ErrorCode {
+    code_of(&refusal, Kind::Read)
+}
+
+/// Up to this size, a response needs no room in the budget of fetches.
+const BYTES_MAX: i32 = 1 << 20;
+/// Bounds how long a poll runs with the settings and topics that it has read.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// A poll notices after this time that another member has released records.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+const CLAIM_PAUSE: Duration = Duration::from_millis(10);
+/// Consumers repeat a failed fetch at once.
+const ERROR_DELAY: Duration = Duration::from_millis(100);

@@ -1,0 +1,59 @@
+//! Share groups. The rules are in [`crate::share`].
+//!
+//! A group's members and settings are in the group of its name, and its locks are with each partition. This member has
+//! a replica of both, so it reads the settings and puts them into each operation on records.
+
+mod acknowledge;
+mod admin;
+mod fetch;
+mod sessions;
+mod settings;
+
+use triune_member::api::{Call, Refusal};
+use triune_transport::GroupId;
+
+pub(super) use self::sessions::{ConnectionId, Sessions};
+use super::errors::{Kind, code_of};
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::share::{self, GroupSettings};
+use crate::store::{Answer, MqStore, Op, Query, ShareQuery};
+use crate::wire::ErrorCode;
+
+impl KafkaApi {
+    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::Answer, Refusal> {
+        self.call_in(group, Call::write(Op::from(op)), HOLD_MAX).await.map(share_answer)
+    }
+
+    /// Logs an operation in the group that coordinates the share group.
+    async fn coordinate(&self, op: share::Op) -> share::Answer {
+        let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
+        outcome.unwrap_or_else(|refusal| share::Answer::Code(code_of(&refusal, Kind::Group)))
+    }
+
+    async fn read_share(&self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<Answer, Refusal> {
+        self.call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), HOLD_MAX).await
+    }
+
+    /// Also returns whether the group exists.
+    async fn share_settings(&self, id: &str, linearizable: bool) -> Result<(GroupSettings, bool), Refusal> {
+        let query = ShareQuery::State(share::Query::Settings(id.into()));
+        match share_answer(self.read_share(self.group_of_name(id), query, linearizable).await?) {
+            share::Answer::Settings(settings, exists) => Ok((settings, exists)),
+            other => unexpected(&other),
+        }
+    }
+}
+
+fn share_answer(answer: Answer) -> share::Answer {
+    match answer {
+        Answer::Share(answer) => *answer,
+        other => unexpected(&other),
+    }
+}
+
+fn code_in(answer: &share::Answer) -> ErrorCode {
+    match answer {
+        share::Answer::Code(code) => *code,
+        other => unexpected(other),
+    }
+}

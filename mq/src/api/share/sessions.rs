@@ -1,0 +1,241 @@
+//! Share sessions: the partitions that each consumer fetches from this member.
+//!
+//! 1. A session belongs to the connection that opened it and ends with it. Other connections can use it.
+//! 2. Sessions are local. The locks that they have acquired are replicated, and outlive this member.
+//! 3. A connection owns few sessions, and each has few partitions that were missing or forbidden when it added them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use triune_listener::login::random;
+
+use crate::share::{Holder, Partition};
+use crate::wire::ErrorCode;
+use crate::{Ledger, family};
+
+#[derive(Debug)]
+pub(in crate::api) struct Sessions(Mutex<Table>);
+
+/// Tells the open connections apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::api) struct ConnectionId([u8; 16]);
+
+/// A group id and a member id.
+pub(super) type Name = (String, String);
+
+/// What a request needs of its session.
+pub(super) struct Consumer {
+    pub(super) name: Name,
+    pub(super) holder: Holder,
+    /// Each request starts at another one, so that all get their turn.
+    pub(super) partitions: Vec<Partition>,
+    pub(super) peers: Arc<Peers>,
+}
+
+/// What the consumers of one share group have in common at this member.
+#[derive(Debug)]
+pub(super) struct Peers {
+    /// One for each replicated group. Without them, all waiting consumers would read and claim the same new record.
+    pub(super) turns: Vec<tokio::sync::Mutex<()>>,
+    /// An acknowledgement may have made records available.
+    pub(super) settled: Notify,
+}
+
+/// How a request changes its session.
+#[derive(Default)]
+pub(super) struct Change {
+    pub(super) epoch: i32,
+    pub(super) added: Vec<Partition>,
+    /// Those of `added` that do not exist or that the user may not read.
+    pub(super) unusable: Vec<Partition>,
+    pub(super) forgotten: Vec<Partition>,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_name: BTreeMap<Name, Session>,
+    by_connection: BTreeSet<(ConnectionId, Name)>,
+    /// The sums of [`Session::size`], by the family of the group's id.
+    sizes: Ledger,
+    size_max: usize,
+}
+
+#[derive(Debug)]
+struct Session {
+    connection: ConnectionId,
+    holder: Holder,
+    next_epoch: i32,
+    wanted: BTreeSet<Partition>,
+    /// Those of `wanted` that were unusable when they were added. A client names a partition only once, so it would
+    /// never get the records of one that was dropped because this replica lagged.
+    unusable: BTreeSet<Partition>,
+    /// The session may hold locks in these.
+    used: BTreeSet<Partition>,
+    peers: Arc<Peers>,
+}
+
+impl ConnectionId {
+    pub(in crate::api) fn new() -> Self {
+        Self(random())
+    }
+}
+
+impl Sessions {
+    pub(in crate::api) fn new(bytes_max: usize) -> Self {
+        Self(Mutex::new(Table { size_max: bytes_max / PARTITION_BYTES, ..Table::default() }))
+    }
+
+    pub(in crate::api) fn bytes(&self) -> usize {
+        self.0.lock().sizes.total() * PARTITION_BYTES
+    }
+
+    /// Starts a session at epoch 0. It inherits the locks of one that it replaces.
+    pub(super) fn open(&self, name: &Name, connection: ConnectionId, groups: usize) -> Result<(), ErrorCode> {
+        let mut table = self.0.lock();
+        if table.owned_by(connection).filter(|owned| *owned != name).count() >= CONNECTION_SESSIONS_MAX {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
+        let (holder, used) = match table.remove(name) {
+            Some(old) => (old.holder, old.used),
+            None if !table.sizes.has_room(family(&name.0), EMPTY_SIZE, table.size_max) => {
+                return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+            }
+            None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
+        };
+        let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
+        let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_else(|| {
+            Arc::new(Peers { turns: (0..groups).map(|_| Default::default()).collect(), settled: Notify::new() })
+        });
+        let (wanted, unusable) = Default::default();
+        let session = Session { connection, holder, next_epoch: OPEN, wanted, unusable, used, peers };
+        table.sizes.resize(family(&name.0), 0, session.size());
+        table.by_connection.insert((connection, name.clone()));
+        table.by_name.insert(name.clone(), session);
+        Ok(())
+    }
+
+    /// Accepts the next request of a session. The last one must be followed by [`Sessions::close`].
+    pub(super) fn advance(&self, name: Name, change: Change) -> Result<Consumer, ErrorCode> {
+        let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
+        let session = by_name.get_mut(&name).ok_or(ErrorCode::SHARE_SESSION_NOT_FOUND)?;
+        if ![session.next_epoch, CLOSE].contains(&change.epoch) {
+            return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
+        }
+        let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
+        let (taker, old_size) = (family(&name.0), session.size());
+        if !added.is_empty()
+            && (!sizes.has_room(taker, added.len(), *size_max) || old_size + added.len() > SESSION_SIZE_MAX)
+        {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
+        let unusable: Vec<_> = change.unusable.into_iter().filter(|it| !session.wanted.contains(it)).collect();
+        if session.unusable.len() + unusable.len() > UNUSABLE_MAX {
+            return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+        }
+        session.wanted.extend(added);
+        session.unusable.extend(unusable);
+        for partition in &change.forgotten {
+            session.wanted.remove(partition);
+            session.unusable.remove(partition);
+        }
+        sizes.resize(taker, old_size, session.size());
+        session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
+        let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
+        partitions.rotate_left(session.next_epoch as usize % session.wanted.len().max(1));
+        Ok(Consumer { name, holder: session.holder, partitions, peers: Arc::clone(&session.peers) })
+    }
+
+    /// Remembers where locks must be released when the session ends. Without room, they are left to time out.
+    pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
+        let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
+        let (Some(session), taker) = (by_name.get_mut(name), family(&name.0)) else { return };
+        for partition in partitions {
+            if sizes.has_room(taker, 1, *size_max) && session.used.insert(partition) {
+                sizes.resize(taker, 0, 1);
+            }
+        }
+    }
+
+    /// Returns the consumer with the partitions in which it may hold locks.
+    pub(super) fn close(&self, name: Name) -> Option<Consumer> {
+        let Session { holder, used, peers, .. } = self.0.lock().remove(&name)?;
+        Some(Consumer { name, holder, partitions: used.into_iter().collect(), peers })
+    }
+
+    pub(super) fn of_connection(&self, connection: ConnectionId) -> Vec<Name> {
+        self.0.lock().owned_by(connection).cloned().collect()
+    }
+}
+
+impl Table {
+    fn owned_by(&self, connection: ConnectionId) -> impl Iterator<Item = &Name> {
+        let later = self.by_connection.range((connection, Name::default())..);
+        later.take_while(move |(owner, _)| *owner == connection).map(|(_, name)| name)
+    }
+
+    fn remove(&mut self, name: &Name) -> Option<Session> {
+        let session = self.by_name.remove(name)?;
+        self.by_connection.remove(&(session.connection, name.clone()));
+        self.sizes.resize(family(&name.0), session.size(), 0);
+        Some(session)
+    }
+}
+
+impl Session {
+    /// Counted in partitions.
+    fn size(&self) -> usize {
+        EMPTY_SIZE + self.wanted.len() + self.used.len()
+    }
+}
+
+pub(super) const OPEN: i32 = 0;
+pub(super) const CLOSE: i32 = -1;
+const PARTITION_BYTES: usize = 50;
+const EMPTY_SIZE: usize = 100;
+const SESSION_SIZE_MAX: usize = 50_000;
+/// A consumer needs one.
+const CONNECTION_SESSIONS_MAX: usize = 4;
+const UNUSABLE_MAX: usize = 100;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REFUSED: Result<(), ErrorCode> = Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
+
+    fn name(member: usize) -> Name {
+        ("g".into(), member.to_string())
+    }
+
+    #[test]
+    fn a_connection_owns_few_sessions() {
+        let (sessions, greedy, other) = (Sessions::new(1 << 20), ConnectionId::new(), ConnectionId::new());
+        let open = |member, connection| sessions.open(&name(member), connection, 1);
+        (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
+        assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);
+        assert_eq!([open(99, other), open(99, greedy)], [Ok(()), REFUSED]);
+        assert!(sessions.close(name(0)).is_some() && open(99, greedy).is_ok());
+    }
+
+    #[test]
+    fn the_sessions_of_one_group_leave_room_for_others() {
+        let sessions = Sessions::new(1 << 20);
+        let open = |name| sessions.open(&name, ConnectionId::new(), 1);
+        assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);
+        assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
+    }
+
+    #[test]
+    fn a_session_keeps_few_unusable_partitions() {
+        let sessions = Sessions::new(1 << 20);
+        sessions.open(&name(0), ConnectionId::new(), 1).unwrap();
+        let add = |epoch, topic_id, count, forgotten| {
+            let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();
+            sessions.advance(name(0), Change { epoch, unusable: added.clone(), added, forgotten }).map(drop)
+        };
+        assert_eq!([add(0, 1, UNUSABLE_MAX + 1, vec![]), add(0, 1, UNUSABLE_MAX, vec![])], [REFUSED, Ok(())]);
+        assert_eq!([add(1, 2, 1, vec![]), add(1, 1, 1, vec![(1, 5)]), add(2, 2, 1, vec![])], [REFUSED, Ok(()), Ok(())]);
+    }
+}

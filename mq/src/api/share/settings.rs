@@ -1,0 +1,92 @@
+//! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+
+use std::collections::BTreeMap;
+
+use super::super::configs::{SOURCE_DEFAULT, Type, is_wanted};
+use super::super::errors::{Kind, Rejection};
+use super::super::rights::{Need, Rights};
+use super::super::{KafkaApi, unexpected};
+use super::code_in;
+use crate::share::{Answer, Configure, GroupSetting, Op, Query};
+use crate::wire::{
+    AlterableConfig, DescribeConfigsResource, DescribeConfigsResourceResult, ErrorCode, IncrementalAlterConfigsResource,
+};
+
+impl KafkaApi {
+    pub(in crate::api) async fn describe_group_configs(
+        &self,
+        rights: &Rights,
+        resource: &DescribeConfigsResource,
+    ) -> Result<Vec<DescribeConfigsResourceResult>, Rejection> {
+        rights.group(Need::Describe, &resource.resource_name)?;
+        let found = self.share_settings(&resource.resource_name, true).await;
+        let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
+        let configs = GroupSetting::ALL.into_iter().map(|setting| DescribeConfigsResourceResult {
+            name: setting.name().into(),
+            value: Some(settings.text(setting).into()),
+            config_source: if settings.overrides(setting) { SOURCE_GROUP } else { SOURCE_DEFAULT },
+            config_type: type_of(setting) as i8,
+            ..Default::default()
+        });
+        Ok(configs.filter(|config| is_wanted(resource, &config.name)).collect())
+    }
+
+    /// Returns the change to log. With `replaces`, the settings that are left out return to their defaults.
+    pub(in crate::api) fn check_group_configs(
+        rights: &Rights,
+        resource: &IncrementalAlterConfigsResource,
+        replaces: bool,
+    ) -> Result<Configure, Rejection> {
+        rights.group(Need::Manage, &resource.resource_name)?;
+        let mut edits = BTreeMap::new();
+        for config in &resource.configs {
+            if edits.insert(config.name.clone(), edit(rights, config)?).is_some() {
+                return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names a setting twice"));
+            }
+        }
+        for setting in GroupSetting::ALL.into_iter().filter(|_| replaces) {
+            edits.entry(setting.name().into()).or_default();
+        }
+        Ok(Configure { group_id: resource.resource_name.clone(), edits })
+    }
+
+    pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
+        let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
+        Ok(code_in(&outcome.map_err(|refusal| Rejection::refused(&refusal, Kind::Admin))?).into_result()?)
+    }
+
+    /// Lists the share groups, and the names that only have settings.
+    pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
+        let lists = self.read_all_shares(Query::Names).await?.into_iter().map(|answer| match answer {
+            Answer::Names(names) => names,
+            other => unexpected(&other),
+        });
+        Ok(lists.flatten().collect())
+    }
+}
+
+fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rejection> {
+    let (name, invalid) = (&config.name, |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message));
+    let setting = GroupSetting::named(name);
+    let setting = setting.ok_or_else(|| invalid(format!("the group setting {name:.200} is not supported")))?;
+    let value = match (config.config_operation, &config.value) {
+        (AlterableConfig::DELETE, _) => return Ok(None),
+        (AlterableConfig::SET, Some(text)) => setting.parse(text).map_err(|error| invalid(error.to_string()))?,
+        _ => return Err(invalid(format!("{name} can only be set to a value or deleted"))),
+    };
+    // The group's consumers will append to the topic with this user's authority.
+    if setting == GroupSetting::DeadLetterTopic && !value.is_empty() {
+        rights.topic(Need::Write, &value)?;
+    }
+    Ok(Some(value))
+}
+
+const fn type_of(setting: GroupSetting) -> Type {
+    match setting {
+        GroupSetting::CopiesRecords | GroupSetting::Renews => Type::Boolean,
+        GroupSetting::DeadLetterTopic | GroupSetting::OffsetReset | GroupSetting::Isolation => Type::String,
+        _ => Type::Int,
+    }
+}
+
+const SOURCE_GROUP: i8 = 8;

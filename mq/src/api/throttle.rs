@@ -1,0 +1,165 @@
+//! Holds this member's clients to their quotas.
+//!
+//! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that, the
+//! response tells the client how long to pause (KIP-219), and its next request waits that long on any connection.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep_until};
+
+use crate::wire::{ApiKey, RequestHeader};
+use crate::{Entity, QuotaKey, Quotas};
+
+#[derive(Debug)]
+pub(super) struct Throttle {
+    buckets_max: usize,
+    has_quotas: AtomicBool,
+    quotas: Mutex<Quotas>,
+    /// A new rate starts a new bucket.
+    buckets: Mutex<BTreeMap<Bucket, Debt>>,
+}
+
+#[derive(Debug)]
+struct Debt {
+    paid: Instant,
+    /// The requests that wait. Only the first watches the time.
+    line: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Keeps the next request of the bucket waiting. Drop it when this request is charged.
+#[derive(Default)]
+pub(super) struct Turn {
+    _first_in_line: Option<OwnedMutexGuard<()>>,
+}
+
+/// The clients that share a quota.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Bucket {
+    key: QuotaKey,
+    pub(super) bytes_per_second: u64,
+}
+
+impl Throttle {
+    pub(super) fn new(buckets_max: usize) -> Self {
+        Self { buckets_max, has_quotas: AtomicBool::new(false), quotas: Mutex::default(), buckets: Mutex::default() }
+    }
+
+    pub(super) fn bucket_count(&self) -> usize {
+        self.buckets.lock().len()
+    }
+
+    /// Also forgets the buckets without debt.
+    pub(super) fn set_quotas(&self, quotas: Quotas) {
+        let now = Instant::now();
+        self.has_quotas.store(quotas.iter().next().is_some(), Ordering::Relaxed);
+        *self.quotas.lock() = quotas;
+        self.buckets.lock().retain(|_, debt| debt.paid > now);
+    }
+
+    /// Returns `None` if no quota applies to the request.
+    pub(super) fn bucket(&self, user: &[u8], header: &RequestHeader) -> Option<Bucket> {
+        if !self.has_quotas.load(Ordering::Relaxed)
+            || !matches!(header.key, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch)
+        {
+            return None;
+        }
+        let user = String::from_utf8_lossy(if user.is_empty() { b"ANONYMOUS" } else { user });
+        let client_id = String::from_utf8_lossy(header.client_id.get(..NAME_BYTES_MAX).unwrap_or(&header.client_id));
+        let (quotas, consumes) = (self.quotas.lock().clone(), header.key != ApiKey::Produce);
+        let (key, &bytes_per_second) = quotas.find(&user, &client_id, consumes)?;
+        let entity = Entity {
+            user: key.entity.user.as_ref().map(|_| user.into()),
+            client_id: key.entity.client_id.as_ref().map(|_| client_id.into()),
+        };
+        let (own, buckets) = (Bucket { key: QuotaKey { entity, consumes }, bytes_per_second }, self.buckets.lock());
+        // Without room, the clients of a default quota share one bucket.
+        let has_room = buckets.len() < self.buckets_max || buckets.contains_key(&own);
+        Some(if has_room { own } else { Bucket { key: key.clone(), bytes_per_second } })
+    }
+
+    /// Waits until the debt is paid, or `applies` says that the quota has changed. Requests pass in order of arrival.
+    pub(super) async fn wait(&self, bucket: &Bucket, applies: impl Fn() -> bool) -> Turn {
+        let Some(line) = self.buckets.lock().get(bucket).map(|debt| Arc::clone(&debt.line)) else {
+            return Turn::default();
+        };
+        let (first_in_line, mut has_waited) = (line.lock_owned().await, false);
+        let paid = || self.buckets.lock().get(bucket).map(|debt| debt.paid);
+        while let Some(paid) = paid().filter(|paid| Instant::now() + BURST < *paid && applies()) {
+            has_waited = true;
+            sleep_until((paid - BURST).min(Instant::now() + REFRESH_INTERVAL)).await;
+        }
+        // Clients within their rate must not wait for each other's uploads.
+        Turn { _first_in_line: has_waited.then_some(first_in_line) }
+    }
+
+    /// Returns the pause in ms that the client owes now.
+    pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
+        let cost = Duration::from_secs_f64(bytes as f64 / bucket.bytes_per_second as f64);
+        let (now, mut buckets) = (Instant::now(), self.buckets.lock());
+        let debt = buckets.entry(bucket).or_insert_with(|| Debt { paid: now, line: Arc::default() });
+        debt.paid = debt.paid.max(now) + cost;
+        (debt.paid - now).min(WAIT_MAX).saturating_sub(BURST).as_millis() as i32
+    }
+}
+
+/// How often a member with clients reads the quotas.
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const NAME_BYTES_MAX: usize = 255;
+const BURST: Duration = Duration::from_secs(1);
+/// Bounds a response's pause, and how long a request holds its connection. The debt itself has no bound.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(300);
+
+#[cfg(test)]
+pub(super) mod tests {
+    use triune_storage::MemStore;
+
+    use super::*;
+    use crate::{Queue, QuotaChange};
+
+    const BUCKETS_MAX: usize = 100;
+
+    /// Limits every producer to 1,000 bytes per second, and returns the bucket of one client id.
+    pub(in crate::api) fn limited(throttle: &Throttle, id: usize) -> Bucket {
+        if !throttle.has_quotas.load(Ordering::Relaxed) {
+            let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
+            let key = QuotaKey { entity: Entity { user: None, client_id: Some(String::new()) }, consumes: false };
+            queue.alter_quotas(vec![QuotaChange { key, bytes_per_second: 1_000 }]);
+            throttle.set_quotas(queue.quotas());
+        }
+        let client_id = id.to_string().into();
+        throttle.bucket(b"", &RequestHeader { key: ApiKey::Produce, version: 9, correlation_id: 0, client_id }).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn more_connections_do_not_raise_the_rate() {
+        let (throttle, began) = (Throttle::new(BUCKETS_MAX), Instant::now());
+        let bucket = limited(&throttle, 0);
+        throttle.charge(bucket.clone(), 401_000);
+        let produce = async |_| {
+            let _turn = throttle.wait(&bucket, || true).await;
+            tokio::task::yield_now().await;
+            throttle.charge(bucket.clone(), 10_000);
+            began.elapsed().as_secs()
+        };
+        assert_eq!(futures_util::future::join_all((0..3).map(produce)).await, [400, 410, 420]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_client_keeps_its_rate_and_the_buckets_are_bounded() {
+        let throttle = Throttle::new(BUCKETS_MAX);
+        let (bucket, began) = (|id| limited(&throttle, id), Instant::now());
+        for _ in 0..10 {
+            throttle.charge(bucket(0), 500);
+            throttle.wait(&bucket(0), || true).await;
+        }
+        assert_eq!(began.elapsed().as_secs(), 4);
+        let pauses: Vec<_> =
+            (1..BUCKETS_MAX + 3).map(|id| throttle.charge(bucket(id), 1_000)).filter(|ms| *ms > 0).collect();
+        assert_eq!((pauses, throttle.buckets.lock().len()), (vec![1_000, 2_000], BUCKETS_MAX + 1));
+    }
+}

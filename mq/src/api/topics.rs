@@ -1,0 +1,262 @@
+//! Metadata, CreateTopics and DeleteTopics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_member::api::Refusal;
+use triune_transport::GroupId;
+
+use super::brokers::Brokers;
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::frames::Closed;
+use super::rights::{Need, Rights};
+use super::{KafkaApi, configs, unexpected};
+use crate::store::{Answer, Op, Query};
+use crate::wire::{
+    CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
+    MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
+};
+use crate::{NewTopic, QueueError, Setting, TopicDescription, check_topic_name};
+
+impl KafkaApi {
+    pub(super) async fn metadata(
+        &self,
+        rights: &Rights,
+        request: MetadataRequest,
+        version: i16,
+        is_librdkafka: bool,
+    ) -> Result<MetadataResponse, Closed> {
+        // If the leader answers, this also brings the local replica up to date.
+        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        // librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old one.
+        // Requests without topics get only the living brokers, because administrative clients go on to ask each of them.
+        let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
+        // It sends such a request itself when its new coordinator is a broker that it does not know yet.
+        let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
+        let removed = if keeps_removed { self.removed_brokers(&brokers).await } else { Vec::new() };
+        let describe = |topic: &TopicDescription| MetadataResponseTopic {
+            topic_authorized_operations: if request.include_topic_authorized_operations {
+                rights.topic_operations(&topic.name)
+            } else {
+                i32::MIN
+            },
+            ..describe(topic, &brokers)
+        };
+        let failed = |name, topic_id, code| MetadataResponseTopic {
+            error_code: self.metrics.count(code),
+            name,
+            topic_id,
+            ..Default::default()
+        };
+        // Version 0 has no null, and uses the empty list for "all topics".
+        let topics = match request.topics.filter(|topics| version > 0 || !topics.is_empty()) {
+            None => self.all_topics(rights).await?.iter().map(describe).collect(),
+            Some(topics) if topics.iter().any(|topic| topic.topic_id != 0) => {
+                let all = self.all_topics(rights).await?;
+                let by_id: BTreeMap<_, _> = all.iter().map(|topic| (u128::from_be_bytes(topic.id), topic)).collect();
+                let ids: BTreeSet<_> = topics.iter().map(|topic| topic.topic_id).filter(|id| *id != 0).collect();
+                let unknown = |id| failed((version < 12).then(String::new), id, ErrorCode::UNKNOWN_TOPIC_ID);
+                ids.into_iter().map(|id| by_id.get(&id).copied().map_or_else(|| unknown(id), describe)).collect()
+            }
+            Some(topics) => {
+                let names = distinct(topics.into_iter().filter_map(|topic| topic.name));
+                let found = self.find_topics(rights, &names, request.allow_auto_topic_creation).await;
+                let topics = names.into_iter().zip(found).map(|(name, found)| match found {
+                    Ok(topic) => describe(&topic),
+                    Err(rejection) => failed(Some(name), 0, rejection.code),
+                });
+                topics.collect()
+            }
+        };
+        Ok(MetadataResponse {
+            controller_id: brokers.preferred.node_id,
+            cluster_id: Some(brokers.cluster_id),
+            brokers: [brokers.all, if keeps_dead { brokers.dead } else { Vec::new() }, removed].concat(),
+            topics,
+            cluster_authorized_operations: if request.include_cluster_authorized_operations {
+                rights.cluster_operations()
+            } else {
+                i32::MIN
+            },
+            ..Default::default()
+        })
+    }
+
+    pub(super) async fn create_topics(&self, rights: &Rights, request: CreateTopicsRequest) -> CreateTopicsResponse {
+        let mut by_name = BTreeMap::new();
+        for topic in &request.topics {
+            let twice = || Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"));
+            by_name
+                .entry(&topic.name)
+                .and_modify(|found| *found = twice())
+                .or_insert_with(|| validate(rights, topic, self.majority()));
+        }
+        let mut valid = Vec::new();
+        let (names, checks): (Vec<_>, Vec<_>) =
+            by_name.into_iter().map(|(name, topic)| (name.clone(), topic.map(|topic| valid.push(topic)))).unzip();
+        let answer = if request.validate_only {
+            self.read(Query::ValidateTopics(valid)).await
+        } else {
+            self.write(Op::CreateTopics(valid)).await
+        };
+        let results = merge(checks, topics_of(answer, names.len(), Kind::Admin));
+        let replication_factor = self.bridge.topology().borrow().members.len() as i16;
+        let topics = names.into_iter().zip(results).map(|(name, result)| match result {
+            Ok(topic) => CreatableTopicResult {
+                name,
+                topic_id: u128::from_be_bytes(topic.id),
+                num_partitions: topic.partitions,
+                replication_factor,
+                configs: Some(configs::of_new_topic(&topic.settings)),
+                ..Default::default()
+            },
+            Err(Rejection { code, message }) => {
+                let error_code = self.metrics.count(code);
+                CreatableTopicResult { name, error_code, error_message: Some(message), ..Default::default() }
+            }
+        });
+        CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
+        let names = distinct(names);
+        let mut allowed: Vec<String> = Vec::new();
+        let mut check = |name| rights.topic(Need::Manage, name).map(|()| allowed.push(lookup_name(name).into()));
+        let checks = names.iter().map(|name| Ok(check(name)?)).collect();
+        let mut deleted = Vec::new();
+        for part in allowed.chunks(DELETIONS_PER_ENTRY) {
+            deleted.extend(topics_of(self.write(Op::DeleteTopics(part.to_vec())).await, part.len(), Kind::Admin));
+        }
+        let results = merge(checks, deleted);
+        let responses = names.into_iter().zip(results).map(|(name, result)| {
+            let (error_code, error_message) = self.outcome(result);
+            DeletableTopicResult { name: Some(name), topic_id: 0, error_code, error_message }
+        });
+        responses.collect()
+    }
+
+    /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
+    pub(super) async fn find_topics(
+        &self,
+        rights: &Rights,
+        names: &[String],
+        create: bool,
+    ) -> Results<TopicDescription> {
+        let query = |names: &[String]| Query::Topics(Some(names.to_vec()));
+        let mut results = topics_of(self.read_local(query(names)).await, names.len(), Kind::Metadata);
+        let (mut missing, mut slots) = (Vec::new(), Vec::new());
+        for (name, result) in names.iter().zip(&mut results) {
+            if let Err(code) = rights.topic(Need::Describe, name) {
+                *result = Err(code.into());
+            } else if let Err(error) = check_topic_name(name) {
+                *result = Err(error.into());
+            } else if result.is_err() {
+                missing.push(name.clone());
+                slots.push(result);
+            }
+        }
+        if missing.is_empty() {
+            return results;
+        }
+        let found = if create && self.settings.auto_create_topics {
+            let mut new = Vec::new();
+            let checks = missing.iter().map(|name| {
+                rights.topic(Need::Write, name)?;
+                new.push(NewTopic::new(name, DEFAULT));
+                Ok(())
+            });
+            let checks = checks.collect();
+            let created =
+                merge(checks, topics_of(self.write(Op::CreateTopics(new)).await, missing.len(), Kind::Metadata));
+            // Another client may have created a topic first.
+            let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
+            found.into_iter().zip(created).map(|(found, created)| found.or(created)).collect()
+        } else {
+            topics_of(self.read(query(&missing)).await, missing.len(), Kind::Metadata)
+        };
+        slots.into_iter().zip(found).for_each(|(slot, found)| *slot = found);
+        results
+    }
+
+    /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
+    pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
+        match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
+            Answer::Topics(topics) => Ok(topics
+                .into_iter()
+                .flatten()
+                .filter(|topic| rights.topic(Need::Describe, &topic.name).is_ok())
+                .collect()),
+            other => unexpected(&other),
+        }
+    }
+}
+
+/// Removes repeated names, which would let a small request cause a huge response.
+pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    names.into_iter().filter(|name| seen.insert(name.clone())).collect()
+}
+
+pub(super) fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+    match answer {
+        Ok(Answer::Topics(topics)) => each(topics),
+        Ok(other) => unexpected(&other),
+        Err(refusal) => all_refused(count, &refusal, kind),
+    }
+}
+
+/// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.
+pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
+    let partitions = (0..topic.partitions).map(|partition_index| {
+        let leader_id = brokers.leader_of(GroupId(topic.placement.shard_of(partition_index))).node_id;
+        let mut replica_nodes: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
+        // Tools take the first replica for the preferred leader.
+        replica_nodes.sort_by_key(|id| *id != leader_id);
+        MetadataResponsePartition {
+            partition_index,
+            leader_id,
+            isr_nodes: replica_nodes.clone(),
+            replica_nodes,
+            ..Default::default()
+        }
+    });
+    MetadataResponseTopic {
+        name: Some(topic.name.clone()),
+        topic_id: u128::from_be_bytes(topic.id),
+        partitions: partitions.collect(),
+        ..Default::default()
+    }
+}
+
+/// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
+fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
+    rights.topic(Need::Write, &topic.name)?;
+    check_topic_name(&topic.name)?;
+    let settings = configs::parse(&topic.configs, majority)?;
+    settings.delay_target().into_iter().try_for_each(|target| rights.topic(Need::Write, target))?;
+    if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
+        return Err(QueueError::NoDelayTarget.into());
+    }
+    let replicas = i32::from(topic.replication_factor);
+    if replicas < 1 && replicas != DEFAULT {
+        return Err(ErrorCode::INVALID_REPLICATION_FACTOR.into());
+    }
+    let assigned = topic.assignments.len() as i32;
+    if assigned > 0 && (topic.num_partitions, replicas) != (DEFAULT, DEFAULT) {
+        let message = "with assignments, the number of partitions and the replication factor must be -1";
+        return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
+    }
+    let indexes: BTreeSet<_> = topic.assignments.iter().map(|assignment| assignment.partition_index).collect();
+    if !indexes.into_iter().eq(0..assigned) {
+        return Err(ErrorCode::INVALID_REPLICA_ASSIGNMENT.into());
+    }
+    Ok(NewTopic {
+        name: topic.name.clone(),
+        partitions: if assigned > 0 { assigned } else { topic.num_partitions },
+        settings,
+    })
+}
+
+/// Leaves a number to the broker.
+const DEFAULT: i32 = -1;
+/// Each deleted topic visits every consumer group, and the log waits meanwhile.
+const DELETIONS_PER_ENTRY: usize = 32;

@@ -1,0 +1,302 @@
+//! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_member::api::{Call, Refusal};
+use triune_transport::GroupId;
+
+use super::errors::{Kind, Results, all_refused, code_of};
+use super::patterns::select;
+use super::rights::{Need, Rights};
+use super::routing::by_topic;
+use super::topic_ids::unnamed;
+use super::topics::distinct;
+use super::{HOLD_MAX, KafkaApi, unexpected};
+use crate::check_topic_name;
+use crate::store::{self as mq, MqStore};
+use crate::transaction::{Action, Answer, Op, Producer, Query};
+use crate::wire::{
+    AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,
+    DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
+    EndTxnRequest, EndTxnResponse, ErrorCode, InitProducerIdRequest, InitProducerIdResponse, ListTransactionsRequest,
+    ListTransactionsResponse, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+    PartitionProducers, TopicPartitions, TopicProducers, TxnOffsetCommitRequest, TxnOffsetCommitResponse,
+    TxnOffsetCommitResponseTopic, TxnPartitionsResponse,
+};
+
+impl KafkaApi {
+    pub(super) async fn init_transactions(
+        &self,
+        rights: &Rights,
+        request: InitProducerIdRequest,
+        version: i16,
+    ) -> InitProducerIdResponse {
+        let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
+            request;
+        let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
+        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 4);
+        InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
+    }
+
+    pub(super) async fn add_partitions_to_txn(
+        &self,
+        rights: &Rights,
+        request: AddPartitionsToTxnRequest,
+        version: i16,
+    ) -> TxnPartitionsResponse {
+        let AddPartitionsToTxnRequest { transactional_id, producer_id, producer_epoch, topics } = request;
+        let denial = |topic: &str| rights.topic(Need::Write, topic).err();
+        let op = op(transactional_id, producer_id, producer_epoch, Action::AddPartitions(topics.clone()));
+        let code = if topics.iter().any(|topic| denial(&topic.name).is_some()) {
+            ErrorCode::OPERATION_NOT_ATTEMPTED
+        } else {
+            match self.change_transaction(rights, op).await {
+                Answer::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
+                other => self.code_and_producer(&other, version >= 2).0,
+            }
+        };
+        let topics = TopicPartitions::results(&topics, |topic, _| denial(topic).unwrap_or(code));
+        TxnPartitionsResponse { throttle_time_ms: 0, topics }
+    }
+
+    pub(super) async fn add_offsets_to_txn(
+        &self,
+        rights: &Rights,
+        request: AddOffsetsToTxnRequest,
+        version: i16,
+    ) -> AddOffsetsToTxnResponse {
+        let op = op(
+            request.transactional_id,
+            request.producer_id,
+            request.producer_epoch,
+            Action::AddGroup(request.group_id),
+        );
+        let (error_code, _) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
+    }
+
+    /// With `redirects`, the client may have come here for a [removed broker](Self::removed_brokers).
+    pub(super) async fn txn_offset_commit(
+        &self,
+        rights: &Rights,
+        mut request: TxnOffsetCommitRequest,
+        version: i16,
+        redirects: bool,
+    ) -> TxnOffsetCommitResponse {
+        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+        let mut commit = to_commit(request.clone());
+        let denied = self.take_denied(rights, &mut commit);
+        let action = Action::CommitOffsets(commit.clone());
+        let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
+        let answer = if redirects {
+            Answer::Failed(ErrorCode::NOT_COORDINATOR)
+        } else {
+            self.change_transaction(rights, Op { v2: version >= 5, ..op }).await
+        };
+        let mut topics = match answer {
+            Answer::Partitions(topics) => topics,
+            other => commit.results(|_, _| self.code_and_producer(&other, false).0),
+        };
+        // Version 6 added this error (KIP-1319).
+        for result in topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+            if version < 6 && result.error_code == ErrorCode::STALE_MEMBER_EPOCH {
+                result.error_code = ErrorCode::ILLEGAL_GENERATION;
+            }
+        }
+        topics.extend(denied);
+        ids.restore_committed(&mut topics);
+        let topics = topics.into_iter().map(|it| TxnOffsetCommitResponseTopic {
+            name: it.name,
+            topic_id: it.topic_id,
+            partitions: it.partitions,
+        });
+        TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
+    }
+
+    /// librdkafka aborts even if it could not add a partition, and gives up for good if that fails. Other clients abort
+    /// after a commit with an unknown outcome, and must not be told that this worked. `may_cancel` rules that out.
+    pub(super) async fn end_txn(
+        &self,
+        rights: &Rights,
+        request: EndTxnRequest,
+        version: i16,
+        may_cancel: bool,
+    ) -> EndTxnResponse {
+        let EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: commit } = request;
+        let v2 = version >= 5;
+        let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
+        let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
+        let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 2);
+        EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
+    }
+
+    pub(super) async fn describe_transactions(
+        &self,
+        rights: &Rights,
+        request: DescribeTransactionsRequest,
+    ) -> DescribeTransactionsResponse {
+        let failed =
+            |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
+        let ids = distinct(request.transactional_ids);
+        let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
+        let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
+            Answer::Described(states) => states,
+            other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
+        };
+        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
+        for state in &mut transaction_states {
+            if state.transaction_start_time_ms > 0 {
+                state.transaction_start_time_ms += day_offset_ms;
+            }
+            match rights.transactional_id(Need::Describe, &state.transactional_id) {
+                Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
+                Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
+            }
+        }
+        DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
+    }
+
+    pub(super) async fn list_transactions(
+        &self,
+        rights: &Rights,
+        request: ListTransactionsRequest,
+    ) -> ListTransactionsResponse {
+        let now_ms = self.bridge.clock.now().log_ms.cast_signed();
+        let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
+        let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
+            Answer::Listed(states) if self.answers_lists().await => states,
+            Answer::Listed(_) => Vec::new(),
+            other => {
+                return ListTransactionsResponse {
+                    error_code: self.code_and_producer(&other, true).0,
+                    ..Default::default()
+                };
+            }
+        };
+        let (states, producers) =
+            (BTreeSet::from_iter(request.state_filters), BTreeSet::from_iter(request.producer_id_filters));
+        transaction_states.retain(|found| {
+            (states.is_empty() || states.contains(&found.transaction_state))
+                && (producers.is_empty() || producers.contains(&found.producer_id))
+                && rights.transactional_id(Need::Describe, &found.transactional_id).is_ok()
+        });
+        if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
+            transaction_states = match select(pattern, transaction_states, |found| &found.transactional_id).await {
+                Ok(selected) => selected,
+                Err(error_code) => return ListTransactionsResponse { error_code, ..Default::default() },
+            };
+        }
+        let unknown_state_filters = states.into_iter().filter(|state| !STATES.contains(&state.as_str())).collect();
+        ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() }
+    }
+
+    pub(super) async fn describe_producers(
+        &self,
+        rights: &Rights,
+        request: DescribeProducersRequest,
+    ) -> DescribeProducersResponse {
+        let failed = |partition_index, code| PartitionProducers {
+            partition_index,
+            error_code: self.metrics.count(code),
+            ..Default::default()
+        };
+        let (mut wanted, mut topics) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::new());
+        for TopicPartitions { name, partitions } in request.topics {
+            let is_valid = check_topic_name(&name).or(Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
+            if let Err(code) = is_valid.and_then(|()| rights.topic(Need::Read, &name)) {
+                let partitions = partitions.into_iter().map(|index| failed(index, code)).collect();
+                topics.push(TopicProducers { name, partitions });
+            } else {
+                wanted.entry(name).or_default().extend(partitions);
+            }
+        }
+        let items = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name.clone(), *index)));
+        let read = |group, items| self.read_producers(group, items);
+        let mut results = self.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
+        for (name, indexes) in wanted {
+            let found = indexes.into_iter().zip(&mut results);
+            let partitions = found.map(|(index, result)| result.unwrap_or_else(|error| failed(index, error.code)));
+            topics.push(TopicProducers { name, partitions: partitions.collect() });
+        }
+        DescribeProducersResponse { throttle_time_ms: 0, topics }
+    }
+
+    /// The partitions must be distinct.
+    async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
+        let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
+        match self.call_in(group, Call::read::<MqStore>(query, true), HOLD_MAX).await {
+            Ok(mq::Answer::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
+            Ok(other) => unexpected(&other),
+            Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
+        }
+    }
+
+    async fn change_transaction(&self, rights: &Rights, op: Op) -> Answer {
+        let group = match &op.action {
+            Action::AddGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
+                rights.group(Need::Read, group_id)
+            }
+            _ => Ok(()),
+        };
+        match rights.transactional_id(Need::Write, &op.transactional_id).and(group) {
+            Ok(()) => self.write_transaction(op).await,
+            Err(code) => Answer::Failed(code),
+        }
+    }
+
+    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> Answer {
+        transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
+    }
+
+    /// Versions from before KIP-588 do not know PRODUCER_FENCED.
+    fn code_and_producer(&self, answer: &Answer, knows_fenced: bool) -> (ErrorCode, Producer) {
+        let code = match answer {
+            Answer::Producer(producer) => return (ErrorCode::NONE, *producer),
+            Answer::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
+            Answer::Failed(code) => *code,
+            other => unexpected(other),
+        };
+        (self.metrics.count(code), Producer::default())
+    }
+}
+
+const fn op(transactional_id: String, id: i64, epoch: i16, action: Action) -> Op {
+    Op { transactional_id, producer: Producer { id, epoch }, v2: false, action }
+}
+
+fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
+    let TxnOffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, .. } = request;
+    let topics = topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|sent| OffsetCommitRequestPartition {
+            partition_index: sent.partition_index,
+            committed_offset: sent.committed_offset,
+            committed_leader_epoch: sent.committed_leader_epoch,
+            committed_metadata: sent.committed_metadata,
+        });
+        OffsetCommitRequestTopic { topic_id: 0, name: topic.name, partitions: partitions.collect() }
+    });
+    let topics = topics.collect();
+    OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
+}
+
+pub(super) fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+    match answer {
+        Ok(mq::Answer::Transaction(answer)) => answer,
+        Ok(other) => unexpected(&other),
+        // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
+        Err(Refusal::NoSpace) => Answer::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
+        Err(refusal) => Answer::Failed(code_of(&refusal, Kind::Group)),
+    }
+}
+
+/// All states that Kafka has. Only the first four occur here.
+const STATES: [&str; 8] = [
+    "Empty",
+    "Ongoing",
+    "CompleteCommit",
+    "CompleteAbort",
+    "PrepareCommit",
+    "PrepareAbort",
+    "PrepareEpochFence",
+    "Dead",
+];

@@ -1,0 +1,128 @@
+//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554), on the user table that all ports share.
+//!
+//! Kafka has one credential per mechanism, but a password from another port covers both. Replacing or deleting a
+//! credential removes that whole password, so that it cannot stay valid unnoticed.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use triune_listener::login::Mechanism;
+use triune_member::api::Refusal;
+use triune_member::users::{Accounts, Password, Principal};
+
+use super::KafkaApi;
+use super::errors::{Kind, Rejection, code_of};
+use super::rights::Rights;
+use super::sasl::verifier;
+use super::topics::distinct;
+use crate::wire::{
+    AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
+    CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
+    DescribeUserScramCredentialsResult, ErrorCode, ScramCredentialUpsertion,
+};
+
+/// The number of a mechanism, and the new credential or `None` to delete it.
+type Change<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
+
+impl KafkaApi {
+    pub(super) async fn describe_credentials(
+        &self,
+        rights: &Rights,
+        request: DescribeUserScramCredentialsRequest,
+    ) -> DescribeUserScramCredentialsResponse {
+        let read = async {
+            rights.cluster()?;
+            self.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
+        };
+        let mut response = DescribeUserScramCredentialsResponse::default();
+        let names = distinct(request.users.into_iter().flatten().map(|user| user.name));
+        match read.await {
+            Ok((_, accounts)) if names.is_empty() => {
+                let all = accounts.users().map(|account| describe(&accounts, account.user.name.clone()));
+                response.results.extend(all.filter(|user| user.error_code == ErrorCode::NONE));
+            }
+            Ok((_, accounts)) => response.results.extend(names.into_iter().map(|name| describe(&accounts, name))),
+            Err(code) => response.error_code = self.metrics.count(code),
+        }
+        response
+    }
+
+    pub(super) async fn alter_credentials(
+        &self,
+        rights: &Rights,
+        by: &Principal,
+        request: AlterUserScramCredentialsRequest,
+    ) -> AlterUserScramCredentialsResponse {
+        let mut by_user = BTreeMap::<_, Vec<Change<'_>>>::new();
+        request.deletions.iter().for_each(|old| by_user.entry(&old.name).or_default().push((old.mechanism, None)));
+        request
+            .upsertions
+            .iter()
+            .for_each(|new| by_user.entry(&new.name).or_default().push((new.mechanism, Some(new))));
+        let mut results = Vec::new();
+        for (name, changes) in by_user {
+            let edited = match rights.cluster() {
+                Ok(()) => self.logins.edit_user(by, name, |user| Ok(alter(&mut user.passwords, &changes)?)).await,
+                Err(code) => Err(Rejection::from(code)),
+            };
+            let (code, error_message) = edited.err().map(|error| (error.code, error.message)).unzip();
+            let error_code = self.metrics.count(code.unwrap_or_default());
+            results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
+        }
+        AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }
+    }
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Self {
+        Self::refused(&refusal, Kind::Admin)
+    }
+}
+
+fn describe(accounts: &Accounts, user: String) -> DescribeUserScramCredentialsResult {
+    let found = MECHANISMS.into_iter().filter_map(|(number, mechanism)| {
+        let iterations = verifier(&accounts.user(&user)?.user.passwords, mechanism)?.iterations.cast_signed();
+        Some(CredentialInfo { mechanism: number, iterations })
+    });
+    let credential_infos: Vec<_> = found.collect();
+    let error_code = if credential_infos.is_empty() { ErrorCode::RESOURCE_NOT_FOUND } else { ErrorCode::NONE };
+    DescribeUserScramCredentialsResult { user, error_code, error_message: None, credential_infos }
+}
+
+fn alter(passwords: &mut Vec<Password>, changes: &[Change<'_>]) -> Result<(), ErrorCode> {
+    let before = passwords.clone();
+    let has = |password: &Password, mechanism| verifier(std::slice::from_ref(password), mechanism).is_some();
+    for &(number, new) in changes {
+        let known = MECHANISMS.into_iter().find(|(known, _)| *known == number);
+        let (_, mechanism) = known.ok_or(ErrorCode::UNSUPPORTED_SASL_MECHANISM)?;
+        if changes.iter().filter(|(other, _)| *other == number).count() > 1 {
+            return Err(ErrorCode::DUPLICATE_RESOURCE);
+        }
+        passwords.retain(|password| !has(password, mechanism));
+        if let Some(new) = new {
+            // Kafka's tools cannot see a password without a SCRAM verifier, so the new one replaces it too.
+            passwords.retain(|password| MECHANISMS.iter().any(|(_, other)| has(password, *other)));
+            passwords.push(to_password(mechanism, new).ok_or(ErrorCode::UNACCEPTABLE_CREDENTIAL)?);
+        } else if verifier(&before, mechanism).is_none() {
+            return Err(ErrorCode::RESOURCE_NOT_FOUND);
+        }
+    }
+    Ok(())
+}
+
+fn to_password(mechanism: Mechanism, new: &ScramCredentialUpsertion) -> Option<Password> {
+    let valid = !new.name.is_empty()
+        && ITERATIONS.contains(&new.iterations)
+        && SALT_BYTES.contains(&new.salt.len())
+        && new.salted_password.len() == mechanism.hmac().digest_algorithm().output_len();
+    let scram = valid.then(|| mechanism.verifier(&new.salted_password, &new.salt, new.iterations.cast_unsigned()))?;
+    Some(match mechanism {
+        Mechanism::Sha256 => Password { scram_sha256: Some(scram), ..Password::default() },
+        Mechanism::Sha512 => Password { scram_sha512: Some(scram), ..Password::default() },
+    })
+}
+
+const MECHANISMS: [(i8, Mechanism); 2] = [(1, Mechanism::Sha256), (2, Mechanism::Sha512)];
+/// Kafka's bounds.
+const ITERATIONS: RangeInclusive<i32> = 4_096..=16_384;
+const SALT_BYTES: RangeInclusive<usize> = 1..=1_024;

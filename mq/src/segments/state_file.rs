@@ -1,0 +1,90 @@
+//! Segment files as the [`StateFile`] of a replica.
+
+use std::any::Any;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_storage::{ChunkSummary, OrderedStore, StateFile, StateView, StoreBatch, StoreError, Table};
+
+use super::SegmentStore;
+use super::kept::KeptChunks;
+use super::view::PinnedView;
+use crate::tables::{RECORDS, TOPICS};
+
+type Segments = SegmentStore<Arc<dyn OrderedStore>>;
+
+impl Segments {
+    /// Returns `None` for a state file of another kind.
+    pub fn of(file: &dyn StateFile) -> Option<&Self> {
+        (file as &dyn Any).downcast_ref()
+    }
+}
+
+impl StateFile for Segments {
+    fn pinned_view(&self) -> Result<Box<dyn StateView>, StoreError> {
+        Ok(Self::pinned_view(self)?)
+    }
+
+    fn successor(&self, rows: Arc<dyn OrderedStore>) -> Result<Arc<dyn StateFile>, StoreError> {
+        Ok(Arc::new(Self::successor(self, rows)?))
+    }
+
+    fn poison(&self) {
+        Self::poison(self);
+    }
+
+    fn kept_chunks(&self) -> Option<Box<dyn triune_storage::KeptChunks>> {
+        Some(Box::new(KeptChunks::default()))
+    }
+
+    fn changes_chunks(&self, batch: &StoreBatch) -> bool {
+        // Deleting a topic removes its files.
+        batch.ops.iter().any(|(table, ..)| [RECORDS, TOPICS].contains(table))
+    }
+
+    fn clean_up(&self) -> Result<(), StoreError> {
+        Self::clean_up(self)
+    }
+
+    fn reclaim(&self) -> Result<bool, StoreError> {
+        Self::reclaim(self)
+    }
+}
+
+impl StateView for PinnedView {
+    fn chunk_table(&self) -> Option<Table> {
+        Some(RECORDS)
+    }
+
+    fn scan_summaries(
+        &self,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], ChunkSummary) -> bool,
+    ) -> Result<(), StoreError> {
+        Self::scan_summaries(self, from, visit)
+    }
+}
+
+impl triune_storage::KeptChunks for KeptChunks {
+    fn table(&self) -> Table {
+        RECORDS
+    }
+
+    fn keep(&mut self, old: &dyn StateFile, chunks: &[(Bytes, ChunkSummary)]) -> Result<Vec<bool>, StoreError> {
+        let own = segments(old).locations()?;
+        chunks.iter().map(|(key, chunk)| Self::keep(self, &own, key, *chunk)).collect()
+    }
+
+    fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes {
+        Self::missing_part(self, key, chunk)
+    }
+
+    fn hand_over(self: Box<Self>, old: &dyn StateFile, successor: &dyn StateFile) -> Result<u64, StoreError> {
+        Self::hand_over(*self, segments(old), segments(successor))
+    }
+}
+
+fn segments(file: &dyn StateFile) -> &Segments {
+    Segments::of(file).expect("kept chunks come from segment files, and so does their successor")
+}

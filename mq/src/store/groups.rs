@@ -1,0 +1,166 @@
+//! Connects the consumer group coordinator (`crate::group`) to the member.
+
+use std::collections::BTreeSet;
+
+use triune_member::api::Refusal;
+use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
+use triune_storage::{Epoch, StoreBatch};
+use triune_transport::Nanos;
+
+use super::{Answer, MqStore, Op};
+use crate::group::{self, Coordinator, Entry, Timers, Waiters};
+pub(super) use crate::tables::load;
+use crate::wire::{ErrorCode, HeartbeatRequest};
+use crate::{Queue, tables, transaction};
+
+#[derive(Debug, Default)]
+pub(super) struct ConsumerGroups {
+    pub(super) coordinator: Coordinator,
+    waiters: Waiters<Ticket>,
+    /// Set while this member leads.
+    timers: Option<Timers>,
+}
+
+/// A consumer's heartbeat on its way to the leader.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Request {
+    #[prost(string, tag = "1")]
+    pub(crate) group_id: String,
+    #[prost(int32, tag = "2")]
+    generation_id: i32,
+    #[prost(string, tag = "3")]
+    member_id: String,
+    #[prost(string, optional, tag = "4")]
+    group_instance_id: Option<String>,
+}
+
+/// The Kafka error code for a heartbeat.
+#[derive(prost::Message)]
+pub struct Response(#[prost(int32, tag = "1")] i32);
+
+pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
+    let bytes = op.len();
+    if bytes > OP_BYTES_MAX { Err(Refusal::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
+}
+
+impl ConsumerGroups {
+    pub(super) fn new(coordinator: Coordinator) -> Self {
+        Self { coordinator, ..Self::default() }
+    }
+
+    pub(super) fn install(&mut self, cx: &mut Context<MqStore>, coordinator: Coordinator) {
+        self.coordinator = coordinator;
+        self.timers = self.timers.take().map(|_| Timers::new(cx.now, &self.coordinator));
+        self.waiters.wake_all(&self.coordinator, |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        cx: &mut Context<MqStore>,
+        origin: &Origin,
+        op: &group::Op,
+        queue: &Queue,
+    ) -> Answer {
+        let entry = Entry {
+            stamp_ms: origin.stamp_ms,
+            unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
+            topic: &|name| {
+                queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+            },
+        };
+        let answer = self.coordinator.apply(entry, op);
+        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+        if let Some(timers) = &mut self.timers {
+            timers.applied(cx.now, &self.coordinator, op);
+        }
+        answer.into()
+    }
+
+    pub(super) fn read(&mut self, ticket: Ticket, query: group::Query) -> Option<Answer> {
+        match self.coordinator.read(query) {
+            group::Answer::Wait(wait) => {
+                self.waiters.hold(ticket, wait);
+                None
+            }
+            answer => Some(answer.into()),
+        }
+    }
+
+    pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.waiters.cancel(|ticket| tickets.contains(ticket));
+    }
+
+    pub(super) fn stalled(&mut self, now: Nanos, span: Nanos) {
+        if let Some(timers) = &mut self.timers {
+            timers.extend(now, span);
+        }
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        batch.ops.extend(self.coordinator.take_rows().map(|(key, value)| (tables::GROUPS, key, value)));
+    }
+}
+
+impl LeaderState for MqStore {
+    type Request = Request;
+    type Response = Response;
+
+    fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
+        self.groups.timers = Some(Timers::new(cx.now, &self.groups.coordinator));
+        self.transactions.timers = Some(transaction::Timers::new(cx.now, &self.transactions.coordinator));
+    }
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.groups.timers = None;
+        self.transactions.timers = None;
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
+        let Some(timers) = &mut self.groups.timers else { return LeaderReply::Retry };
+        let Request { group_id, generation_id, member_id, group_instance_id } = request;
+        let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
+        LeaderReply::Now(Response(timers.heartbeat(cx.now, &self.groups.coordinator, &heartbeat).0.into()))
+    }
+
+    fn next_tick(&self) -> Option<Nanos> {
+        self.groups.timers.as_ref()?.next_tick().into_iter().chain(self.transactions.timers.as_ref()?.next_tick()).min()
+    }
+
+    fn tick(&mut self, cx: &mut Context<Self>) {
+        self.transactions.tick(cx);
+        let Some(timers) = &mut self.groups.timers else { return };
+        timers.tick(cx.now, &self.groups.coordinator, |op| {
+            if matches!(&op, group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
+                tracing::info!(group = op.group_id(), "removing consumers that have timed out");
+            }
+            cx.propose(op.into());
+        });
+    }
+}
+
+impl From<HeartbeatRequest> for Request {
+    fn from(HeartbeatRequest { group_id, generation_id, member_id, group_instance_id }: HeartbeatRequest) -> Self {
+        Self { group_id, generation_id, member_id, group_instance_id }
+    }
+}
+
+impl From<Response> for Answer {
+    fn from(Response(code): Response) -> Self {
+        group::Answer::Code(code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode)).into()
+    }
+}
+
+impl From<group::Answer> for Answer {
+    fn from(answer: group::Answer) -> Self {
+        Self::Group(Box::new(answer))
+    }
+}
+
+impl From<group::Op> for Op {
+    fn from(op: group::Op) -> Self {
+        Self::Group(Box::new(op))
+    }
+}
+
+/// Enough to assign or commit the largest allowed number of partitions.
+const OP_BYTES_MAX: usize = 4 << 20;

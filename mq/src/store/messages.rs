@@ -1,0 +1,167 @@
+//! What an API sends to the queue and gets back. Lists of results are in the order of the request.
+
+use std::convert::Infallible;
+
+use triune_member::api::Time;
+
+use super::ShareQuery;
+use crate::wire::{TopicPartitions, TopicProducers};
+use crate::{
+    Appended, Cleaner, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError,
+    Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
+};
+
+/// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// Asks how the queue is spread over the groups.
+    Shard,
+    /// Describes the named topics, or all.
+    Topics(Option<Vec<String>>),
+    /// Describes the topics with these ids.
+    TopicsById(Vec<u128>),
+    /// Measures the partitions of these topics.
+    Sizes(Vec<String>),
+    /// Reads the client quotas.
+    Quotas,
+    /// Checks whether each of these topics could be created.
+    ValidateTopics(Vec<NewTopic>),
+    /// Checks whether each of these changes could be made.
+    ValidateChanges(Vec<TopicChange>),
+    /// Finds work for retention and compaction.
+    Cleaner {
+        /// Earlier names are skipped.
+        first_topic: String,
+        /// The present.
+        time: Time,
+    },
+    /// Finds the delayed records that are new or due.
+    Due {
+        /// The time of day.
+        now_ms: u64,
+    },
+    /// Finds the order in which the next records of these partitions were appended.
+    Order(Vec<OrderQuery>),
+    /// Reports offsets for monitoring.
+    Lag,
+    /// Reads records, and waits for them as long as it asks.
+    Fetch(Fetch),
+    /// Finds the ends of partitions, or offsets by time.
+    Offsets(Vec<OffsetQuery>),
+    /// Reads consumer groups or their offsets, or waits for a rebalance.
+    Group(Box<group::Query>),
+    /// Reads share groups, or the records for their consumers.
+    Share(Box<ShareQuery>),
+    /// Describes or lists Kafka transactions.
+    Transaction(transaction::Query),
+    /// Lists the producers that these partitions remember.
+    Producers(Vec<TopicPartitions>),
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// `None` until this group knows of the others. It never changes afterwards.
+    Shard(Option<Shard>),
+    /// Whether the hold began, or had lasted until it was ended.
+    Held(bool),
+    /// Each batch succeeds or fails on its own.
+    Produce(Vec<Result<Appended, QueueError>>),
+    /// The topics that were described, validated, created, changed or deleted.
+    Topics(Vec<Result<TopicDescription, QueueError>>),
+    /// Where each partition begins after its records were deleted.
+    StartOffsets(Vec<Result<i64, QueueError>>),
+    /// The caller runs it and logs its steps.
+    Cleaner(Box<Cleaner>),
+    /// Whether the cleaner may continue.
+    Cleaned(bool),
+    /// The caller passes it to a scheduler and logs the releases.
+    Due(Box<Due>),
+    /// Each release was applied, or skipped as outdated.
+    Released,
+    /// The API finishes the plan.
+    Order(Result<OrderPlan, QueueError>),
+    /// As this member sees it.
+    Lag(Box<group::LagReport>),
+    /// For each topic, the bytes of each partition.
+    Sizes(Vec<Vec<u64>>),
+    /// Also the answer to a change, which gets `None` if there would be too many.
+    Quotas(Option<Quotas>),
+    /// A new producer id.
+    Producer(i64),
+    /// One result for each step of the branch that ran.
+    Txn(Vec<Appended>),
+    /// The API finishes the plan, so that the member never reads segment files.
+    Fetch(FetchPlan),
+    /// The API finishes this plan too.
+    Offsets(OffsetsPlan),
+    /// Also the answer to a heartbeat.
+    Group(Box<group::Answer>),
+    /// For an operation on a share group, or [`ShareQuery::State`].
+    Share(Box<share::Answer>),
+    /// For [`ShareQuery::Outlook`].
+    Outlook(Box<share::Outlook>),
+    /// For [`ShareQuery::Copies`].
+    Copies(share::CopyPlan),
+    /// From the coordinator of Kafka transactions.
+    Transaction(transaction::Answer),
+    /// For [`Query::Producers`].
+    Producers(Vec<TopicProducers>),
+}
+
+/// The queue takes no one-way messages.
+pub type Input = Infallible;
+
+/// A one-way message from the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The new value of [`Queue::marks`](crate::Queue::marks). It precedes the answers that depend on it.
+    Marked(u64),
+}
+
+/// The queue's local settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
+    pub partitions_default: i32,
+    /// How long a new topic keeps its records, unless it overrides that. By default there is no limit.
+    pub retention_ms_default: Option<i64>,
+    /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
+    pub unwritten_bytes_max: usize,
+    /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
+    pub recent_bytes_max: usize,
+    /// No records are accepted while all topics together hold this much. By default there is no limit.
+    pub quota_bytes: u64,
+}
+
+impl Limits {
+    /// Divides the memory. One busy shard keeps enough to fill a flush; the flusher bounds what waits in all of them.
+    pub(super) fn shared_by(mut self, shards: usize) -> Self {
+        self.unwritten_bytes_max /= shards.min(4);
+        self.recent_bytes_max /= shards;
+        self
+    }
+
+    /// The defaults travel in the log entry, so that members with different settings create the same topic.
+    pub(super) fn fill_in_defaults(&self, topics: &mut [NewTopic]) {
+        for topic in topics {
+            // Kafka's value for "the broker's default".
+            if topic.partitions == -1 {
+                topic.partitions = self.partitions_default;
+            }
+            topic.settings = std::mem::take(&mut topic.settings).with_retention_default(self.retention_ms_default);
+        }
+    }
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            partitions_default: 1,
+            retention_ms_default: None,
+            unwritten_bytes_max: 64 << 20,
+            recent_bytes_max: 32 << 20,
+            quota_bytes: u64::MAX,
+        }
+    }
+}

@@ -1,0 +1,452 @@
+//! Connects the queue to the member.
+//!
+//! The log makes a record durable, and applying it makes it readable. The group's flush is the queue's checkpoint.
+//!
+//! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
+//! 2. While too many records wait for a flush, answers to producers are held back. An API has one produce operation
+//!    per connection in flight, so this stops the producers and nobody else.
+
+mod groups;
+pub mod limits;
+mod messages;
+mod op;
+mod relay;
+mod shards;
+mod shares;
+mod subjects;
+mod transactions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use triune_member::api::{Refusal, Status};
+use triune_member::limits::{Limit, LimitValues};
+use triune_member::store::{
+    Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
+};
+use triune_member::users::{Access, Account, Resource};
+use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
+use triune_transport::{GroupId, Nanos};
+
+use self::groups::ConsumerGroups;
+pub use self::groups::{Request, Response};
+pub use self::messages::{Answer, Event, Input, Limits, Query};
+pub use self::op::Op;
+use self::relay::Relay;
+use self::shards::Shards;
+pub use self::shares::ShareQuery;
+use self::transactions::Transactions;
+use crate::group::Coordinator;
+use crate::transaction::{self, Participants};
+use crate::{
+    Polls, Queue, QueueError, QueueStats, SHARDS_MAX, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
+};
+
+/// The queue as a store of a member. Add it with [`crate::tasks::add_store`].
+#[derive(Debug)]
+pub struct MqStore {
+    queue: Queue,
+    groups: ConsumerGroups,
+    transactions: Transactions,
+    shards: Shards,
+    /// Used only in group 0.
+    relay: Relay,
+    limits: Limits,
+    shared_limits: SharedLimits,
+    polls: Polls<Ticket>,
+    /// Answers to producers that wait for a flush.
+    throttled: BTreeMap<Ticket, Answer>,
+    /// They are released at this time at the latest. A timeout would make producers repeat records that are stored.
+    release_at: Option<Nanos>,
+    /// `take_rows` cannot fail, so the next turn reports this.
+    sweep_error: Option<StoreError>,
+    /// As of the last [`Event::Marked`].
+    marks_reported: u64,
+}
+
+impl Engine for MqStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Input;
+    type Event = Event;
+    type Settings = Limits;
+    type Stored = (Queue, Coordinator, transaction::Coordinator);
+
+    const TABLES: &'static [Table] = &[
+        tables::TOTALS,
+        tables::TOPICS,
+        tables::PARTITIONS,
+        tables::PRODUCERS,
+        tables::TIMES,
+        tables::RECORDS,
+        tables::CLEANUPS,
+        tables::GROUPS,
+        tables::TRANSACTIONS,
+        tables::OPEN_TRANSACTIONS,
+        tables::ABORTED_TRANSACTIONS,
+        tables::OUTBOX,
+        tables::SHARES,
+        tables::ORDER,
+        tables::QUOTAS,
+    ];
+    /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
+    const WAIT_MAX: Nanos = Nanos::from_secs(8);
+
+    const FILE_TABLES: &'static [Table] = &[tables::SEGMENTS];
+
+    fn open_file(
+        group: GroupId,
+        rows: &Arc<dyn OrderedStore>,
+        disk: &Arc<dyn Disk>,
+    ) -> Result<Option<Arc<dyn StateFile>>, StoreError> {
+        let dir = if group.0 == 0 { layout::MQ.into() } else { format!("{}/{}", layout::MQ, group.0) };
+        Ok(Some(Arc::new(SegmentStore::open(Arc::clone(rows), Arc::clone(disk), &dir)?)))
+    }
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
+        Ok((
+            Queue::load(Arc::clone(rows))?,
+            groups::load(&**rows, tables::GROUPS, Coordinator::load_row)?,
+            groups::load(&**rows, tables::TRANSACTIONS, transaction::Coordinator::load_row)?,
+        ))
+    }
+
+    fn new((queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+        let shards = Shards::new(setup);
+        let groups = ConsumerGroups::new(coordinator);
+        Self {
+            queue,
+            groups,
+            transactions: Transactions { coordinator: transactions, timers: None },
+            limits: limits.shared_by(shards.count as usize),
+            shared_limits: SharedLimits::default(),
+            shards,
+            relay: Relay::default(),
+            polls: Polls::default(),
+            throttled: BTreeMap::new(),
+            release_at: None,
+            sweep_error: None,
+            marks_reported: 0,
+        }
+    }
+
+    fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator, transactions): Self::Stored) {
+        self.queue = queue;
+        self.groups.install(cx, coordinator);
+        self.transactions.install(cx.now, transactions);
+        self.wake_polls(cx, Nanos::MAX);
+        self.release_producers(cx);
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        rows_of(&mut self.shared_limits).into_iter().for_each(|(limit, max)| *max = limits.len(limit));
+        self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
+    }
+
+    fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), Refusal> {
+        // A member becomes ready with this query, which returns no records.
+        if corrupt && !matches!(query, Query::Shard) { Err(Refusal::Corrupt) } else { Ok(()) }
+    }
+
+    fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
+        let op = if let Op::Fenced(fenced) = op { &mut fenced.1 } else { op };
+        match op {
+            Op::CreateTopics(topics) => limits.fill_in_defaults(topics),
+            Op::DeleteTopics(names) if names.len() > DELETIONS_MAX => {
+                return Err(Refusal::Invalid(format!("one request can delete at most {DELETIONS_MAX} topics").into()));
+            }
+            Op::Group(op) => groups::admit(&op.to_bytes())?,
+            Op::Share(op) => groups::admit(&op.to_bytes())?,
+            Op::Transaction(op) => groups::admit(&op.to_bytes())?,
+            Op::Txn(txn) => {
+                txn.partitions_default = limits.partitions_default;
+                txn.retention_ms_default = limits.retention_ms_default;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The Kafka API checks rights itself. Only a transaction across stores names its user.
+    fn may_apply(&self, account: &Account, op: &Op) -> bool {
+        let Op::Txn(txn) = op else { return false };
+        txn.success.iter().chain(&txn.failure).all(|step| account.allows(Access::Write, Resource::Topic(&step.topic)))
+    }
+
+    fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        if matches!(op, Op::Fenced(fenced) if self.queue.is_overtaken(&fenced.0)) {
+            return Err(Refusal::Late.into());
+        }
+        let op = op.unfenced();
+        self.check_shard(origin, op)?;
+        let Op::Txn(txn) = op else { return Ok(()) };
+        Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
+    }
+
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+        let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
+        let awaits_delivery = op.awaits_delivery();
+        let answer = match op {
+            Op::Fenced(fenced) => {
+                let (fence, op) = *fenced;
+                queue.mark(&fence.marked, fence.connection);
+                if let Op::Transaction(op) = &op {
+                    self.transactions.coordinator.mark_branches(queue, op, &fence.marked);
+                }
+                self.report_marks(cx);
+                return self.execute(cx, origin, op, held);
+            }
+            Op::Spread(count) => self.spread(count, seed),
+            Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
+            Op::Trim(receipts) => self.trim(&receipts),
+            Op::Hold { id, ms } => Answer::Held(queue.hold(id, ms, stamp_ms)),
+            Op::Produce(appends) => {
+                let answer = Answer::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
+                return Ok(self.throttle(cx, origin, answer));
+            }
+            Op::CreateTopics(topics) => {
+                Answer::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
+            }
+            Op::DeleteTopics(names) => {
+                let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
+                deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
+                Answer::Topics(deleted)
+            }
+            Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
+            Op::Group(op)
+                if queue.has_share_group(op.group_id()) && !self.groups.coordinator.has_group(op.group_id()) =>
+            {
+                return Ok(self.apply_to_share_group(origin, &op));
+            }
+            Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
+            Op::AlterTopics(changes) => {
+                Answer::Topics(changes.iter().map(|change| queue.alter_topic(change)).collect())
+            }
+            Op::DeleteRecords(all) => Answer::StartOffsets(all.iter().map(|one| queue.delete_records(one)).collect()),
+            Op::Clean(cleanups) => {
+                let answer = Answer::Cleaned(queue.clean(&cleanups));
+                return Ok(self.throttle(cx, origin, answer));
+            }
+            Op::Release(releases) => {
+                queue.release(&releases);
+                return Ok(self.throttle(cx, origin, Answer::Released));
+            }
+            Op::ProduceAs(sender, appends) => {
+                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                let answer = self.transactions.produce(cx.now, all, &sender, &appends);
+                return Ok(self.throttle(cx, origin, answer));
+            }
+            Op::Transaction(op) => {
+                let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
+                self.transactions.apply(cx.now, all, &op)
+            }
+            Op::AlterQuotas(changes) => Answer::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
+            Op::InitProducer => Answer::Producer(queue.init_producer()),
+            Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
+        };
+        Ok(if awaits_delivery { self.after_delivery(origin, answer) } else { Step::Done(answer) })
+    }
+
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+        let queue = &mut self.queue;
+        Ok(Some(match query {
+            Query::Shard => Answer::Shard(self.shard()),
+            Query::Topics(None) => Answer::Topics(queue.topics().map(Ok).collect()),
+            Query::Topics(Some(names)) => {
+                let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
+                Answer::Topics(found.collect())
+            }
+            Query::TopicsById(ids) => {
+                let found = ids.iter().map(|id| queue.topic_by_id(*id).ok_or(QueueError::UnknownTopicOrPartition));
+                Answer::Topics(found.collect())
+            }
+            Query::Sizes(names) => Answer::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
+            Query::Quotas => Answer::Quotas(Some(queue.quotas())),
+            Query::ValidateTopics(mut topics) => {
+                self.limits.fill_in_defaults(&mut topics);
+                Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
+            }
+            Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),
+            Query::Cleaner { first_topic, time } => {
+                Answer::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
+            }
+            Query::Due { now_ms } => Answer::Due(queue.due(now_ms).into()),
+            Query::Order(queries) => Answer::Order(queue.total_order(&queries)),
+            Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
+            Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
+            Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
+            Query::Share(query) => query.read(queue),
+            Query::Transaction(query) => Answer::Transaction(self.transactions.coordinator.read(query)),
+            Query::Producers(topics) => Answer::Producers(queue.describe_producers(topics)),
+            Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
+        }))
+    }
+
+    fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.groups.cancel(tickets);
+        self.shards.cancel(tickets);
+        for ticket in tickets {
+            self.polls.cancel(*ticket);
+            self.throttled.remove(ticket);
+        }
+    }
+
+    fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
+        match notice {
+            Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
+            Notice::Stalled(span) => self.groups.stalled(cx.now, span),
+            Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
+            Notice::FirstVersion(is_first) => self.use_legacy_limits(is_first),
+            Notice::ForcedRecovery { stamp_ms } => self.on_forced_recovery(stamp_ms),
+            _ => {}
+        }
+    }
+
+    fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
+        self.report_marks(cx);
+        self.wake_polls(cx, cx.now);
+        if self.release_at.is_some_and(|at| at <= cx.now) {
+            self.release_producers(cx);
+        }
+        self.sweep_error.take().map_or(Ok(()), Err)
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        let unreported = (self.marks_reported != self.queue.marks()).then_some(Nanos::ZERO);
+        self.polls
+            .next_deadline()
+            .into_iter()
+            .chain(self.release_at)
+            .chain(unreported)
+            .chain(self.relay.next_deadline())
+            .min()
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        self.queue.take_rows(batch);
+        self.groups.take_rows(batch);
+        self.transactions.take_rows(batch);
+        self.sweep_error = self.queue.sweep(batch).err();
+    }
+
+    fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
+        if durable {
+            self.queue.rows_done(self.limits.recent_bytes_max);
+        }
+        // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
+        if !durable || !self.is_backlogged() {
+            self.release_producers(cx);
+        }
+        if self.queue.needs_sweep() {
+            cx.request_flush(false);
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.queue
+            .digest()
+            .wrapping_add(self.groups.coordinator.digest())
+            .wrapping_add(self.transactions.coordinator.digest())
+    }
+
+    fn report(&self, status: &mut Status) {
+        let (all, own) = (status.reports.entry::<QueueStats>(), self.queue.stats());
+        if self.shards.is_first {
+            (all.topics, all.partitions) = (own.topics, own.partitions);
+        }
+        all.producers += own.producers;
+        all.records_total = all.records_total.wrapping_add(own.records_total);
+        all.stored_bytes += own.stored_bytes;
+        all.unwritten_bytes += own.unwritten_bytes;
+        let mut used = SharedLimits::used(&self.queue, &self.groups.coordinator, &self.transactions.coordinator);
+        for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut { self.shared_limits })) {
+            status.usage.record(limit.setting, *used as u64, *max as u64);
+        }
+    }
+
+    fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
+        let mut shards = groups.take(SHARDS_MAX as usize).peekable();
+        let quota_bytes = shards.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
+        shards.map(|shard| shard.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
+    }
+
+    fn coordinate(groups: &mut impl Groups<Self>) {
+        relay::run(groups);
+    }
+}
+
+impl MqStore {
+    /// Chooses the rules for the next entry. See [`SharedLimits::is_legacy`].
+    fn use_legacy_limits(&mut self, is_legacy: bool) {
+        if std::mem::replace(&mut self.shared_limits.is_legacy, is_legacy) != is_legacy {
+            self.shared_limits.apply(&mut self.queue, &mut self.groups.coordinator, &mut self.transactions.coordinator);
+        }
+    }
+
+    fn report_marks(&mut self, cx: &mut Context<Self>) {
+        if std::mem::replace(&mut self.marks_reported, self.queue.marks()) != self.marks_reported {
+            cx.emit(Event::Marked(self.marks_reported));
+        }
+    }
+
+    fn topic_deleted(&mut self, topic: &TopicDescription) {
+        self.groups.coordinator.topic_deleted(&topic.name);
+    }
+
+    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
+        let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
+        self.throttled.insert(ticket, answer);
+        self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
+        cx.request_flush(true);
+        Step::Deferred
+    }
+
+    const fn is_backlogged(&self) -> bool {
+        self.queue.unwritten_bytes() > self.limits.unwritten_bytes_max
+    }
+
+    fn release_producers(&mut self, cx: &mut Context<Self>) {
+        self.release_at = None;
+        for (ticket, answer) in std::mem::take(&mut self.throttled) {
+            cx.answer(ticket, Ok(answer));
+        }
+    }
+
+    fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
+        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(Answer::Fetch(plan))));
+    }
+}
+
+/// Pairs each amount with its row in the table of limits.
+const fn rows_of(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
+    [
+        (limits::PRODUCER_STATES, &mut amounts.producer_states),
+        (limits::TRANSACTIONAL_IDS, &mut amounts.transactional_ids),
+        (limits::TRANSACTION_PARTITIONS, &mut amounts.participants),
+        (limits::PARTITIONS, &mut amounts.partitions),
+        (limits::DELAY_PARTITIONS, &mut amounts.delay_partitions),
+        (limits::TOPIC_COPIES, &mut amounts.topic_copies),
+        (limits::CLIENT_QUOTAS, &mut amounts.quotas),
+        (limits::MEMBER_BYTES, &mut amounts.member_bytes),
+        (limits::OFFSET_BYTES, &mut amounts.offset_bytes),
+    ]
+}
+
+fn refusal(failed: TxnError) -> Refusal {
+    let message = failed.to_string().into();
+    if matches!(failed.error, QueueError::TooManyPartitions | QueueError::TooManyTopics) {
+        Refusal::Exhausted(message)
+    } else {
+        Refusal::Invalid(message)
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+/// Keeps a scrape to a few milliseconds of the member's thread.
+const LAG_ROWS_MAX: usize = 20_000;
+const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
+/// Each deleted topic visits every consumer group.
+const DELETIONS_MAX: usize = 1_000;

@@ -1,0 +1,295 @@
+//! The queue's operations, and their encoding in the log.
+//!
+//! A produce operation lists its destinations in the head. Its batches follow in the same order as payload sections.
+//! A large batch is a section of its own and is not copied. Consecutive small ones are copied into one section, because
+//! each section costs a checksum and a place in the log's index.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
+
+use crate::transaction::{self, Sender};
+use crate::{
+    Append, Batch, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release, TopicChange,
+    Txn, group, share,
+};
+
+/// A change to the queue.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Op {
+    /// Makes this many groups the shards of the queue. The leader of group 0 proposes it once.
+    Spread(u32),
+    /// Applies messages from another group.
+    Deliver(Delivery),
+    /// Forgets the messages that other groups have applied.
+    Trim(Positions),
+    /// Pauses everything in this group but appends, so that the views of a backup fit together.
+    Hold {
+        /// A random number that identifies the backup.
+        id: u64,
+        /// The longest pause. 0 ends it.
+        ms: u64,
+    },
+    /// Appends batches in this order. A partition may repeat.
+    Produce(Vec<Append>),
+    /// A topic with -1 partitions gets the default of the member that the client called.
+    CreateTopics(Vec<NewTopic>),
+    /// Deletes topics and their records. It is accepted on a full disk.
+    DeleteTopics(Vec<String>),
+    /// Changes settings or adds partitions. It is accepted on a full disk, so that retention can be shortened.
+    AlterTopics(Vec<TopicChange>),
+    /// Raises start offsets. It is accepted on a full disk.
+    DeleteRecords(Vec<DeleteRecords>),
+    /// Sets or removes client quotas.
+    AlterQuotas(Vec<QuotaChange>),
+    /// One step of a cleaner.
+    Clean(Vec<Cleanup>),
+    /// Moves due records out of delay topics.
+    Release(Vec<Release>),
+    /// Issues an id for an idempotent producer.
+    InitProducer,
+    /// The only operation that may share an entry with other stores. The member fills in the defaults for new topics.
+    Txn(Txn),
+    /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
+    Group(Box<group::Op>),
+    /// Changes a share group. It is accepted on a full disk, unless it can append dead letters.
+    Share(Box<share::Op>),
+    /// Like `Produce`, from a producer with a transactional id.
+    ProduceAs(Box<Sender>, Vec<Append>),
+    /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
+    Transaction(Box<transaction::Op>),
+    /// A client's request with its [`Op::fence`]. It fails with `Refusal::Late` if it may come too late.
+    Fenced(Box<(Fence, Self)>),
+}
+
+/// A fence, and the head of the operation behind it.
+#[derive(Message)]
+struct Fenced(#[prost(message, required, tag = "1")] Fence, #[prost(bytes = "bytes", tag = "2")] Bytes);
+
+#[derive(Message)]
+struct Destinations(#[prost(message, repeated, tag = "1")] Vec<Destination>);
+
+/// A topic, and the partition of each of the next batches.
+#[derive(Message)]
+struct Destination {
+    #[prost(string, tag = "1")]
+    topic: String,
+    #[prost(int32, repeated, tag = "2")]
+    partitions: Vec<i32>,
+}
+
+#[derive(Message)]
+struct NewTopics(#[prost(message, repeated, tag = "1")] Vec<NewTopic>);
+
+#[derive(Message)]
+struct Names(#[prost(string, repeated, tag = "1")] Vec<String>);
+
+#[derive(Message)]
+struct Changes(#[prost(message, repeated, tag = "1")] Vec<TopicChange>);
+
+#[derive(Message)]
+struct Deletions(#[prost(message, repeated, tag = "1")] Vec<DeleteRecords>);
+
+#[derive(Message)]
+struct QuotaChanges(#[prost(message, repeated, tag = "1")] Vec<QuotaChange>);
+
+#[derive(Message)]
+struct Cleanups(#[prost(message, repeated, tag = "1")] Vec<Cleanup>);
+
+#[derive(Message)]
+struct Releases(#[prost(message, repeated, tag = "1")] Vec<Release>);
+
+#[derive(Message)]
+struct Hold(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
+
+impl Op {
+    /// Returns the operation itself, without its fence.
+    pub(crate) fn unfenced(&self) -> &Self {
+        if let Self::Fenced(fenced) = self { &fenced.1 } else { self }
+    }
+
+    /// Whether its client expects to find the effect in other groups.
+    pub(super) const fn awaits_delivery(&self) -> bool {
+        match self {
+            Self::Transaction(op) => !matches!(op.action, transaction::Action::CommitOffsets(_)),
+            op => matches!(op, Self::CreateTopics(_) | Self::AlterTopics(_) | Self::DeleteTopics(_)),
+        }
+    }
+
+    /// Whether the queue's quota applies to it.
+    pub(crate) fn appends_records(&self) -> bool {
+        match self.unfenced() {
+            Self::Share(op) => op.may_append(),
+            // Each added partition gets a marker, which cannot be refused later.
+            Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
+            op => matches!(op, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_)),
+        }
+    }
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 96..=127;
+
+    fn encode(self, body: &mut Body) {
+        match self {
+            Self::Fenced(fenced) => {
+                let (fence, op) = *fenced;
+                let head = body.nested(|body| op.encode(body));
+                body.put_field(FENCED, &Fenced(fence, head));
+            }
+            Self::Spread(count) => body.put_field(SPREAD, &count),
+            Self::Deliver(delivery) => {
+                body.put_field(DELIVER, &());
+                body.sections.push(delivery.to_bytes());
+            }
+            Self::Trim(receipts) => body.put_field(TRIM, &receipts),
+            Self::Hold { id, ms } => body.put_field(HOLD, &Hold(id, ms)),
+            Self::Produce(appends) => encode_produce(PRODUCE, &appends, body),
+            Self::ProduceAs(sender, appends) => {
+                body.sections.push(sender.encode_to_vec().into());
+                encode_produce(PRODUCE_AS, &appends, body);
+            }
+            Self::Transaction(op) => {
+                body.put_field(TRANSACTION, &());
+                body.sections.push(op.to_bytes());
+            }
+            Self::CreateTopics(topics) => body.put_field(CREATE_TOPICS, &NewTopics(topics)),
+            Self::DeleteTopics(names) => body.put_field(DELETE_TOPICS, &Names(names)),
+            Self::AlterTopics(changes) => body.put_field(ALTER_TOPICS, &Changes(changes)),
+            Self::DeleteRecords(deletions) => body.put_field(DELETE_RECORDS, &Deletions(deletions)),
+            Self::Clean(cleanups) => {
+                body.put_field(CLEAN, &());
+                body.sections.push(Cleanups(cleanups).encode_to_vec().into());
+            }
+            Self::Release(releases) => {
+                body.put_field(RELEASE, &());
+                body.sections.push(Releases(releases).encode_to_vec().into());
+            }
+            Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
+            Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
+            Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Share(op) => {
+                body.put_field(SHARE, &());
+                body.sections.push(op.to_bytes());
+            }
+            Self::Group(op) => {
+                body.put_field(GROUP, &());
+                body.sections.push(op.to_bytes());
+            }
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            FENCED => {
+                let Fenced(fence, mut head) = Fenced::decode(field)?;
+                match take_field(&mut head)? {
+                    (FENCED, _) => return Err(CommandError::Malformed),
+                    (number, field) => Self::Fenced((fence, Self::decode(number, field, payload)?).into()),
+                }
+            }
+            SPREAD => Self::Spread(u32::decode(field)?),
+            DELIVER => {
+                let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
+                Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
+            }
+            TRIM => Self::Trim(Positions::decode(field)?),
+            HOLD => Hold::decode(field).map(|Hold(id, ms)| Self::Hold { id, ms })?,
+            PRODUCE => Self::Produce(decode_produce(field, payload)?),
+            PRODUCE_AS => {
+                let sender = Sender::decode(payload.next().ok_or(CommandError::Malformed)?)?;
+                Self::ProduceAs(sender.into(), decode_produce(field, payload)?)
+            }
+            TRANSACTION => {
+                let op = payload.next().and_then(|op| transaction::Op::from_bytes(op).ok());
+                Self::Transaction(op.ok_or(CommandError::Malformed)?.into())
+            }
+            CREATE_TOPICS => Self::CreateTopics(NewTopics::decode(field)?.0),
+            DELETE_TOPICS => Self::DeleteTopics(Names::decode(field)?.0),
+            ALTER_TOPICS => Self::AlterTopics(Changes::decode(field)?.0),
+            DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
+            CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
+            RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
+            ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
+            INIT_PRODUCER => Self::InitProducer,
+            TXN => Self::Txn(Txn::decode(field)?),
+            GROUP => {
+                payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
+            }
+            SHARE => {
+                payload.next().and_then(|op| share::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
+            }
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        match self {
+            Self::Fenced(fenced) => fenced.1.weight(),
+            Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
+            Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
+            Self::Release(_) => Weight::Growing,
+            Self::Transaction(_) | Self::Share(_) if self.appends_records() => Weight::Growing,
+            Self::Share(_) => Weight::Neutral,
+            Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
+            Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
+            Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
+        }
+    }
+
+    fn space(&self) -> Space {
+        if self.appends_records() { Space::Spare } else { Space::Any }
+    }
+}
+
+fn encode_produce(number: u32, appends: &[Append], body: &mut Body) {
+    let destinations = appends.chunk_by(|a, b| a.topic == b.topic).filter_map(|run| {
+        let partitions = run.iter().map(|append| append.partition).collect();
+        Some(Destination { topic: run.first()?.topic.clone(), partitions })
+    });
+    body.put_field(number, &Destinations(destinations.collect()));
+    let is_small = |append: &Append| append.batch.bytes().len() < SHARED_BYTES_MIN;
+    for run in appends.chunk_by(|a, b| is_small(a) && is_small(b)) {
+        body.sections.push(match run {
+            [append] if !is_small(append) => append.batch.bytes().clone(),
+            _ => run.iter().map(|append| append.batch.bytes().as_ref()).collect::<Vec<_>>().concat().into(),
+        });
+    }
+}
+
+fn decode_produce(field: Bytes, payload: &mut Payload) -> Result<Vec<Append>, CommandError> {
+    let mut batches = payload.flat_map(Batch::split);
+    let mut appends = Vec::new();
+    for Destination { topic, partitions } in Destinations::decode(field)?.0 {
+        for partition in partitions {
+            let batch = batches.next().ok_or(CommandError::Malformed)?;
+            appends.push(Append { topic: topic.clone(), partition, batch });
+        }
+    }
+    Ok(appends)
+}
+
+/// A smaller batch is copied even if it is alone. In the log's cache it would keep its whole read buffer alive.
+const SHARED_BYTES_MIN: usize = 16 << 10;
+
+const PRODUCE: u32 = 96;
+const CREATE_TOPICS: u32 = 97;
+const DELETE_TOPICS: u32 = 98;
+const INIT_PRODUCER: u32 = 99;
+const TXN: u32 = 100;
+const ALTER_TOPICS: u32 = 101;
+const DELETE_RECORDS: u32 = 102;
+const CLEAN: u32 = 103;
+const ALTER_QUOTAS: u32 = 104;
+const RELEASE: u32 = 105;
+const SPREAD: u32 = 108;
+const DELIVER: u32 = 109;
+const TRIM: u32 = 110;
+const HOLD: u32 = 111;
+const GROUP: u32 = 112;
+const TRANSACTION: u32 = 113;
+const PRODUCE_AS: u32 = 114;
+const SHARE: u32 = 115;
+const FENCED: u32 = 116;

@@ -1,0 +1,69 @@
+//! Connects share groups (`crate::share`) to the member. They have one namespace with consumer groups.
+
+use std::ops::Range;
+
+use triune_member::store::{Context, Origin, Step};
+
+use super::{Answer, MqStore, Op};
+use crate::share::{self, Partition, Poll};
+use crate::wire::ErrorCode;
+use crate::{Queue, group};
+
+/// A read about share groups.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ShareQuery {
+    /// Reads members, settings or offsets.
+    State(share::Query),
+    /// Finds what a consumer can get.
+    Outlook(Poll),
+    /// Reads records for their dead letters.
+    Copies(Partition, Vec<Range<i64>>),
+}
+
+impl ShareQuery {
+    pub(super) fn read(&self, queue: &Queue) -> Answer {
+        match self {
+            Self::State(query) => Answer::Share(queue.read_share(query).into()),
+            Self::Outlook(poll) => Answer::Outlook(queue.share_outlook(poll).into()),
+            Self::Copies(partition, offsets) => Answer::Copies(queue.share_copies(*partition, offsets)),
+        }
+    }
+}
+
+impl MqStore {
+    pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<Answer> {
+        let may_create = matches!(op, share::Op::Heartbeat(_) | share::Op::Reset(_));
+        let is_taken = self.groups.coordinator.has_group(op.group_id()) && !self.queue.has_share_group(op.group_id());
+        let answer = if may_create && is_taken {
+            share::Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND)
+        } else {
+            self.queue.apply_share(op, origin.stamp_ms)
+        };
+        let answer = Answer::Share(answer.into());
+        match op {
+            share::Op::Reset(_) => self.after_delivery(origin, answer),
+            _ if op.may_append() => self.throttle(cx, origin, answer),
+            _ => Step::Done(answer),
+        }
+    }
+
+    /// Answers an operation on a consumer group whose id belongs to a share group. The codes are Kafka's.
+    pub(super) fn apply_to_share_group(&mut self, origin: &Origin, op: &group::Op) -> Step<Answer> {
+        let code = match op {
+            group::Op::Join(_) => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
+            group::Op::Sync(_) | group::Op::Leave(_) => ErrorCode::UNKNOWN_MEMBER_ID,
+            group::Op::Delete(id) => match self.queue.apply_share(&share::Op::Delete(id.clone()), origin.stamp_ms) {
+                share::Answer::Code(code) => return self.after_delivery(origin, group::Answer::Code(code).into()),
+                other => unreachable!("a deletion has no other result than a code: {other:?}"),
+            },
+            _ => ErrorCode::GROUP_ID_NOT_FOUND,
+        };
+        Step::Done(group::Answer::Code(code).into())
+    }
+}
+
+impl From<share::Op> for Op {
+    fn from(op: share::Op) -> Self {
+        Self::Share(Box::new(op))
+    }
+}

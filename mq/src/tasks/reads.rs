@@ -1,0 +1,54 @@
+//! Finishes the queue's reads. Those that need segment files run on a thread that may block.
+
+use tokio::sync::Semaphore;
+
+use crate::{FetchPlan, Fetched, Plan, QueueError};
+
+/// Bounds the threads and open files that consumers of old records take in this process.
+static READERS: Semaphore = Semaphore::const_new(8);
+/// The same for reading ahead, which is skipped when all are busy.
+static PREFETCHERS: Semaphore = Semaphore::const_new(4);
+
+/// Returns the plan's results, without yielding if they are all in memory.
+///
+/// # Cancel safety
+/// A read that has begun runs to its end, and its results are dropped.
+pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
+    if !plan.is_slow() {
+        return plan.finish();
+    }
+    blocking(&READERS, || plan.finish()).await
+}
+
+/// Like [`finish`], and starts to read what the consumer will probably fetch next.
+pub async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
+    if !plan.is_slow() {
+        return plan.finish();
+    }
+    let (results, prefetch) = blocking(&READERS, || plan.finish_with_prefetch()).await;
+    if let (Some(prefetch), Ok(permit)) = (prefetch, PREFETCHERS.try_acquire()) {
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            prefetch.run();
+        });
+    }
+    results
+}
+
+/// Runs `work` on a thread that may block. It holds a permit of `threads` until it ends.
+pub(crate) async fn blocking<T: Send + 'static>(
+    threads: &'static Semaphore,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let permit = threads.acquire().await;
+    let task = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    match task.await {
+        Ok(results) => results,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down and will drop this task.
+        Err(_) => std::future::pending().await,
+    }
+}

@@ -1,0 +1,100 @@
+//! Splitting a transaction by store, and merging the answers.
+
+use triune_cache::txn::{Step, StepResult, Test};
+use triune_kv::api::spans_stores;
+use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
+
+use super::*;
+
+fn put(key: &'static str) -> PutOp {
+    PutOp { key: key.into(), value: "v".into(), ..PutOp::default() }
+}
+
+fn get(key: &'static str) -> RangeOp {
+    RangeOp { key: key.into(), ..RangeOp::default() }
+}
+
+fn then(steps: impl IntoIterator<Item = Request>) -> TxnOp {
+    TxnOp { success: steps.into_iter().map(Into::into).collect(), ..TxnOp::default() }
+}
+
+fn when(key: &'static str, target: CompareTarget, result: CompareResult, operand: CompareOperand) -> TxnOp {
+    let (key, target, result) = (key.into(), target.into(), result.into());
+    TxnOp {
+        compares: vec![Compare { key, target, result, operand: Some(operand), ..Compare::default() }],
+        ..TxnOp::default()
+    }
+}
+
+#[test]
+fn each_key_goes_to_its_store_and_may_contain_slashes() {
+    let leased = PutOp { lease: 7, ..put(".triune/cache/8/a/b") };
+    let txn = then([put(".triune/mq/t//"), leased, put("row"), put(".triune/mq/t/3/a/b")].map(Request::Put));
+    let (ops, _) = split(txn, &[(7, 60_000)].into(), 0).unwrap();
+    let (Some(kv::Op::Txn(kv)), Some(cache::Op::Txn(cache)), Some(mq::Op::Txn(queue))) =
+        (ops[0].get(), ops[1].get(), ops[2].get())
+    else {
+        panic!("{ops:?}")
+    };
+    assert_eq!(*kv, then([Request::Put(put("row"))]));
+    assert_eq!(cache.success, [Step::set(8, "a/b".into(), "v".into(), Some(60_000))]);
+    let places: Vec<_> = queue.success.iter().map(|record| (record.partition, record.key.clone())).collect();
+    assert_eq!(places, [(None, None), (Some(3), Some("a/b".into()))]);
+}
+
+#[test]
+fn a_revision_compared_with_zero_tests_existence() {
+    for (result, test) in [(CompareResult::Equal, Test::Missing), (CompareResult::Greater, Test::Exists)] {
+        let txn = when(".triune/cache/0/k", CompareTarget::Create, result, CompareOperand::CreateRevision(0));
+        let (ops, _) = split(txn, &TtlsMs::new(), 0).unwrap();
+        let Some(cache::Op::Txn(cache)) = ops[1].get() else { panic!("{ops:?}") };
+        assert_eq!(cache.compares, [cache_txn::Compare::new(0, "k".into(), test, Bytes::new())]);
+    }
+}
+
+#[test]
+fn responses_follow_the_steps_of_the_branch_taken() {
+    let steps =
+        [Request::Put(put(".triune/mq/t//")), Request::Range(get(".triune/cache/0/k")), Request::Put(put("row"))];
+    let (_, layout) = split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new(), 0).unwrap();
+    let row = OpResult::Put(PutResult { revision: 9, prev_kv: Some(KeyValue::default()) });
+    let kv = kv::Answer::Txn(TxnResult { revision: 9, succeeded: false, responses: vec![row.clone()] });
+    let cached = cache::Answer::Txn(vec![StepResult { existed: true, value: Some("cached".into()) }]);
+    let merged = layout.merge(vec![Reply::of(kv), Reply::of(cached)]).unwrap();
+    let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };
+    assert_eq!(
+        (&range.kvs[0].key[..], &range.kvs[0].value[..], last),
+        (&b".triune/cache/0/k"[..], &b"cached"[..], &row)
+    );
+}
+
+#[test]
+fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
+    let (cached, queued) = (".triune/cache/0/k", ".triune/mq/t//k");
+    let malformed = [
+        ".triune/cache/0",
+        ".triune/cache/16/k",
+        ".triune/cache/+1/k",
+        ".triune/mq/t/k",
+        ".triune/mq/t/-1/",
+        ".triune/mq///",
+    ];
+    let steps = [
+        Request::Put(PutOp { ignore_value: true, ..put(cached) }),
+        Request::Range(RangeOp { revision: 3, ..get(cached) }),
+        Request::Range(RangeOp { range_end: "z".into(), ..get(cached) }),
+        Request::DeleteRange(DeleteRangeOp { key: cached.into(), range_end: "z".into(), prev_kv: false }),
+        Request::Put(PutOp { lease: 1, ..put(queued) }),
+        Request::Range(get(queued)),
+    ];
+    let compares = [
+        when(cached, CompareTarget::Mod, CompareResult::Equal, CompareOperand::ModRevision(5)),
+        when(cached, CompareTarget::Lease, CompareResult::Equal, CompareOperand::Lease(0)),
+        when(queued, CompareTarget::Version, CompareResult::Equal, CompareOperand::Version(0)),
+    ];
+    for txn in malformed.map(put).map(Request::Put).into_iter().chain(steps).map(|step| then([step])).chain(compares) {
+        assert!(spans_stores(&txn));
+        let refusal = split(txn.clone(), &TtlsMs::new(), 0).err();
+        assert!(matches!(refusal, Some(Refusal::Invalid(text)) if text.starts_with("key \".triune/")), "{txn:?}");
+    }
+}

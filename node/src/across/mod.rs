@@ -1,0 +1,73 @@
+//! The requests of the etcd port that concern more than the key-value store.
+
+pub(crate) mod backup;
+mod commit;
+pub(crate) mod read_through;
+pub(crate) mod slots;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Request, Status};
+use triune_cache::service::CacheService;
+use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, decode, unary};
+use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
+use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use triune_member::api::{Call, Header, Refusal};
+
+use self::commit::Commits;
+use self::read_through::BoundKeys;
+use crate::config::Resolved;
+
+/// What the cache and the queue add to the etcd port.
+#[derive(Debug)]
+pub(crate) struct AllStores {
+    commits: Commits,
+    bound_keys: BoundKeys,
+    /// A permit for each backup that may be sent.
+    backups: Arc<Semaphore>,
+}
+
+impl AllStores {
+    pub(crate) fn new(config: &Resolved, cache: &CacheService) -> Self {
+        Self {
+            commits: Commits { txn_ops_max: config.etcd.txn_ops_max, cache: cache.clone() },
+            bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
+            backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Extension for AllStores {
+    async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
+        self.commits.run(etcd, options, txn).await
+    }
+
+    fn needs_sync(&self, call: &Call) -> Result<bool, Refusal> {
+        self.bound_keys.are_written_by(call)
+    }
+
+    async fn sync(&self, revision: Revision) -> Result<(), Refusal> {
+        self.bound_keys.sync(revision).await
+    }
+
+    fn snapshot(
+        &self,
+        etcd: &EtcdApi,
+        request: &Request<SnapshotRequest>,
+    ) -> Result<Responses<SnapshotResponse>, Status> {
+        backup::start(etcd.logins().clone(), Arc::clone(&self.backups), request)
+    }
+
+    fn methods(&self) -> &[&str] {
+        &[slots::PATH]
+    }
+
+    async fn call(&self, etcd: &EtcdApi, _: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
+        slots::serve(etcd, decode(request)?).await.and_then(unary)
+    }
+}

@@ -1,0 +1,111 @@
+//! Connects read-through to the key-value store: loads bound keys, and delays the acknowledgement of writes to them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::{sleep, timeout};
+use triune_cache::server::{Load, SourceEvent, SourceValue};
+use triune_cache::service::{CacheService, Source};
+use triune_cache::{Bindings, Class, store as cache};
+use triune_kv::mvcc::{RangeOp, Request, TxnOp};
+use triune_kv::store::{self as kv, KvStore};
+use triune_member::api::{Call, Output, Refusal, Reply};
+use triune_member::{Bridge, Observer};
+
+/// What a port that writes to the key-value store must do for `cache.bind`.
+#[derive(Debug)]
+pub(crate) struct BoundKeys {
+    pub(crate) bindings: Bindings,
+    pub(crate) cache: CacheService,
+}
+
+impl BoundKeys {
+    /// Whether the call may change a key that the cache shows. Fails if it addresses the cache's copy instead.
+    pub(crate) fn are_written_by(&self, call: &Call) -> Result<bool, Refusal> {
+        let Call::Write { ops, .. } = call else { return Ok(false) };
+        if self.bindings.is_empty() {
+            return Ok(false);
+        }
+        let mut writes = false;
+        for op in ops.as_slice() {
+            if let Some(cache::Op::Txn(txn)) = op.get()
+                && txn.keys(Class::Memory).chain(txn.keys(Class::Durable)).any(|(db, key)| self.bindings.binds(db, key))
+            {
+                return Err(Refusal::Invalid(
+                    "this cache key is bound by cache.bind; use the key that it shows".into(),
+                ));
+            }
+            writes |= match op.get() {
+                Some(kv::Op::Put(put)) => self.bindings.covers_source(&put.key, &[]),
+                Some(kv::Op::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
+                Some(kv::Op::Txn(txn)) => self.are_written_by_txn(txn),
+                Some(kv::Op::LeaseRevoke(_)) => true,
+                _ => false,
+            };
+        }
+        Ok(writes)
+    }
+
+    /// Waits until no member can return a bound value from before this revision.
+    pub(crate) async fn sync(&self, revision: i64) -> Result<(), Refusal> {
+        let synced = timeout(SYNC_WAIT_MAX, self.cache.sync(revision.cast_unsigned())).await;
+        if synced == Ok(true) { Ok(()) } else { Err(Refusal::TimedOut) }
+    }
+
+    fn are_written_by_txn(&self, txn: &TxnOp) -> bool {
+        txn.success.iter().chain(&txn.failure).any(|step| match &step.request {
+            Some(Request::Put(put)) => self.bindings.covers_source(&put.key, &[]),
+            Some(Request::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
+            Some(Request::Txn(nested)) => self.are_written_by_txn(nested),
+            Some(Request::Range(_)) | None => false,
+        })
+    }
+}
+
+/// The key-value store, as the source of the cache's bound keys.
+#[derive(Debug)]
+pub(crate) struct KvSource;
+
+impl Source for KvSource {
+    /// The read has no user. The binding itself grants it, and the client's ACL applies to the cache key.
+    fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>> {
+        let key = load.source_key.clone().unwrap_or_else(|| "\0".into());
+        let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
+        Box::pin(async move {
+            match bridge.ask(Call::read::<KvStore>(query, true)).await.map(Reply::answer) {
+                Ok(Some(kv::Answer::Range(range))) => {
+                    let value = range.kvs.into_iter().next().map(|kv| kv.value);
+                    Some(SourceValue { revision: range.revision.cast_unsigned(), value })
+                }
+                failure => {
+                    tracing::debug!(error = ?failure.err(), "cannot load a bound cache key");
+                    // The owner tries again at once.
+                    sleep(RETRY_PAUSE).await;
+                    None
+                }
+            }
+        })
+    }
+}
+
+/// Passes the changes of the keys that the key-value store follows on to the cache.
+pub(crate) struct SourceChanges(pub(crate) CacheService);
+
+impl Observer for SourceChanges {
+    fn observe(&self, output: Output) -> Option<Output> {
+        let Output::Store { event, .. } = &output else { return Some(output) };
+        self.0.source_event(match event.get::<KvStore>() {
+            Some(kv::Event::Changed { revision, changes }) => {
+                SourceEvent::Changed(revision.cast_unsigned(), changes.clone())
+            }
+            Some(kv::Event::AnyChanged) => SourceEvent::Reset,
+            _ => return Some(output),
+        });
+        None
+    }
+}
+
+/// Long enough for an election. The client then gets a timeout, which leaves the outcome open.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(7);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);

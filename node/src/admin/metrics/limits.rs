@@ -1,0 +1,57 @@
+//! The metrics of the shared limits, and the warning before one is reached.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::gauge::ConstGauge;
+use triune_listener::metrics::Page;
+use triune_member::Bridge;
+use triune_member::api::Status;
+use triune_member::limits::{Level, Usage};
+
+use crate::config::keys;
+
+/// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
+pub(super) async fn watch(bridge: Arc<Bridge>) {
+    let mut near = BTreeSet::new();
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let member = bridge.status().await;
+        for (limit, level @ Level { used, max }) in usage(&bridge, member.as_ref().map(|(_, status)| &**status)).iter()
+        {
+            if level.reaches_percent(80) && near.insert(limit) {
+                let setting = keys::find(limit).map_or("ulimit -Hn".into(), |key| format!("--{}", key.flag));
+                tracing::warn!(
+                    limit,
+                    used,
+                    max,
+                    setting,
+                    "80% of a limit is in use; reduce the use or raise the limit"
+                );
+            } else if !level.reaches_percent(70) && near.remove(limit) {
+                tracing::info!(limit, used, max, "less than 70% of the limit is in use again");
+            }
+        }
+    }
+}
+
+pub(super) fn usage(bridge: &Bridge, status: Option<&Status>) -> Usage {
+    let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
+    if let Some(status) = status {
+        usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes);
+    }
+    bridge.gauges().report(&mut usage);
+    usage
+}
+
+pub(super) fn export(page: &mut Page, usage: &Usage) {
+    // As floats: the encoder rejects integers above `i64::MAX`.
+    let series = |value: fn(Level) -> u64| {
+        usage.iter().map(move |(limit, level)| ([("limit", limit)], ConstGauge::new(value(level) as f64)))
+    };
+    page.family("triune_limit_used", "Use of a limit that all clients share", series(|level| level.used));
+    page.family("triune_limit_max", "The value of that limit", series(|level| level.max));
+}
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,0 +1,73 @@
+//! The admin port: `/healthz`, `/readyz` and `/groups`, over HTTP/1. The `metrics` module adds `/metrics`.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use triune_listener::http::Authorized;
+use triune_listener::login::Logins;
+use triune_member::CallError;
+use triune_member::api::{Call, GroupStatus, Refusal, Reply};
+use triune_transport::Nanos;
+
+/// How long a page waits for the member.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough for an election in the probed group.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) fn routes(logins: Logins) -> Router {
+    Router::new()
+        .route("/healthz", get(async || "ok\n"))
+        .route("/readyz", get(readyz))
+        .route("/groups", get(groups))
+        .route("/groups/{group}/probe", post(probe))
+        .with_state(logins)
+}
+
+async fn readyz(State(logins): State<Logins>) -> Response {
+    match logins.bridge().not_ready().await {
+        None => (StatusCode::OK, "ok\n").into_response(),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
+    }
+}
+
+/// Lists this member's view of every group as a JSON array, one group per line.
+async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
+    match logins.bridge().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), false).await {
+        Ok((_, Reply::Groups(groups))) => {
+            let lines: Vec<String> = groups.iter().map(group_json).collect();
+            let text = format!("[\n{}\n]\n", lines.join(",\n"));
+            ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+        }
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "the member does not answer\n").into_response(),
+    }
+}
+
+fn group_json(status: &GroupStatus) -> String {
+    let GroupStatus { group, role, leader, leader_disk, term, commit, applied, voters, asleep, digest } = status;
+    let role = format!("{role:?}").to_lowercase();
+    format!(
+        "{{\"group\":{group},\"role\":\"{role}\",\"leader\":\"{leader:016x}\",\"leader_disk\":\"{leader_disk:016x}\",\
+         \"term\":{term},\"commit\":{commit},\"applied\":{applied},\"voters\":{voters},\"asleep\":{asleep},\
+         \"digest\":\"{digest:016x}\"}}"
+    )
+}
+
+/// Sends a command that changes nothing through a group's log; answers when it is applied here.
+async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
+    match logins.bridge().call(Call::Probe { group }, Some(Nanos::from(PROBE_TIMEOUT)), false).await {
+        Ok((_, Reply::Probe { index, .. })) => {
+            let text = format!("{{\"group\":{group},\"index\":{index}}}\n");
+            ([(header::CONTENT_TYPE, "application/json")], text).into_response()
+        }
+        Ok(_) => (StatusCode::SERVICE_UNAVAILABLE, "the member does not answer\n").into_response(),
+        Err(CallError { refusal, .. }) => {
+            let unknown = matches!(refusal, Refusal::NoSuchGroup { .. });
+            let code = if unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
+            (code, format!("{refusal}\n")).into_response()
+        }
+    }
+}

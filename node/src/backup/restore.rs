@@ -1,0 +1,69 @@
+//! Fills an empty data directory from a backup. [`triune_member::host::restore`] says how it then forms a cluster.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use triune_member::StoredState;
+use triune_member::api::FIRST_GROUP;
+use triune_member::format::restore;
+use triune_member::host::{self, End};
+use triune_member::store::StateError;
+use triune_mq::{Queue, SHARDS_MAX};
+use triune_storage::OrderedStore;
+use triune_transport::GroupId;
+
+use super::{Source, Verified, kv_mark};
+use crate::stores;
+
+/// Returns the restored revision. A `revision_bump` above 0 is added to it, and compacts all history.
+///
+/// # Errors
+/// If the directory holds data, or the file's contents are malformed. A failed attempt removes what it wrote.
+pub fn run(file: &mut dyn Source, backup: Verified, revision_bump: i64, dir: &Path) -> anyhow::Result<i64> {
+    let (stores, groups, mut revision) = (stores::list(), backup.groups(), 0);
+    host::restore::restore(dir, &stores, groups, |files| {
+        for (group, rows) in (0..).map(GroupId).zip(files.iter()) {
+            backup.import(file, group, &**rows)?;
+            detach(group, &**rows, revision_bump)?;
+            if group == FIRST_GROUP {
+                revision = kv_mark(&*rows.view()?)?.revision;
+            }
+            StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
+        }
+        Ok(format!("sha256 {} revision {revision}{GROUPS_LABEL}{groups}", backup.checksum))
+    })?;
+    Ok(revision)
+}
+
+/// Removes what ties imported rows to their old cluster: its members, alarms, sessions and producer ids.
+///
+/// # Errors
+/// If the store fails or a mark is invalid.
+pub fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Result<(), StateError> {
+    let view = rows.view()?;
+    // An etcd snapshot has only the key-value store's mark.
+    let mark = (group == FIRST_GROUP).then(|| kv_mark(&*view)).transpose()?;
+    let mut batch = restore::detach(&*view, mark.as_ref().map(|mark| mark.applied))?;
+    Queue::skip_producer_ids(&*view, &mut batch)?;
+    if let Some(mut mark) = mark {
+        if revision_bump > 0 {
+            mark.revision = mark.revision.saturating_add(revision_bump);
+            mark.compacted = mark.revision;
+        }
+        batch.ops.push(mark.row(triune_kv::store::TABLES));
+    }
+    drop(view);
+    Ok(rows.commit(batch)?)
+}
+
+/// Partitions never move, so a backup of several groups needs as many again. `backup` is the line that [`run`] wrote.
+pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
+    match backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok()) {
+        Some(groups @ 2..) if groups != configured.min(SHARDS_MAX) => Err(End::refused(format!(
+            "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+const GROUPS_LABEL: &str = " groups ";

@@ -1,0 +1,219 @@
+//! `triune dev`: a whole cluster in one process.
+//!
+//! Each member has its own runtime, threads, ports and lock; they share only the log output. A member that fails is
+//! dropped without another write and restarted from its disk, while the others keep serving.
+
+use std::process::ExitCode;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use triune_member::host::{End, retire};
+use triune_transport::ClusterId;
+
+use super::assembly::run_member;
+use super::open_files::OpenFiles;
+use super::start::{fail, on_signals};
+use super::{dev_dirs, dev_examples, logs, settings};
+use crate::config::{Dev, Resolved, Throwaway};
+
+/// The delay before a failed member is restarted. It doubles with each failure.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A member that ran this long restarts with the shortest pause again.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// How long a dead member's tasks may take to be dropped.
+const DROP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a member's thread reports.
+enum Report {
+    /// The member with this index has started serving.
+    Ready(usize, ClusterId),
+    /// The member with this name cannot start.
+    Refused(String, anyhow::Error),
+}
+
+/// Runs the cluster until all members have stopped, and returns the exit code.
+#[must_use]
+pub fn run(dev: Dev) -> ExitCode {
+    let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
+    if let Err(error) = logs::init(&first.node) {
+        return fail(&error);
+    }
+    let signals =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
+    let signals = match signals {
+        Ok(signals) => signals,
+        Err(error) => return fail(&error.into()),
+    };
+    let signalled = match signals.block_on(async { on_signals() }) {
+        Ok(signalled) => signalled,
+        Err(error) => return fail(&error.into()),
+    };
+    match signals.block_on(dev_dirs::prepare(&dev, &signalled)) {
+        Ok(()) => {}
+        Err(End::Stopped) => return ExitCode::SUCCESS,
+        Err(end) => return fail(&anyhow::anyhow!("{end}")),
+    }
+    if first.tls.clients.is_some()
+        && let Err(error) = Throwaway::under(&dev.root).create()
+    {
+        return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
+    }
+    let (end, stop) = watch::channel(false);
+    let end_on_signal = end.clone();
+    let mut signal = signalled;
+    signals.spawn(async move {
+        let _ever = signal.wait_for(|stop| *stop).await;
+        end_on_signal.send_replace(true);
+    });
+    let (reporter, reports) = mpsc::channel();
+    let files = OpenFiles::raise(dev.members.len());
+    let mut threads = Vec::new();
+    for (at, member) in dev.members.iter().enumerate() {
+        let member = with_disk_faults(at, member);
+        let (stop, reporter) = (stop.clone(), reporter.clone());
+        let thread = std::thread::Builder::new().name(member.node.name.clone());
+        match thread.spawn(move || supervise(at, member, files, &stop, &reporter)) {
+            Ok(thread) => threads.push(thread),
+            Err(error) => {
+                end.send_replace(true);
+                return fail(&error.into());
+            }
+        }
+    }
+    drop(reporter);
+    let code = monitor(&dev, &reports, &end);
+    for thread in threads {
+        let _panicked = thread.join();
+    }
+    code
+}
+
+/// Handles the members' reports until all have stopped.
+fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
+    let mut ready = vec![None; dev.members.len()];
+    let mut shown = false;
+    let mut code = ExitCode::SUCCESS;
+    while let Ok(report) = reports.recv() {
+        match report {
+            Report::Ready(at, cluster) => {
+                if let Some(ready) = ready.get_mut(at) {
+                    *ready = Some(cluster);
+                }
+                let Some(clusters) = ready.iter().copied().collect::<Option<Vec<ClusterId>>>() else { continue };
+                if shown {
+                    continue;
+                }
+                shown = true;
+                if clusters.windows(2).any(|pair| matches!(pair, [one, other] if one != other)) {
+                    code = fail(&different_clusters(dev, &clusters));
+                    end.send_replace(true);
+                } else {
+                    dev_examples::print(dev);
+                }
+            }
+            Report::Refused(name, error) => {
+                code = fail(&error.context(format!("member {name}")));
+                end.send_replace(true);
+            }
+        }
+    }
+    code
+}
+
+/// The error for data directories that were not created together.
+fn different_clusters(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
+    let each = dev.members.iter().zip(clusters).map(|(member, cluster)| format!("{} of {cluster}", member.node.name));
+    let each = each.collect::<Vec<_>>().join(", ");
+    anyhow::anyhow!(
+        "the data directories belong to different clusters: {each}. Choose another --data-dir, or delete the data \
+         with --fresh"
+    )
+}
+
+/// `--disk fail-sync` applies to the first member only, so that the others keep serving while it restarts.
+fn with_disk_faults(at: usize, member: &Resolved) -> Resolved {
+    let mut member = member.clone();
+    if at > 0 {
+        member.storage.disk.fail_sync = None;
+    }
+    member
+}
+
+/// Runs one member and restarts it after each failure.
+fn supervise(
+    at: usize,
+    mut member: Resolved,
+    files: OpenFiles,
+    stop: &watch::Receiver<bool>,
+    reporter: &mpsc::Sender<Report>,
+) {
+    let mut pause = PAUSE_MIN;
+    let mut first = true;
+    while !*stop.borrow() {
+        let began = Instant::now();
+        let Some(end) = run_once(at, &member, files, stop, reporter) else { break };
+        match end {
+            End::Stopped => break,
+            End::Removed => {
+                tracing::warn!(member = member.node.name, "member stopped because it was removed from the cluster");
+                break;
+            }
+            End::Refused(error) if first => {
+                let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
+                break;
+            }
+            End::Damaged(_) => {
+                tracing::error!("{end}");
+                if let Err(error) = retire(&settings::member(&member)) {
+                    tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
+                }
+            }
+            End::Poisoned(_) | End::Panicked(_) | End::Refused(_) => tracing::error!("{end}"),
+        }
+        first = false;
+        member.storage.disk.fail_sync = None;
+        if began.elapsed() >= STABLE_AFTER {
+            pause = PAUSE_MIN;
+        }
+        tracing::warn!(seconds = pause.as_secs(), "restarting this member after a delay");
+        if wait(stop, pause) {
+            break;
+        }
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Runs the member once on a new runtime. Returns `None` if the runtime cannot be created.
+fn run_once(
+    at: usize,
+    member: &Resolved,
+    files: OpenFiles,
+    stop: &watch::Receiver<bool>,
+    reporter: &mpsc::Sender<Report>,
+) -> Option<End> {
+    let name = format!("{}-io", member.node.name);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build();
+    let runtime = match runtime {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            let _gone = reporter.send(Report::Refused(member.node.name.clone(), error.into()));
+            return None;
+        }
+    };
+    let reporter = reporter.clone();
+    let ready = move |cluster| {
+        let _gone = reporter.send(Report::Ready(at, cluster));
+    };
+    let end = runtime.block_on(run_member(member, files, stop.clone(), ready));
+    runtime.shutdown_timeout(DROP_TIMEOUT);
+    Some(end)
+}
+
+/// Sleeps for `pause`. Returns `true` if the stop signal ends the sleep.
+fn wait(stop: &watch::Receiver<bool>, pause: Duration) -> bool {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return true };
+    let mut stop = stop.clone();
+    runtime.block_on(async { tokio::time::timeout(pause, stop.wait_for(|stop| *stop)).await.is_ok() })
+}

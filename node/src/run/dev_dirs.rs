@@ -1,0 +1,189 @@
+//! The data directories of `triune dev`, and the mark that separates them from those of `triune start`.
+//!
+//! The mark is the file [`DEV_MARK`] in each member's directory. It lists the members and their peer addresses.
+//!
+//! 1. `dev` marks only an empty directory, and uses or empties only a marked one.
+//! 2. `start` rejects a marked directory, so its data is never within reach of `dev --fresh`.
+//! 3. Nothing is deleted until every directory has been checked and locked.
+
+use std::fs::{self, DirEntry, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use tokio::sync::watch;
+use triune_member::host::{End, lock};
+use triune_storage::layout::{DEV_MARK, GROUPS, IDENTITY, LOCK};
+
+use crate::config::Dev;
+
+/// Creates and marks the members' directories. With `--fresh`, empties them first.
+pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
+    if Path::new(&dev.root).join(GROUPS).is_dir() {
+        return Err(End::refused(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
+    }
+    let mut dirs: Vec<_> = dev.members.iter().map(|member| member.node.data_dir.clone()).collect();
+    if dev.fresh
+        && let Some(first) = dev.members.first()
+    {
+        // An earlier run may have had more members. Their data would belong to another cluster next time.
+        let unused = (1..=Dev::MEMBERS_MAX).skip(dirs.len());
+        dirs.extend(unused.map(|n| first.node.data_dir.with_file_name(format!("m{n}"))).filter(|dir| is_marked(dir)));
+    }
+    let members = mark_text(dev);
+    let check_all = || dirs.iter().try_for_each(|dir| check(dir, &members, dev.fresh)).map_err(End::Refused);
+
+    // Check twice: locking creates a file, and another process can write until the lock is held.
+    check_all()?;
+    let mut locks = Vec::new();
+    for dir in &dirs {
+        locks.push(lock(dir, stop).await?);
+    }
+    check_all()?;
+    for dir in locks.iter().map(triune_storage::FileDisk::root) {
+        let claimed = claim(dir, &members, dev.fresh);
+        claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::Refused)?;
+    }
+    Ok(())
+}
+
+/// Whether `dev` can run in its directories without deleting anything.
+pub(crate) fn are_usable(dev: &Dev) -> bool {
+    dev.members.iter().all(|member| check(&member.node.data_dir, &mark_text(dev), false).is_ok())
+}
+
+/// Fails if `dir` belongs to `triune dev`.
+pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !is_marked(dir),
+        "data directory {} belongs to `triune dev`, which deletes it with --fresh; choose another --data-dir, or delete \
+         the file {DEV_MARK} in it to take it over",
+        dir.display()
+    );
+    Ok(())
+}
+
+fn mark_text(dev: &Dev) -> String {
+    let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer.advertise));
+    members.collect::<Vec<_>>().join(", ")
+}
+
+fn is_marked(dir: &Path) -> bool {
+    dir.join(DEV_MARK).is_file()
+}
+
+fn check(dir: &Path, members: &str, fresh: bool) -> anyhow::Result<()> {
+    let path = dir.display();
+    let unreadable = || format!("cannot read data directory {path}");
+    if !is_marked(dir) {
+        ensure!(
+            contents(dir).with_context(unreadable)?.is_empty(),
+            "{path} was not created by `triune dev` and is not empty; nothing was deleted. Choose another --data-dir"
+        );
+    } else if !fresh && dir.join(IDENTITY).exists() {
+        let before = fs::read_to_string(dir.join(DEV_MARK)).with_context(unreadable)?;
+        ensure!(
+            before == members,
+            "{path} belongs to a cluster with different members ({before}); use the same --members and --port-offset as \
+             before, choose another --data-dir, or delete the data with --fresh"
+        );
+    }
+    Ok(())
+}
+
+fn claim(dir: &Path, members: &str, fresh: bool) -> io::Result<()> {
+    if fresh {
+        for entry in contents(dir)? {
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir_all(entry.path())?;
+            } else {
+                fs::remove_file(entry.path())?;
+            }
+        }
+    }
+    if !dir.join(IDENTITY).exists() {
+        let mut mark = File::create(dir.join(DEV_MARK))?;
+        mark.write_all(members.as_bytes())?;
+        mark.sync_all()?;
+    }
+    File::open(dir)?.sync_all()
+}
+
+/// Lists everything in `dir` except the lock and the mark. A missing directory is empty.
+fn contents(dir: &Path) -> io::Result<Vec<DirEntry>> {
+    if !dir.try_exists()? {
+        return Ok(Vec::new());
+    }
+    let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
+    entries.retain(|entry| entry.file_name() != LOCK && entry.file_name() != DEV_MARK);
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use triune_storage::{FileDisk, layout};
+
+    use super::*;
+    use crate::config::{Layers, keys};
+
+    /// The `--data-dir` of a test; deleted on drop.
+    struct Root(PathBuf);
+
+    impl Root {
+        fn new(name: &str) -> Self {
+            Self(std::env::temp_dir().join(format!("triune-dev-dirs-{}-{name}", std::process::id())))
+        }
+
+        async fn fresh(&self, members: u16) -> Result<(), String> {
+            let flags = [(keys::find("node.data_dir").unwrap(), self.0.display().to_string())];
+            let dev =
+                Dev::resolve(&Layers::read(None, std::iter::empty(), flags).unwrap(), true, members, false).unwrap();
+            prepare(&dev, &watch::channel(false).1).await.map_err(|end| end.to_string())
+        }
+
+        /// Leaves a lock file and an identity, as a stopped member does. Returns the identity's path.
+        fn populate(&self, member: &str) -> PathBuf {
+            let identity = FileDisk::open(self.0.join(member)).unwrap().root().join(IDENTITY);
+            fs::write(&identity, member).unwrap();
+            identity
+        }
+    }
+
+    impl Drop for Root {
+        fn drop(&mut self) {
+            let _absent = fs::remove_dir_all(&self.0);
+        }
+    }
+
+    #[tokio::test]
+    async fn fresh_empties_marked_directories_only() {
+        let root = Root::new("marked");
+        root.fresh(3).await.unwrap();
+        let files = ["m0", "m1", "m3", "m4"].map(|member| root.populate(member));
+        root.fresh(1).await.unwrap();
+        assert_eq!(files.map(|file| file.exists()), [true, false, false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn fresh_deletes_nothing_if_one_directory_is_foreign_or_in_use() {
+        let root = Root::new("foreign");
+        root.fresh(2).await.unwrap();
+        let files = ["m1", "m2", "m3"].map(|member| root.populate(member));
+        assert!(root.fresh(3).await.unwrap_err().contains("m3 was not created by `triune dev`"));
+        let _held = FileDisk::open(root.0.join("m2")).unwrap();
+        assert!(root.fresh(2).await.unwrap_err().contains("in use"));
+        assert!(files.iter().all(|file| file.exists()));
+    }
+
+    #[tokio::test]
+    async fn the_mark_stays_when_damaged_data_is_set_aside() {
+        let root = Root::new("retired");
+        root.fresh(1).await.unwrap();
+        let dir = root.0.join("m1");
+        layout::retire(&FileDisk::open(&dir).unwrap(), 7).unwrap();
+        root.fresh(1).await.unwrap();
+        assert!(contents(&dir).unwrap().is_empty());
+    }
+}

@@ -1,0 +1,79 @@
+//! The client commands that `triune dev` prints. A shell can run the output as it is.
+
+use std::io::{IsTerminal as _, Write as _};
+
+use crate::config::Throwaway;
+
+use crate::cli::shell_quote;
+use crate::config::{ClientAuth, Dev, Listener, Resolved};
+
+/// Prints a command to try for each store and one for a transaction.
+pub(super) fn print(dev: &Dev) {
+    let Some(member) = dev.members.first() else { return };
+    let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
+    let scheme = if member.tls.clients.is_some() { "https://" } else { "" };
+    let etcdctl = member.advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {scheme}{addr}{etcdctl}"));
+    let redis_cli = member.advertised(Listener::Redis).map(|addr| format!("redis-cli -p {}{redis_cli}", addr.port()));
+    let kcat = member.advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr}{kcat} -t hello"));
+    let lines = [
+        etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
+        redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
+        kcat.map(|kcat| format!("echo world | {kcat} -P && {kcat} -C -e -q\n")),
+        etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+    ];
+    let mut stdout = std::io::stdout().lock();
+    let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
+    let text: String = lines.into_iter().flatten().collect();
+    // The members keep serving if stdout is closed.
+    let _unread = write!(stdout, "{heading}{text}").and_then(|()| stdout.flush());
+}
+
+/// What each client needs for TLS and login. Every option starts with a space.
+#[derive(Default)]
+struct Options {
+    etcdctl: String,
+    redis_cli: String,
+    kcat: String,
+}
+
+impl Options {
+    fn new(member: &Resolved, files: &Throwaway) -> Self {
+        let mut options = Self::default();
+        if let Some(tls) = &member.tls.clients {
+            options.redis_cli += " --tls";
+            options.add_file("cacert", "ca", &files.path("ca"));
+            if matches!(tls.client_auth, ClientAuth::Required { .. }) {
+                options.add_file("cert", "certificate", &files.path("client"));
+                options.add_file("key", "key", &files.path("client-key"));
+            }
+        }
+        if let Some(file) = &member.auth.root_password_file {
+            let password = format!("\"$(cat {})\"", shell_path(&file.to_string_lossy()));
+            options.etcdctl += &format!(" --user root --password {password}");
+            options.redis_cli += &format!(" --user root --pass {password} --no-auth-warning");
+            options.kcat += &format!(" -X sasl.mechanism=PLAIN -X sasl.username=root -X sasl.password={password}");
+        }
+        options.kcat += match (&member.tls.clients, &member.auth.root_password_file) {
+            (None, None) => "",
+            (None, Some(_)) => " -X security.protocol=sasl_plaintext",
+            (Some(_), None) => " -X security.protocol=ssl",
+            (Some(_), Some(_)) => " -X security.protocol=sasl_ssl",
+        };
+        options
+    }
+
+    fn add_file(&mut self, flag: &str, kcat_property: &str, path: &str) {
+        let path = shell_path(path);
+        self.etcdctl += &format!(" --{flag} {path}");
+        self.redis_cli += &format!(" --{flag} {path}");
+        self.kcat += &format!(" -X ssl.{kcat_property}.location={path}");
+    }
+}
+
+/// Absolute, because the other terminal may be in another directory.
+fn shell_path(path: &str) -> String {
+    shell_quote(&std::path::absolute(path).unwrap_or_else(|_| path.into()).to_string_lossy())
+}
+
+/// The input of `etcdctl txn`: no compares, one write to each store, and an empty failure branch.
+const EXAMPLE_TXN: &str = r"\nput hello txn\nput .triune/cache/0/hello txn\nput .triune/mq/hello// txn\n\n\n";

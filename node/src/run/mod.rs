@@ -1,0 +1,12 @@
+//! Runs members: one with [`start`], or a whole cluster with [`dev`]. [`assemble`] puts each of them together.
+
+mod assembly;
+pub mod dev;
+pub(crate) mod dev_dirs;
+mod dev_examples;
+mod logs;
+mod open_files;
+mod settings;
+pub mod start;
+
+pub use assembly::assemble;

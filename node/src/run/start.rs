@@ -1,0 +1,120 @@
+//! `triune start`: one member in the foreground, until a signal ends it.
+
+use std::process::ExitCode;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use triune_member::host::{End, retire};
+
+use super::assembly::run_member;
+use super::open_files::OpenFiles;
+use super::{dev_dirs, logs, settings};
+use crate::config::{Peer, Resolved};
+
+/// A bug in Triune: `EX_SOFTWARE` of sysexits.
+pub(super) const EXIT_PANICKED: u8 = 70;
+/// Storage failed: `EX_IOERR`.
+pub(super) const EXIT_POISONED: u8 = 74;
+const WORKERS_MAX: usize = 8;
+/// A second Ctrl-C.
+const EXIT_INTERRUPTED: i32 = 130;
+
+/// Runs the member until it stops, and returns the exit code.
+#[must_use]
+pub fn run(config: Resolved) -> ExitCode {
+    if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
+        return fail(&error);
+    }
+    warn_if_unreachable(&config.peer);
+    let files = OpenFiles::raise(1);
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return fail(&error.into()),
+    };
+    let end = runtime.block_on(async {
+        let stop = match on_signals() {
+            Ok(stop) => stop,
+            Err(error) => return End::Refused(error.into()),
+        };
+        loop {
+            let name = config.node.name.clone();
+            let end = run_member(
+                &config,
+                files,
+                stop.clone(),
+                move |cluster| tracing::info!(member = name, %cluster, "ready"),
+            )
+            .await;
+            let End::Damaged(reason) = &end else { return end };
+            tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
+            if let Err(error) = retire(&settings::member(&config)) {
+                return End::Refused(error.context("cannot move the damaged data aside"));
+            }
+        }
+    });
+    match &end {
+        End::Stopped => ExitCode::SUCCESS,
+        End::Removed => {
+            let (name, dir) = (&config.node.name, config.node.data_dir.display());
+            eprintln!(
+                "triune: {name} was removed from its cluster and has stopped; {dir} cannot be reused, so delete it"
+            );
+            ExitCode::SUCCESS
+        }
+        End::Refused(error) => fail(error),
+        End::Poisoned(_) | End::Damaged(_) => {
+            tracing::error!("{end}");
+            ExitCode::from(EXIT_POISONED)
+        }
+        End::Panicked(_) => {
+            tracing::error!("{end}");
+            ExitCode::from(EXIT_PANICKED)
+        }
+    }
+}
+
+/// Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
+fn warn_if_unreachable(Peer { addr, advertise, .. }: &Peer) {
+    if addr.ip().is_loopback() && !advertise.is_loopback() {
+        tracing::warn!(
+            %addr, %advertise,
+            "listening for peers on loopback, where other machines cannot connect; check --peer-addr and /etc/hosts"
+        );
+    }
+}
+
+/// The number of runtime threads: half the cores. The log and the store have their own threads, and more workers would
+/// only wake each other.
+fn workers() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(WORKERS_MAX)
+}
+
+/// Turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C ends the process at once.
+///
+/// # Errors
+/// If a signal handler cannot be installed.
+pub(crate) fn on_signals() -> std::io::Result<watch::Receiver<bool>> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (sender, stop) = watch::channel(false);
+    tokio::spawn(async move {
+        let mut interrupts = 0;
+        loop {
+            tokio::select! {
+                _ = interrupt.recv() => interrupts += 1,
+                _ = terminate.recv() => {}
+            }
+            if interrupts > 1 {
+                std::process::exit(EXIT_INTERRUPTED);
+            }
+            sender.send_replace(true);
+        }
+    });
+    Ok(stop)
+}
+
+/// Prints the error with its causes and returns the exit code.
+pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
+    eprintln!("triune: {error:#}");
+    ExitCode::FAILURE
+}

@@ -1,0 +1,87 @@
+//! A member whose store file is slower than its log.
+
+use triune_kv::mvcc::CompactOp;
+use triune_kv::store as kv;
+use triune_member::MemberLimits;
+use triune_member::api::{Call, Refusal};
+use triune_transport::{Channel, Nanos};
+
+use super::kit::{Cluster, put};
+use crate::typed::Reply;
+
+#[test]
+fn applying_stops_behind_a_slow_flush_and_continues_after_it() {
+    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1024, ..MemberLimits::default() }, 10);
+    c.settle();
+    c.hold_flushes = true;
+    let value = "x".repeat(1 << 20);
+    let waiting = (0..80).find_map(|_| {
+        let id = c.ask(0, put("k", &value));
+        c.run_for(Nanos::from_millis(10));
+        (!c.nodes[0].answers.contains_key(&id)).then_some(id)
+    });
+    assert!(c.nodes[0].answers.len() > 60);
+    c.release_flushes();
+    assert!(c.answer(0, waiting.expect("80 MiB were applied without a flush")).1.is_ok());
+}
+
+#[test]
+fn an_installed_snapshot_is_followed_by_a_flush() {
+    let mut c = Cluster::with(3, MemberLimits::default(), 2);
+    c.settle();
+    let (leader, follower) = (c.leader().unwrap(), c.a_follower());
+    c.stop(follower);
+    (0..20).for_each(|_| drop(c.call(leader, put("k", "v")).unwrap()));
+    c.run_for(Nanos::from_secs(5));
+    // Without a later entry, only the install itself can ask for the flush that shows that the disk has room.
+    c.mute = Some(Channel::Forward);
+    c.hold_flushes = true;
+    c.start(follower);
+    c.run_until(|c| c.nodes[follower].installs == 1);
+    let installed = c.member(follower).position();
+    c.run_until(|c| c.held_flushes() == 1);
+    assert!(c.flush_bytes(follower) > 0 && c.member(follower).position() == installed);
+}
+
+/// A physical compaction is answered only after a flush.
+fn compact(revision: i64) -> Call {
+    Call::write(kv::Op::Compact(CompactOp { revision, physical: true }))
+}
+
+#[test]
+fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
+    // Room for any one of the commands below, but not for all the compactions.
+    let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, 10_000);
+    c.settle();
+    let n = c.a_follower();
+    c.hold_flushes = true;
+    let mut deferred = Vec::new();
+    for revision in 2..42 {
+        c.call(n, put("k", "v")).unwrap();
+        deferred.push(c.ask(n, compact(revision)));
+        c.run_for(Nanos::from_millis(10));
+    }
+    let logged = c.log_len();
+    c.run_for(Nanos::from_secs(2));
+    assert_eq!(c.log_len(), logged);
+    assert!(deferred.iter().skip(1).all(|id| !c.nodes[n].answers.contains_key(id)));
+    c.release_flushes();
+    for id in deferred {
+        assert_eq!(c.answer(n, id).1, Ok(Reply::Kv(kv::Answer::Compact)));
+    }
+}
+
+#[test]
+fn a_deferred_answer_times_out_once() {
+    let mut c = Cluster::ready(1);
+    c.hold_flushes = true;
+    for value in ["old", "new"] {
+        c.call(0, put("k", value)).unwrap();
+    }
+    let id = c.ask(0, compact(3));
+    assert_eq!(c.answer(0, id).1, Err(Refusal::TimedOut));
+    c.nodes[0].answers.clear();
+    c.release_flushes();
+    c.run_for(Nanos::from_secs(1));
+    assert!(c.nodes[0].answers.is_empty());
+}

@@ -1,0 +1,180 @@
+//! A store with one operation: a counter that never drops below zero.
+//!
+//! The leader keeps a local value, its surcharge, and adds it to operations that ask for it. That shows how a store
+//! gets something into the log that only the leader knows.
+
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::{CommandId, Refusal};
+use triune_member::store::{
+    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderReply, LeaderState, Operation, Origin, Outcome,
+    Payload, Setup, StateError, Step, Ticket, Weight,
+};
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+/// Adds to the counter. Its failure branch does nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Op {
+    /// May be negative.
+    #[prost(sint64, tag = "1")]
+    pub amount: i64,
+    /// The compare: the counter must have this value.
+    #[prost(uint64, optional, tag = "2")]
+    pub expect: Option<u64>,
+    /// Waits until the leader has a surcharge, and adds that too.
+    #[prost(bool, tag = "3")]
+    pub with_surcharge: bool,
+}
+
+/// Reads the counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Query;
+
+/// The counter's value, or for a [`Request`] the number of prepared commands that are not concluded.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Answer(#[prost(uint64, tag = "1")] pub u64);
+
+/// Sets the leader's surcharge.
+pub type Request = i64;
+/// The counter takes no one-way messages.
+pub type Input = Infallible;
+/// The counter sends no one-way messages.
+pub type Event = Infallible;
+/// The counter has no settings.
+pub type Limits = ();
+
+#[derive(Debug, Default)]
+pub(crate) struct Counter {
+    value: u64,
+    changed: bool,
+    leader: Leader,
+}
+
+#[derive(Debug, Default)]
+struct Leader {
+    surcharge: Option<i64>,
+    waiting: Vec<(CommandId, Op)>,
+    unconcluded: u64,
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 1_000..=1_000;
+
+    fn encode(self, body: &mut Body) {
+        body.put_field(1_000, &self);
+    }
+
+    fn decode(_: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        Ok(Message::decode(field)?)
+    }
+
+    fn weight(&self) -> Weight {
+        Weight::Neutral
+    }
+
+    fn needs_prepare(&self) -> bool {
+        self.with_surcharge
+    }
+}
+
+impl Engine for Counter {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Input;
+    type Event = Event;
+    type Settings = Limits;
+    type Stored = u64;
+
+    const TABLES: &'static [Table] = &[TABLE];
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<u64, StateError> {
+        u64::decode(rows.get(TABLE, KEY)?.unwrap_or_default()).map_err(|_| StateError::Corrupt { key: KEY.to_vec() })
+    }
+
+    fn new(value: u64, (): &Limits, _: &Setup) -> Self {
+        Self { value, ..Self::default() }
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, value: u64) {
+        (self.value, self.changed) = (value, false);
+    }
+
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        Ok(op.expect.is_none_or(|value| value == self.value))
+    }
+
+    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        if held && self.value.checked_add_signed(op.amount).is_none() {
+            return Err(Refusal::Invalid("the counter is out of range".into()).into());
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+        if held {
+            (self.value, self.changed) = (self.value.wrapping_add_signed(op.amount), true);
+        }
+        Ok(Step::Done(Answer(self.value)))
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query: Query) -> Deferrable<Answer> {
+        Ok(Some(Answer(self.value)))
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        if std::mem::take(&mut self.changed) {
+            batch.ops.push((TABLE, KEY.into(), Some(self.value.encode_to_vec().into())));
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.value
+    }
+}
+
+impl LeaderState for Counter {
+    type Request = Request;
+    type Response = Answer;
+
+    fn end(&mut self, _: &mut Context<Self>) {
+        self.leader = Leader::default();
+    }
+
+    fn request(&mut self, cx: &mut Context<Self>, surcharge: i64) -> LeaderReply<Answer> {
+        self.leader.surcharge = Some(surcharge);
+        for (id, op) in self.leader.waiting.drain(..) {
+            cx.prepared(id, Op { amount: op.amount + surcharge, ..op });
+        }
+        LeaderReply::Now(Answer(self.leader.unconcluded))
+    }
+
+    fn prepare(&mut self, _: &mut Context<Self>, id: CommandId, op: Op) -> Option<Op> {
+        self.leader.unconcluded += 1;
+        if self.leader.surcharge.is_none() {
+            self.leader.waiting.push((id, op));
+        }
+        self.leader.surcharge.map(|surcharge| Op { amount: op.amount + surcharge, ..op })
+    }
+
+    fn conclude(&mut self, _: &mut Context<Self>, _: CommandId, _executed: bool) {
+        self.leader.unconcluded -= 1;
+    }
+}
+
+const TABLE: Table = Table(200);
+const KEY: &[u8] = b"value";
+
+#[test]
+fn the_example_store_conforms() {
+    let draw = |rng: &mut triune_member::store::Rng| Op {
+        amount: (rng.draw() % 7).cast_signed() - 3,
+        expect: rng.draw().is_multiple_of(3).then(|| rng.draw() % 4),
+        with_surcharge: false,
+    };
+    triune_member::store::conformance::run::<Counter>(draw, &[Query]);
+}

@@ -1,0 +1,234 @@
+//! Members with several groups.
+
+use triune_member::api::*;
+use triune_member::{MemberError, MemberLimits};
+use triune_transport::{Channel, Nanos, NodeId};
+
+use super::kit::*;
+use crate::typed::Reply;
+
+fn secs(s: u64) -> Nanos {
+    Nanos::from_secs(s)
+}
+
+/// Three members that know a leader of every group.
+fn ready(count: u64, groups: u32) -> Cluster {
+    let mut c = Cluster::with_groups(count, groups, MemberLimits::default(), 10_000);
+    c.settle();
+    led(&mut c, groups);
+    c
+}
+
+/// Runs until every living member knows the leader of every group.
+fn led(c: &mut Cluster, groups: u32) {
+    c.run_until(|c| {
+        let knows = |n: usize| {
+            let leaders = c.other_leaders(n);
+            leaders.len() + 1 == groups as usize && leaders.iter().all(|l| l.is_some_and(|l| c.is_up(l)))
+        };
+        (0..c.nodes.len()).filter(|n| c.nodes[*n].member.is_some()).all(knows)
+    });
+}
+
+fn leads(c: &Cluster, n: usize) -> Vec<usize> {
+    let leaders = c.other_leaders(n);
+    c.nodes.iter().map(|node| leaders.iter().filter(|leader| **leader == Some(node.id)).count()).collect()
+}
+
+fn status(c: &mut Cluster, n: usize) -> Vec<GroupStatus> {
+    match c.call(n, Call::Groups) {
+        Ok(Reply::Groups(groups)) => groups,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn probe(c: &mut Cluster, n: usize, group: u32) -> u64 {
+    match c.call(n, Call::Probe { group }) {
+        Ok(Reply::Other(triune_member::api::Reply::Probe { index, .. })) => index,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Writes more to group 0 than all groups together keep for followers.
+pub(super) fn age_logs(c: &mut Cluster, n: usize) {
+    c.run_for(secs(1));
+    for _ in 0..10 {
+        c.call(n, put("filler", &"x".repeat(1 << 10))).unwrap();
+    }
+    c.run_for(secs(1));
+}
+
+#[test]
+fn every_group_commits_whichever_member_is_asked() {
+    let mut c = ready(3, 5);
+    for n in 0..3 {
+        for group in 0..5 {
+            assert!(probe(&mut c, n, group) > 0);
+        }
+    }
+    c.run_for(secs(1));
+    c.check_digests();
+    let (first, others) = (status(&mut c, 0), [status(&mut c, 1), status(&mut c, 2)]);
+    assert_eq!(first.iter().map(|s| s.group).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+    for other in others {
+        let same = |s: &GroupStatus| (s.group, s.leader, s.term, s.applied, s.digest, s.voters);
+        assert!(first.iter().skip(1).map(same).eq(other.iter().skip(1).map(same)));
+    }
+    assert!(first.iter().all(|s| s.leader != 0 && s.voters == 3));
+    assert_eq!(c.call(0, Call::Probe { group: 5 }), Err(Refusal::NoSuchGroup { group: 5, count: 5 }));
+}
+
+#[test]
+fn idle_groups_share_their_heartbeats_and_write_nothing() {
+    let [one, many] = [1, 31].map(|groups| {
+        let mut c = ready(3, groups);
+        c.run_for(secs(30));
+        let frames = |c: &Cluster| (0..3).flat_map(|n| Channel::ALL.map(|channel| c.sent(n, channel))).sum::<usize>();
+        let (sent, writes) = (frames(&c), c.log_writes);
+        c.run_for(secs(10));
+        assert_eq!(c.log_writes, writes, "{groups} groups");
+        frames(&c) - sent
+    });
+    // Each of the six directions carries at most ten node heartbeats per second, for all groups together.
+    assert!(many <= one + 6 * 10 * 10, "{one} frames with one group, {many} with 31");
+}
+
+#[test]
+fn leaders_are_spread_evenly_and_stay() {
+    let mut c = ready(3, 31);
+    c.run_for(secs(20));
+    let counts = leads(&c, 0);
+    assert!(counts.iter().all(|count| (9..=11).contains(count)), "{counts:?}");
+    assert_eq!((leads(&c, 1), leads(&c, 2)), (counts.clone(), counts.clone()));
+    let before = c.other_leaders(0);
+    c.run_for(secs(30));
+    assert_eq!(c.other_leaders(0), before, "an even spread causes no transfer");
+}
+
+#[test]
+fn when_a_member_dies_its_groups_get_new_leaders_within_twice_the_longest_timeout() {
+    let mut c = ready(3, 31);
+    c.run_for(secs(20));
+    let lost = c.leader().unwrap();
+    c.stop(lost);
+    let died = c.now;
+    led(&mut c, 31);
+    assert!(c.now.since(died) <= secs(4), "{:?}", c.now.since(died));
+    let other = (lost + 1) % 3;
+    assert!((0..31).all(|group| probe(&mut c, other, group) > 0));
+    c.start(lost);
+    c.run_for(secs(30));
+    let counts = leads(&c, other);
+    assert!(counts.iter().all(|count| (9..=11).contains(count)), "it gets its share back: {counts:?}");
+    c.check_digests();
+}
+
+#[test]
+fn a_member_that_shuts_down_hands_all_its_groups_over() {
+    let mut c = ready(3, 12);
+    c.run_for(secs(10));
+    let n = c.leader().unwrap();
+    assert!(leads(&c, n)[n] > 0);
+    c.step(n, triune_consensus::MachineInput::Request(Request::Drain));
+    c.run_until(|c| c.nodes[n].drained);
+    let other = (n + 1) % 3;
+    assert_eq!(leads(&c, n)[n], 0);
+    c.stop(n);
+    led(&mut c, 12);
+    assert!((0..12).all(|group| probe(&mut c, other, group) > 0));
+}
+
+#[test]
+fn a_restart_keeps_all_groups_after_their_logs_are_released() {
+    let mut c = ready(3, 4);
+    for group in 1..4 {
+        assert!((0..3).all(|n| probe(&mut c, n, group) > 0));
+    }
+    c.run_for(secs(7));
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() >= 9), "entries are kept for followers");
+    age_logs(&mut c, 0);
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "an idle group does not hold the shared log");
+    let before = status(&mut c, 1);
+    (0..3).for_each(|n| c.stop(n));
+    (0..3).for_each(|n| c.start(n));
+    c.settle();
+    led(&mut c, 4);
+    c.run_for(secs(1));
+    for (old, new) in before.iter().zip(status(&mut c, 1)).skip(1) {
+        assert!(new.applied > old.applied && new.term > old.term, "{old:?} {new:?}");
+    }
+    c.check_digests();
+}
+
+#[test]
+fn a_member_that_was_away_comes_back_by_a_snapshot_of_each_group() {
+    let mut c = ready(3, 3);
+    let away = c.a_follower();
+    c.stop(away);
+    led(&mut c, 3);
+    let asked = c.leader().unwrap();
+    assert!((0..9).all(|n| probe(&mut c, asked, 1 + n % 2) > 0));
+    c.run_for(secs(7));
+    age_logs(&mut c, asked);
+    c.start(away);
+    c.run_for(secs(10));
+    let (here, there) = (status(&mut c, asked), status(&mut c, away));
+    for (here, there) in here.iter().zip(&there).skip(1) {
+        assert_eq!((here.applied, here.digest), (there.applied, there.digest));
+    }
+}
+
+#[test]
+fn a_blank_disk_joins_every_group_in_place_of_the_lost_one() {
+    let mut c = ready(3, 4);
+    let lost = c.a_follower();
+    let (name, old) = (c.nodes[lost].name.clone(), c.nodes[lost].id);
+    c.stop(lost);
+    c.run_for(secs(5));
+    let asked = c.leader().unwrap();
+    let replace = Call::Replace { name: name.clone(), disk: NodeId(77), peer_addr: "new:2380".into() };
+    assert!(c.call(asked, replace).is_ok());
+    let new = c.add_blank(&name, 77);
+    c.run_until(|c| {
+        let follows = |(_, view): (_, triune_consensus::View<()>)| {
+            view.config.voters.contains(&NodeId(77)) && !view.config.contains(old) && !view.config.is_joint()
+        };
+        c.nodes[new].member.as_ref().is_some_and(|m| m.views().count() == 4 && m.views().all(follows))
+    });
+    assert!((0..4).all(|group| probe(&mut c, new, group) > 0));
+    c.run_for(secs(1));
+    c.check_digests();
+}
+
+#[test]
+fn a_member_with_another_number_of_groups_does_not_start() {
+    let mut c = ready(3, 4);
+    c.run_for(secs(1));
+    c.stop(0);
+    c.groups = 1;
+    let refused = c.try_start(0).unwrap_err();
+    assert_eq!(refused, MemberError::Settings(Fatal::Groups { mine: 1, cluster: 4 }));
+    assert!(refused.to_string().contains("--groups 4"));
+    // A blank one learns it from the others.
+    c.run_until(|c| c.leader().is_some());
+    let asked = c.leader().unwrap();
+    let replace = Call::Replace { name: c.nodes[0].name.clone(), disk: NodeId(77), peer_addr: "new:2380".into() };
+    assert!(c.call(asked, replace).is_ok());
+    let new = c.add_blank("m1", 77);
+    c.run_until(|c| c.nodes[new].fatal.is_some());
+    assert_eq!(c.nodes[new].fatal, Some(Fatal::Groups { mine: 1, cluster: 4 }));
+}
+
+#[test]
+fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
+    let mut c = ready(3, 3);
+    let goes = c.a_follower();
+    let (leader, disk) = (c.leader().unwrap(), c.nodes[goes].id.0);
+    let member = c.member(leader).members().find(|record| record.disk == disk).unwrap().member_id;
+    c.stop(goes);
+    assert!(c.call(leader, Call::MemberRemove { member }).is_ok());
+    c.start(goes);
+    let probe = c.ask(goes, Call::Probe { group: 1 });
+    c.run_until(|c| c.nodes[goes].fatal.is_some());
+    assert_eq!(c.nodes[goes].answers[&probe].1, Err(Refusal::Stopped));
+}

@@ -1,0 +1,606 @@
+//! A cluster of members for testing one behaviour at a time. Writes are durable at once, each frame takes a
+//! millisecond, and nothing is random. `tests/sim_member.rs` adds random faults.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use triune_consensus::{
+    Config, Configuration, Entry, Index, IoSeq, Machine, MachineEffect, MachineInput, Position, Recovered, Role,
+    SnapshotMark,
+};
+use triune_kv::mvcc;
+use triune_kv::store::{self as kv, StreamId, WatchRequest};
+use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
+use triune_member::format::mark::applied_mark;
+use triune_member::system::FormedMember;
+use triune_member::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Protocols, StoreList};
+use triune_storage::{Run, StreamBatch};
+use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
+
+use super::files::Files;
+use crate::counter::Counter;
+use crate::typed::{Reply, StoreLimits, read_call};
+
+pub(super) type Answer = (Header, Result<Reply, Refusal>);
+
+/// One group's part of the log.
+#[derive(Default)]
+struct Stream {
+    state: Option<Bytes>,
+    base: Position,
+    log: Vec<Entry>,
+    seq: IoSeq,
+}
+
+/// The data that survives a restart.
+#[derive(Default)]
+pub(super) struct Disk {
+    streams: BTreeMap<GroupId, Stream>,
+    pub(super) files: Files,
+}
+
+pub(super) struct Node {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    pub(super) member: Option<Member>,
+    pub(super) disk: Disk,
+    boot: u64,
+    pub(super) answers: BTreeMap<RequestId, Answer>,
+    /// The calls whose clients have gone, although no `Cancel` has said so.
+    pub(super) departed: Vec<RequestId>,
+    pub(super) watched: BTreeMap<StreamId, Vec<mvcc::WatchResponse>>,
+    /// Credit not yet given back, where the test holds it.
+    pub(super) owed: BTreeMap<StreamId, usize>,
+    pub(super) ended: BTreeMap<StreamId, Refusal>,
+    pub(super) fatal: Option<Fatal>,
+    pub(super) drained: bool,
+    pub(super) installs: usize,
+    /// Frames it sent, by channel, lost ones included.
+    sent: BTreeMap<Channel, usize>,
+    formed: Vec<FormedMember>,
+}
+
+/// The limits of a member and of its stores.
+#[derive(Default)]
+pub(super) struct Limits {
+    pub(super) member: MemberLimits,
+    pub(super) stores: StoreLimits,
+}
+
+impl From<MemberLimits> for Limits {
+    fn from(member: MemberLimits) -> Self {
+        Self { member, stores: StoreLimits::default() }
+    }
+}
+
+pub(super) struct Cluster {
+    pub(super) now: Nanos,
+    pub(super) nodes: Vec<Node>,
+    net: VecDeque<(Nanos, NodeId, NodeId, Channel, Bytes)>,
+    /// Frames between these two, in this direction, are lost.
+    pub(super) cut: BTreeSet<(NodeId, NodeId)>,
+    /// Frames of this channel are lost.
+    pub(super) mute: Option<Channel>,
+    /// Watch credit is not given back.
+    pub(super) hold_credit: bool,
+    /// Flushes are not answered.
+    pub(super) hold_flushes: bool,
+    /// The log of this node completes no write.
+    pub(super) stuck_log: Option<usize>,
+    held_writes: Vec<MachineEffect<Output>>,
+    /// Counts the writes of all members.
+    pub(super) log_writes: u64,
+    held: Vec<(usize, Flush)>,
+    pub(super) limits: MemberLimits,
+    stores: StoreList,
+    pub(super) keep_entries: u64,
+    /// The `--groups` of members that are started from now on.
+    pub(super) groups: u32,
+    protocols: Protocols,
+    next_request: u64,
+    boots: u64,
+}
+
+impl Cluster {
+    pub(super) fn new(count: u64) -> Self {
+        Self::with(count, MemberLimits::default(), 10_000)
+    }
+
+    pub(super) fn with(count: u64, limits: impl Into<Limits>, keep_entries: u64) -> Self {
+        Self::with_groups(count, 1, limits, keep_entries)
+    }
+
+    pub(super) fn with_groups(count: u64, groups: u32, limits: impl Into<Limits>, keep_entries: u64) -> Self {
+        Self::with_protocols(count, groups, limits, keep_entries, Protocols::default())
+    }
+
+    pub(super) fn with_protocols(
+        count: u64,
+        groups: u32,
+        limits: impl Into<Limits>,
+        keep_entries: u64,
+        protocols: Protocols,
+    ) -> Self {
+        let Limits { member: limits, stores } = limits.into();
+        let formed: Vec<FormedMember> = (1..=count)
+            .map(|n| FormedMember { name: format!("m{n}"), disk: NodeId(n * 10), peer_addr: format!("m{n}:2380") })
+            .collect();
+        let node = |member: &FormedMember| Node {
+            id: member.disk,
+            name: member.name.clone(),
+            member: None,
+            disk: Disk::default(),
+            boot: 0,
+            answers: BTreeMap::new(),
+            departed: Vec::new(),
+            watched: BTreeMap::new(),
+            owed: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            fatal: None,
+            drained: false,
+            installs: 0,
+            sent: BTreeMap::new(),
+            formed: formed.clone(),
+        };
+        let mut cluster = Self {
+            now: Nanos::from_secs(1),
+            nodes: formed.iter().map(node).collect(),
+            net: VecDeque::new(),
+            cut: BTreeSet::new(),
+            mute: None,
+            hold_credit: false,
+            hold_flushes: false,
+            stuck_log: None,
+            held_writes: Vec::new(),
+            log_writes: 0,
+            held: Vec::new(),
+            limits,
+            stores: stores.list().with::<Counter>(()),
+            keep_entries,
+            groups,
+            protocols,
+            next_request: 0,
+            boots: 0,
+        };
+        (0..cluster.nodes.len()).for_each(|n| cluster.start(n));
+        cluster
+    }
+
+    /// A cluster that has a leader and a member table everywhere.
+    pub(super) fn ready(count: u64) -> Self {
+        let mut cluster = Self::new(count);
+        cluster.settle();
+        cluster
+    }
+
+    pub(super) fn settle(&mut self) {
+        self.run_until(|c| {
+            let complete = |n: &Node| {
+                n.member.as_ref().is_none_or(|m| m.members().count() > 0 && m.members().all(|r| !r.version.is_empty()))
+            };
+            c.leader().is_some() && c.nodes.iter().all(complete)
+        });
+    }
+
+    /// Adds a node with an empty disk that has received the member table.
+    pub(super) fn add_blank(&mut self, name: &str, disk: u64) -> usize {
+        let node = Node {
+            id: NodeId(disk),
+            name: name.to_owned(),
+            member: None,
+            disk: Disk::default(),
+            boot: 0,
+            answers: BTreeMap::new(),
+            departed: Vec::new(),
+            watched: BTreeMap::new(),
+            owed: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            fatal: None,
+            drained: false,
+            installs: 0,
+            sent: BTreeMap::new(),
+            formed: Vec::new(),
+        };
+        self.nodes.push(node);
+        let n = self.nodes.len() - 1;
+        self.start(n);
+        n
+    }
+
+    pub(super) fn start(&mut self, n: usize) {
+        self.try_start(n).unwrap();
+    }
+
+    pub(super) fn try_start(&mut self, n: usize) -> Result<(), MemberError> {
+        self.boots += 1;
+        let (now, boot) = (self.now, self.boots);
+        let node = &mut self.nodes[n];
+        node.boot = boot;
+        node.disk.files.restart();
+        node.disk.files.list = self.stores.clone();
+        let disk = &node.disk;
+        let mut streams: BTreeMap<GroupId, Recovered> =
+            disk.streams.iter().map(|(group, stream)| (*group, stream.recovered())).collect();
+        let zero = streams.remove(&GroupId(0)).unwrap_or_default();
+        let applied: Option<SnapshotMark> = applied_mark(&*disk.files.first.view().unwrap()).unwrap();
+        let formed = (!node.formed.is_empty()).then(|| Configuration::of(node.formed.iter().map(|m| m.disk)));
+        let recovered = Recovered { applied, formed, ..zero };
+        let stores = disk.files.others(self.groups);
+        let mut replica = Config::new(GroupId(0), node.id, boot);
+        replica.keep_entries = self.keep_entries;
+        if self.groups > 1 {
+            replica.keep_bytes = 8 << 10;
+        }
+        let config = MemberConfig {
+            cluster: ClusterId(99),
+            node: node.id,
+            addrs: Default::default(),
+            boot,
+            formed: node.formed.clone(),
+            peer_addr: format!("{}:2380", node.name),
+            client_urls: vec![format!("http://{}:2379", node.name)],
+            version: "0.1.0".into(),
+            wall_ms: 1_700_000_000_000,
+            stores: self.stores.clone(),
+            limits: self.limits.clone(),
+            protocols: self.protocols.clone(),
+            first: FirstGroup { replica, recovered, store: node.disk.files.first.clone() },
+            others: OtherGroups { streams, stores },
+        };
+        node.member = Some(Member::recover(config, now)?);
+        let peers: Vec<NodeId> = self.nodes.iter().filter(|p| p.member.is_some()).map(|p| p.id).collect();
+        for peer in peers {
+            let me = self.nodes[n].id;
+            if peer != me {
+                self.link(me, peer, true);
+                self.link(peer, me, true);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_up(&self, id: NodeId) -> bool {
+        self.nodes.iter().any(|node| node.id == id && node.member.is_some())
+    }
+
+    /// Kills the process: what it wrote stays, what was on its way to it is lost.
+    pub(super) fn stop(&mut self, n: usize) {
+        let id = self.nodes[n].id;
+        self.nodes[n].member = None;
+        self.net.retain(|(_, from, to, _, _)| *from != id && *to != id);
+        self.held.retain(|(node, _)| *node != n);
+        let others: Vec<NodeId> = self.nodes.iter().map(|p| p.id).filter(|p| *p != id).collect();
+        for other in others {
+            self.link(other, id, false);
+        }
+    }
+
+    fn link(&mut self, at: NodeId, peer: NodeId, up: bool) {
+        let session = self.session(at, peer);
+        let lane = triune_transport::Lane::Main;
+        if let Some(n) = self.index_of(at) {
+            self.step(n, MachineInput::Link { peer, lane, session, up });
+        }
+    }
+
+    /// A link gets a new session whenever one of its ends starts.
+    fn session(&self, a: NodeId, b: NodeId) -> LinkSession {
+        LinkSession(self.nodes.iter().filter(|node| [a, b].contains(&node.id)).map(|node| node.boot).max().unwrap())
+    }
+
+    fn index_of(&self, id: NodeId) -> Option<usize> {
+        self.nodes.iter().position(|node| node.id == id)
+    }
+
+    pub(super) fn step(&mut self, n: usize, input: MachineInput<Request>) {
+        let now = self.now;
+        let mut out = Vec::new();
+        if let Some(member) = self.nodes[n].member.as_mut() {
+            member.step(now, input, &mut out);
+            member.idle(now, &mut out);
+        }
+        self.execute(n, out);
+    }
+
+    fn execute(&mut self, n: usize, effects: Vec<MachineEffect<Output>>) {
+        let mut inputs = Vec::new();
+        for effect in effects {
+            match effect {
+                MachineEffect::Persist(_) if self.stuck_log == Some(n) => self.held_writes.push(effect),
+                MachineEffect::Persist(batch) => {
+                    self.log_writes += 1;
+                    inputs.push(self.nodes[n].disk.persist(batch));
+                }
+                MachineEffect::Send { to, channel, frame } => {
+                    let from = self.nodes[n].id;
+                    *self.nodes[n].sent.entry(channel).or_default() += 1;
+                    if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
+                        let at = self.now.after(Nanos::from_millis(1));
+                        self.net.push_back((at, from, to, channel, frame));
+                    }
+                }
+                MachineEffect::Fetch { group, req, first, last, .. } => {
+                    let log = &self.nodes[n].disk.streams.entry(group).or_default().log;
+                    let entries: Vec<Entry> =
+                        log.iter().filter(|e| e.position.index >= first && e.position.index <= last).cloned().collect();
+                    let whole = entries.first().is_some_and(|e| e.position.index == first);
+                    inputs.push(MachineInput::Fetched { group, req, entries: whole.then_some(entries) });
+                }
+                MachineEffect::Release { group, upto } => {
+                    self.nodes[n].disk.streams.entry(group).or_default().release(upto);
+                }
+                MachineEffect::Output(output) => self.output(n, output, &mut inputs),
+                _ => panic!("an effect this kit does not know"),
+            }
+        }
+        for input in inputs {
+            self.step(n, input);
+        }
+    }
+
+    fn output(&mut self, n: usize, output: Output, inputs: &mut Vec<MachineInput<Request>>) {
+        let node = &mut self.nodes[n];
+        match output {
+            Output::Reply { id, header, result } => {
+                assert!(
+                    node.answers.insert(id, (header, result.map(Reply::from))).is_none(),
+                    "a call is answered once"
+                );
+            }
+            Output::Store { event, .. } => match event.take::<kv::KvStore>() {
+                Some(kv::Event::Responses { stream, responses, bytes }) => {
+                    node.watched.entry(stream).or_default().extend(responses);
+                    if self.hold_credit {
+                        *node.owed.entry(stream).or_default() += bytes;
+                    } else {
+                        inputs.push(MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes })));
+                    }
+                }
+                Some(kv::Event::End { stream, refusal }) => _ = node.ended.insert(stream, refusal),
+                _ => {}
+            },
+            Output::Resend(mut resend) => {
+                resend.retain(|id| !node.departed.contains(&id));
+                inputs.push(MachineInput::Request(Request::Resend(resend)));
+            }
+            Output::Flush(flush) if self.hold_flushes && flush.file == StoreFile::First => self.held.push((n, flush)),
+            Output::Flush(flush) => inputs.push(MachineInput::Request(node.disk.files.commit(flush))),
+            Output::Snapshot { group, op } => {
+                let request = node.disk.files.snapshot(group, op);
+                node.installs += usize::from(matches!(request, Some(Request::Snapshot { state: Some(_), .. })));
+                inputs.extend(request.map(MachineInput::Request));
+            }
+            Output::Offload { group, job } => {
+                inputs.push(MachineInput::Request(Request::Resume { group, input: job.run() }))
+            }
+            Output::Clock(_)
+            | Output::Lease { .. }
+            | Output::HandOver { .. }
+            | Output::Role { .. }
+            | Output::Members(_)
+            | Output::Stuck(_)
+            | Output::Farewell { .. }
+            | Output::Defragment { .. } => {}
+            Output::Fatal(fatal) => node.fatal = Some(fatal),
+            Output::Drained => node.drained = true,
+            other => panic!("an output this kit does not know: {other:?}"),
+        }
+    }
+
+    /// Runs the next event if it is due by `end`, and returns whether there was one.
+    fn turn(&mut self, end: Nanos) -> bool {
+        let frame_at = self.net.front().map(|(at, ..)| *at);
+        let deadline = |node: &Node| node.member.as_ref().and_then(Machine::next_deadline);
+        let timer = (0..self.nodes.len()).filter_map(|n| Some((deadline(&self.nodes[n])?, n))).min();
+        match (frame_at, timer) {
+            (Some(at), timer) if at <= end && timer.is_none_or(|(due, _)| at <= due) => {
+                self.now = self.now.max(at);
+                let Some((_, from, to, channel, frame)) = self.net.pop_front() else { return false };
+                if self.cut.contains(&(from, to)) {
+                    return true;
+                }
+                if let Some(n) = self.index_of(to) {
+                    self.step(n, MachineInput::Frame { from, session: self.session(from, to), channel, frame });
+                }
+                true
+            }
+            (_, Some((due, n))) if due <= end => {
+                self.now = self.now.max(due);
+                self.step(n, MachineInput::Timeout);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    pub(super) fn run_for(&mut self, span: Nanos) {
+        let end = self.now.after(span);
+        while self.turn(end) {}
+        self.now = end;
+    }
+
+    pub(super) fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
+        let end = self.now.after(Nanos::from_secs(60));
+        while !done(self) {
+            assert!(self.turn(end), "it did not happen within a minute");
+        }
+    }
+
+    /// The node that leads, if exactly one says so.
+    pub(super) fn leader(&self) -> Option<usize> {
+        let leads = |n: &usize| {
+            self.nodes[*n].member.as_ref().and_then(Member::view).is_some_and(|view| view.role == Role::Leader)
+        };
+        let mut leaders = (0..self.nodes.len()).filter(leads);
+        let first = leaders.next();
+        first.filter(|_| leaders.next().is_none())
+    }
+
+    pub(super) fn a_follower(&self) -> usize {
+        let leader = self.leader();
+        (0..self.nodes.len()).find(|n| Some(*n) != leader && self.nodes[*n].member.is_some()).unwrap()
+    }
+
+    pub(super) fn ask(&mut self, n: usize, call: Call) -> RequestId {
+        self.ask_with(n, call, false)
+    }
+
+    pub(super) fn ask_with(&mut self, n: usize, call: Call, needs_leader: bool) -> RequestId {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        self.step(n, MachineInput::Request(Request::Call { id, within: None, needs_leader, call }));
+        id
+    }
+
+    pub(super) fn answer(&mut self, n: usize, id: RequestId) -> Answer {
+        self.run_until(|c| c.nodes[n].answers.contains_key(&id));
+        self.nodes[n].answers[&id].clone()
+    }
+
+    pub(super) fn call(&mut self, n: usize, call: Call) -> Result<Reply, Refusal> {
+        let id = self.ask(n, call);
+        self.answer(n, id).1
+    }
+
+    pub(super) fn watch(&mut self, n: usize, stream: u64, event: WatchRequest) {
+        self.step(n, MachineInput::Request(kv::watch(StreamId(stream), event)));
+    }
+
+    pub(super) fn release_log(&mut self) {
+        let (n, writes) = (self.stuck_log.take().unwrap(), std::mem::take(&mut self.held_writes));
+        self.execute(n, writes);
+    }
+
+    pub(super) fn release_flushes(&mut self) {
+        self.hold_flushes = false;
+        for (n, flush) in std::mem::take(&mut self.held) {
+            let flushed = self.nodes[n].disk.files.commit(flush);
+            self.step(n, MachineInput::Request(flushed));
+        }
+    }
+
+    /// Frames a node sent on a channel, lost ones included.
+    pub(super) fn sent(&self, n: usize, channel: Channel) -> usize {
+        self.nodes[n].sent.get(&channel).copied().unwrap_or(0)
+    }
+
+    /// Fails the node's pending flush with a full disk.
+    pub(super) fn refuse_flush(&mut self, n: usize) {
+        let at = self.held.iter().position(|(node, ..)| *node == n).expect("a flush is out");
+        let (_, flush) = self.held.remove(at);
+        self.step(n, MachineInput::Request(Request::FlushRefused(flush)));
+    }
+
+    /// The size of the values in the node's pending flush.
+    pub(super) fn flush_bytes(&self, n: usize) -> usize {
+        let (_, flush) = self.held.iter().find(|(node, ..)| *node == n).expect("a flush is out");
+        flush.batches[0].1.ops.iter().filter_map(|(.., value)| value.as_ref()).map(Bytes::len).sum()
+    }
+
+    pub(super) fn held_flushes(&self) -> usize {
+        self.held.len()
+    }
+
+    pub(super) fn member(&self, n: usize) -> &Member {
+        self.nodes[n].member.as_ref().unwrap()
+    }
+
+    /// The leader of every group other than 0, as this node knows it.
+    pub(super) fn other_leaders(&self, n: usize) -> Vec<Option<NodeId>> {
+        let views = self.nodes[n].member.iter().flat_map(Member::views);
+        views.filter(|(group, _)| group.0 > 0).map(|(_, view)| view.leader).collect()
+    }
+
+    /// Asserts that running members at the same index of a group have the same digest.
+    pub(super) fn check_digests(&self) {
+        let mut light: BTreeMap<(GroupId, Position), u64> = BTreeMap::new();
+        for (group, position, digest) in
+            self.nodes.iter().filter_map(|node| node.member.as_ref()).flat_map(Member::groups)
+        {
+            assert_eq!(*light.entry((group, position)).or_insert(digest), digest, "group {group} differs");
+        }
+        let mut at: BTreeMap<Position, u64> = BTreeMap::new();
+        for member in self.nodes.iter().filter_map(|node| node.member.as_ref()) {
+            let digest = *at.entry(member.position()).or_insert_with(|| member.digest());
+            assert_eq!(digest, member.digest(), "members differ at {:?}", member.position());
+        }
+    }
+
+    /// The number of commands in the longest log.
+    pub(super) fn log_len(&self) -> u64 {
+        let len = |n: &Node| n.disk.streams.get(&GroupId(0)).map_or(0, |s| s.base.index.0 + s.log.len() as u64);
+        self.nodes.iter().map(len).max().unwrap_or(0)
+    }
+}
+
+impl Disk {
+    /// Entries kept of group 0.
+    pub(super) fn entries(&self) -> usize {
+        self.streams.get(&GroupId(0)).map_or(0, |stream| stream.log.len())
+    }
+
+    /// Entries kept of the groups other than 0.
+    pub(super) fn other_entries(&self) -> usize {
+        self.streams.iter().filter(|(group, _)| group.0 > 0).map(|(_, stream)| stream.log.len()).sum()
+    }
+
+    fn persist(&mut self, batch: StreamBatch) -> MachineInput<Request> {
+        let (group, seq) = (GroupId(batch.stream.0), batch.seq);
+        self.streams.entry(group).or_default().persist(batch);
+        MachineInput::Persisted { group, seq }
+    }
+}
+
+impl Stream {
+    fn recovered(&self) -> Recovered {
+        let mut runs: Vec<Run> = Vec::new();
+        for entry in &self.log {
+            let Position { epoch, index } = entry.position;
+            match runs.last_mut() {
+                Some(run) if run.epoch == epoch => run.last = index,
+                _ => runs.push(Run { epoch, first: index, last: index }),
+            }
+        }
+        Recovered { state: self.state.clone(), base: self.base, runs, last_seq: self.seq, ..Recovered::default() }
+    }
+
+    fn persist(&mut self, batch: StreamBatch) {
+        if let Some(base) = batch.reset {
+            self.base = base;
+            self.log.clear();
+        }
+        if let Some(from) = batch.truncate_from {
+            self.log.retain(|e| e.position.index < from);
+        }
+        self.log.extend(batch.entries);
+        if batch.state.is_some() {
+            self.state = batch.state;
+        }
+        self.seq = batch.seq;
+    }
+
+    fn release(&mut self, upto: Index) {
+        if let Some(entry) = self.log.iter().find(|e| e.position.index == upto) {
+            self.base = entry.position;
+        }
+        self.log.retain(|e| e.position.index > upto);
+    }
+}
+
+pub(super) fn put(key: &str, value: &str) -> Call {
+    Call::write(kv::Op::Put(mvcc::PutOp {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    }))
+}
+
+pub(super) fn get(key: &str) -> Call {
+    read_call(kv::Query::Range(mvcc::RangeOp { key: key.to_owned().into(), ..Default::default() }), true)
+}
+
+/// The one value a range gave.
+pub(super) fn value_of(result: Result<Reply, Refusal>) -> Option<String> {
+    let Ok(Reply::Kv(kv::Answer::Range(range))) = result else { panic!("not a range: {result:?}") };
+    range.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
+}

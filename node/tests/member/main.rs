@@ -1,0 +1,31 @@
+//! Tests of whole members, one behaviour each, in a cluster without chance. `sim_member` adds random faults.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::print_stdout,
+    missing_docs,
+    unreachable_pub,
+    reason = "a test"
+)]
+
+mod backpressure;
+mod counter;
+#[path = "../sim_member/files.rs"]
+mod files;
+mod groups;
+mod kit;
+mod leaving;
+mod limits;
+mod membership;
+mod restored;
+mod rights;
+mod serving;
+mod shards;
+mod slices;
+mod space;
+mod stores;
+mod time;
+#[path = "../sim_member/typed.rs"]
+mod typed;

@@ -1,0 +1,118 @@
+//! The queue over several groups: what the member adds to the tests in `mq/src/queue/shard`.
+
+use triune_member::api::*;
+use triune_mq::store::{Answer, Op, Query};
+use triune_mq::transaction::{self, Action, Producer, Sender};
+use triune_mq::wire::TopicPartitions;
+use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Record, Sequence};
+use triune_transport::{GroupId, Nanos};
+
+use super::kit::*;
+use crate::typed::{Reply, read_call};
+
+/// A transactional id of group 1.
+const ID: &str = "a";
+
+/// Partition n of the topic `t` is in group n.
+fn spread() -> Cluster {
+    let mut limits = Limits::default();
+    limits.stores.mq.quota_bytes = 1000;
+    let mut c = Cluster::with_groups(3, 3, limits, 100);
+    c.run_for(Nanos::from_secs(10));
+    write(&mut c, 0, Op::CreateTopics(vec![NewTopic::new("t", 3)])).unwrap();
+    c
+}
+
+fn write(c: &mut Cluster, group: u32, op: Op) -> Result<Reply, Refusal> {
+    c.call(0, Call::write(op).in_group(GroupId(group)))
+}
+
+fn change(producer: Producer, action: Action) -> Op {
+    Op::Transaction(transaction::Op { transactional_id: ID.into(), producer, v2: false, action }.into())
+}
+
+/// Writes one record to each partition.
+fn begin(c: &mut Cluster, timeout_ms: i32) -> Producer {
+    let answer = write(c, 1, change(Producer::default(), Action::Init { timeout_ms }));
+    let Ok(Reply::Mq(Answer::Transaction(transaction::Answer::Producer(producer)))) = answer else {
+        panic!("{answer:?}")
+    };
+    let all = vec![TopicPartitions { name: "t".into(), partitions: vec![0, 1, 2] }];
+    write(c, 1, change(producer, Action::AddPartitions(all))).unwrap();
+    for partition in 0..3 {
+        let batch =
+            Batch::build_transactional(&[Record::default()], Sequence { producer_id: producer.id, epoch: 0, first: 0 });
+        let sender = Sender { transactional_id: ID.into(), v2: false };
+        write(c, partition as u32, Op::ProduceAs(sender.into(), vec![Append { topic: "t".into(), partition, batch }]))
+            .unwrap();
+    }
+    producer
+}
+
+/// Wakes no group.
+fn stable_offsets(c: &mut Cluster) -> [i64; 3] {
+    [0, 1, 2].map(|partition| {
+        let query =
+            Query::Offsets(vec![OffsetQuery { topic: "t".into(), partition, target: OffsetTarget::LastStable }]);
+        let answer = c.call(0, read_call(query, false).in_group(GroupId(partition as u32)));
+        let Ok(Reply::Mq(Answer::Offsets(plan))) = answer else { panic!("{answer:?}") };
+        plan.finish()[0].unwrap().offset
+    })
+}
+
+#[test]
+fn a_sleeping_coordinator_aborts_a_transaction_that_times_out() {
+    let c = &mut spread();
+    begin(c, 10_000);
+    c.run_for(Nanos::from_secs(9));
+    assert_eq!((c.member(0).sleeping(), stable_offsets(c)), (2, [0; 3]));
+    c.run_for(Nanos::from_secs(5));
+    assert_eq!((c.member(0).sleeping(), stable_offsets(c)), (2, [2; 3]));
+}
+
+#[test]
+fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members() {
+    let c = &mut spread();
+    let commit = change(begin(c, 600_000), Action::End { commit: true });
+    write(c, 2, Op::Hold { id: 1, ms: 60_000 }).unwrap();
+    assert_eq!([(); 2].map(|()| write(c, 1, commit.clone())), [const { Err(Refusal::TimedOut) }; 2]);
+    (0..3).for_each(|n| c.stop(n));
+    (0..3).for_each(|n| c.start(n));
+    c.settle();
+    assert_eq!(stable_offsets(c), [2, 2, 0]);
+    assert_eq!(write(c, 2, Op::Hold { id: 1, ms: 0 }), Ok(Reply::Mq(Answer::Held(true))));
+    c.run_for(Nanos::from_secs(1));
+    assert_eq!(stable_offsets(c), [2; 3]);
+    c.check_digests();
+}
+
+#[test]
+fn the_quota_and_a_deletion_cover_all_groups() {
+    let c = &mut spread();
+    let produce = |partition| {
+        let batch = Batch::build(&[Record { value: Some(vec![0; 500].into()), ..Record::default() }], None);
+        Op::Produce(vec![Append { topic: "t".into(), partition, batch }])
+    };
+    assert_eq!(
+        [1, 2, 0].map(|group| write(c, group, produce(group as i32)).err()),
+        [None, None, Some(Refusal::NoSpace)]
+    );
+    let Ok(Reply::Status(status)) = c.call(0, Call::Status) else { panic!("no status") };
+    let queue: triune_mq::QueueStats = status.reports.get();
+    assert_eq!((queue.topics, queue.records_total), (1, 2));
+    write(c, 0, Op::DeleteTopics(vec!["t".into()])).unwrap();
+    write(c, 0, produce(0)).unwrap();
+}
+
+#[test]
+fn a_queue_that_was_used_before_it_is_spread_keeps_its_names_in_group_0() {
+    let c = &mut Cluster::ready(1);
+    let init = change(Producer::default(), Action::Init { timeout_ms: 1 });
+    write(c, 0, init.clone()).unwrap();
+    write(c, 0, Op::Spread(3)).unwrap();
+    // There are no other groups here, so the answer would never come.
+    c.ask(0, Call::write(init));
+    let check = transaction::Query::Check(ID.into(), Producer { id: 0, epoch: 1 });
+    let answer = c.call(0, read_call(Query::Transaction(check), true));
+    assert!(matches!(answer, Ok(Reply::Mq(Answer::Transaction(transaction::Answer::Producer(_))))), "{answer:?}");
+}

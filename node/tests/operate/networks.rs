@@ -1,0 +1,88 @@
+//! The three stores of one cluster, on each kind of network.
+
+use std::net::SocketAddr;
+
+use tokio::sync::watch;
+use triune_member::Handle;
+use triune_member::host::{Host, Running};
+use triune_mq::NewTopic;
+use triune_mq::store::{Answer, MqStore, Op, Query};
+use triune_node::config::{Layers, Resolved, keys};
+use triune_transport::grpc::GrpcNetwork;
+use triune_transport::mem::MemNetwork;
+use triune_transport::tcp::TcpNetwork;
+
+use crate::cluster::{free_port, scratch};
+use crate::redis::{Redis, retry};
+use crate::{channel, get, put};
+
+#[test]
+fn three_stores_run_in_memory() {
+    let network = MemNetwork::default();
+    run(|host, _| host.start(network.clone()));
+}
+
+#[test]
+fn three_stores_run_on_tcp() {
+    run(|host, addr| host.start(TcpNetwork::new(addr)));
+}
+
+#[test]
+fn three_stores_run_on_grpc() {
+    run(|host, addr| host.start(GrpcNetwork::new(addr)));
+}
+
+/// Each member writes to all stores, and the next member reads that.
+fn run(start: impl Fn(Host, SocketAddr) -> Running) {
+    let (runtime, dir) = (tokio::runtime::Runtime::new().unwrap(), scratch());
+    let addr = || format!("127.0.0.1:{}", free_port());
+    let peers = ["a", "b", "c"].map(|name| (name, addr()));
+    let initial = peers.each_ref().map(|(name, addr)| format!("{name}={addr}")).join(",");
+    let configs = peers.map(|(name, peer)| {
+        let flags = [
+            ("node.name", name.into()),
+            ("node.data_dir", dir.join(name).display().to_string()),
+            ("node.initial_cluster", initial.clone()),
+            ("node.listeners", "etcd,redis".into()),
+            ("peer.addr", peer),
+            ("etcd.addr", addr()),
+            ("redis.addr", addr()),
+            ("redis.cluster_addr", addr()),
+            ("cache.memory_databases", "8".into()),
+        ];
+        let flags = flags.map(|(path, text)| (keys::find(path).unwrap(), text));
+        Resolved::start(&Layers::read(None, std::iter::empty(), flags).unwrap()).unwrap()
+    });
+    let members = runtime.block_on(async {
+        let mut members = Vec::new();
+        for config in &configs {
+            let (host, _) = triune_node::run::assemble(config, 100, &watch::channel(false).1).await.unwrap();
+            members.push(start(host, config.peer.addr));
+        }
+        Running::all_ready(members).await.unwrap()
+    });
+    for (writer, reader) in [(0, 1), (1, 2), (2, 0)] {
+        let name = &configs[writer].node.name;
+        // Database 8 is in memory, so its commands travel beside the log.
+        for database in [0, 8] {
+            let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(&configs[n].redis.addr.to_string()));
+            [&mut to, &mut from].map(|redis| redis.call(&format!("SELECT {database}")));
+            retry("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
+            assert_eq!(from.call("GET k"), format!("$1 {name}"));
+        }
+        runtime.block_on(async {
+            let [to, from] = [writer, reader].map(|n| channel(&configs[n].etcd.addr.to_string()));
+            put(&to, "k", name.as_bytes()).await.unwrap();
+            assert_eq!(get(&from, "k", false).await.unwrap().unwrap(), name.as_bytes());
+
+            let [to, from] = [writer, reader].map(|n| Handle::<MqStore>::new(members[n].bridge().clone()));
+            to.write(Op::CreateTopics(vec![NewTopic::new(name, 1)])).await.unwrap();
+            let topics = from.read(Query::Topics(Some(vec![name.clone()]))).await.unwrap();
+            assert!(matches!(&topics, Answer::Topics(topics) if topics[0].is_ok()), "{topics:?}");
+        });
+    }
+    for member in members {
+        runtime.block_on(member.stop());
+    }
+    std::fs::remove_dir_all(dir).unwrap();
+}

@@ -1,0 +1,94 @@
+//! The three stores in their own types, so that tests can match on the answers of all of them.
+
+#![allow(dead_code, reason = "two test programs share this file")]
+
+use triune_cache::store::{self as cache, CacheStore};
+use triune_kv::store::{self as kv, KvStore};
+use triune_member::api::{self, Call, GroupStatus, Status};
+use triune_member::store::{Engine, Query};
+use triune_member::{Member, StoreList, system, users};
+use triune_mq::store::{self as mq, MqStore};
+
+/// [`api::Reply`], with a variant for each store.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Reply {
+    Kv(kv::Answer),
+    Mq(mq::Answer),
+    Cache(cache::Answer),
+    System(system::Answer),
+    Commit { succeeded: bool, replies: Vec<Self> },
+    Status(Box<Status>),
+    Groups(Vec<GroupStatus>),
+    Other(api::Reply),
+}
+
+impl From<api::Reply> for Reply {
+    fn from(reply: api::Reply) -> Self {
+        match reply {
+            api::Reply::Store(value) => None
+                .or_else(|| value.get().cloned().map(Self::Kv))
+                .or_else(|| value.get().cloned().map(Self::Mq))
+                .or_else(|| value.get().cloned().map(Self::Cache))
+                .or_else(|| value.get().cloned().map(Self::System))
+                .unwrap_or(Self::Other(api::Reply::Store(value))),
+            api::Reply::Commit { succeeded, replies } => {
+                Self::Commit { succeeded, replies: replies.into_iter().map(Self::from).collect() }
+            }
+            api::Reply::Status(status) => Self::Status(status),
+            api::Reply::Groups(groups) => Self::Groups(groups),
+            other => Self::Other(other),
+        }
+    }
+}
+
+/// A query that knows its store.
+pub(crate) trait StoreQuery: Sized {
+    type Store: Engine<Query = Self>;
+
+    fn erase(self) -> Query {
+        Query::new::<Self::Store>(self)
+    }
+}
+
+impl StoreQuery for kv::Query {
+    type Store = KvStore;
+}
+
+impl StoreQuery for mq::Query {
+    type Store = MqStore;
+}
+
+impl StoreQuery for cache::Query {
+    type Store = CacheStore;
+}
+
+impl StoreQuery for users::Query {
+    type Store = users::UserStore;
+}
+
+pub(crate) fn read_call<Q: StoreQuery>(query: Q, linearizable: bool) -> Call {
+    Call::read::<Q::Store>(query, linearizable)
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StoreLimits {
+    pub(crate) kv: kv::Limits,
+    pub(crate) mq: mq::Limits,
+    pub(crate) cache: cache::Limits,
+}
+
+impl StoreLimits {
+    pub(crate) fn list(self) -> StoreList {
+        StoreList::default().with::<KvStore>(self.kv).with::<MqStore>(self.mq).with::<CacheStore>(self.cache)
+    }
+}
+
+pub(crate) trait WithKv {
+    fn kv(&self) -> &triune_kv::mvcc::Store;
+}
+
+impl WithKv for Member {
+    fn kv(&self) -> &triune_kv::mvcc::Store {
+        &self.store::<KvStore>().unwrap().store
+    }
+}

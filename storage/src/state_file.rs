@@ -1,0 +1,189 @@
+//! A replica's rows on disk, as flushes, snapshots and backups need them.
+//!
+//! Most values are rows of an [`OrderedStore`]. A state file may keep the values of one table, its *chunks*, in files
+//! beside that store. They are large and never change in place, so a snapshot lists them first, and its receiver
+//! fetches only those that it lacks.
+//!
+//! ```text
+//! sender:    pinned_view ─ rows and summaries ─────▶ receiver: successor ─ keep ─ the missing chunks ─ hand_over
+//! ```
+
+use std::any::Any;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+
+use crate::store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+
+/// An [`OrderedStore`] that can be copied while it changes, and replaced atomically.
+///
+/// One thread commits and calls the methods below. [`PlainFile`] is the implementation without chunks.
+pub trait StateFile: OrderedStore + Any {
+    /// Returns a view that keeps its chunks on disk until it is dropped. It can be read on any thread.
+    ///
+    /// # Errors
+    /// If the rows cannot be read.
+    fn pinned_view(&self) -> Result<Box<dyn StateView>, StoreError>;
+
+    /// Starts a replacement on the empty store `rows`. Replacing the rows then replaces the chunks too.
+    ///
+    /// # Errors
+    /// [`StoreError::Poisoned`] if it is unknown which chunks a restart needs.
+    fn successor(&self, rows: Arc<dyn OrderedStore>) -> Result<Arc<dyn StateFile>, StoreError>;
+
+    /// Rejects all later commits. Call it before a successor takes this file's place.
+    fn poison(&self);
+
+    /// Begins to collect the chunks that a successor takes over. `None` if this file has no chunks.
+    fn kept_chunks(&self) -> Option<Box<dyn KeptChunks>> {
+        None
+    }
+
+    /// Whether committing `batch` changes more than the rows. If not, the caller may commit it to them directly.
+    fn changes_chunks(&self, _batch: &StoreBatch) -> bool {
+        false
+    }
+
+    /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
+    ///
+    /// # Errors
+    /// [`StoreError::Corrupt`] if a listed chunk is missing.
+    fn clean_up(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Does a short step of returning unused space to the disk. Returns whether there was one to do.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    fn reclaim(&self) -> Result<bool, StoreError> {
+        Ok(false)
+    }
+}
+
+/// A view of a [`StateFile`].
+pub trait StateView: StoreView {
+    /// The table whose values are chunks. Keys that differ only in their last eight bytes are sent together.
+    fn chunk_table(&self) -> Option<Table>;
+
+    /// Visits the chunks in the order of their keys until `visit` returns false, without reading their bytes.
+    ///
+    /// # Errors
+    /// If the rows cannot be read.
+    fn scan_summaries(
+        &self,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], ChunkSummary) -> bool,
+    ) -> Result<(), StoreError>;
+}
+
+/// Describes a chunk without its bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkSummary {
+    /// In bytes.
+    pub len: u64,
+    /// The CRC32C of all its bytes.
+    pub crc: u32,
+}
+
+/// The chunks of a snapshot that its receiver already has. `old` is always the file that made this value.
+pub trait KeptChunks: std::fmt::Debug + Send {
+    /// The same as [`StateView::chunk_table`].
+    fn table(&self) -> Table;
+
+    /// Takes the next chunks of the snapshot's list, and returns for each whether it is kept.
+    ///
+    /// # Errors
+    /// If the rows cannot be read.
+    fn keep(&mut self, old: &dyn StateFile, chunks: &[(Bytes, ChunkSummary)]) -> Result<Vec<bool>, StoreError>;
+
+    /// Returns a received chunk without the part that is kept.
+    fn missing_part(&self, key: &[u8], chunk: &Bytes) -> Bytes;
+
+    /// Lists the kept chunks in `successor`, which must hold all other rows, and returns their size. Afterwards, commit
+    /// to neither file until one of them is given up.
+    ///
+    /// # Errors
+    /// If either file fails, or `old` no longer has a chunk.
+    fn hand_over(self: Box<Self>, old: &dyn StateFile, successor: &dyn StateFile) -> Result<u64, StoreError>;
+}
+
+/// A state file that keeps all values in its rows.
+#[derive(Debug)]
+pub struct PlainFile {
+    rows: Arc<dyn OrderedStore>,
+    poisoned: AtomicBool,
+}
+
+impl PlainFile {
+    /// Wraps a store without reading it.
+    pub fn new(rows: Arc<dyn OrderedStore>) -> Self {
+        Self { rows, poisoned: false.into() }
+    }
+
+    fn check(&self) -> Result<(), StoreError> {
+        if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
+    }
+}
+
+impl OrderedStore for PlainFile {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        self.rows.view()
+    }
+
+    fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+        self.check().and_then(|()| self.rows.commit(batch))
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.rows.get(table, key)
+    }
+}
+
+impl StateFile for PlainFile {
+    fn pinned_view(&self) -> Result<Box<dyn StateView>, StoreError> {
+        Ok(Box::new(PlainView(self.rows.view()?)))
+    }
+
+    fn successor(&self, rows: Arc<dyn OrderedStore>) -> Result<Arc<dyn StateFile>, StoreError> {
+        self.check().map(|()| Arc::new(Self::new(rows)) as _)
+    }
+
+    fn poison(&self) {
+        self.poisoned.store(true, Ordering::Release);
+    }
+}
+
+struct PlainView(Box<dyn StoreView>);
+
+impl StoreView for PlainView {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.0.get(table, key)
+    }
+
+    fn scan(
+        &self,
+        table: Table,
+        range: KeyRange<'_>,
+        reverse: bool,
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
+        self.0.scan(table, range, reverse, visit)
+    }
+}
+
+impl StateView for PlainView {
+    fn chunk_table(&self) -> Option<Table> {
+        None
+    }
+
+    fn scan_summaries(
+        &self,
+        _: Bound<&[u8]>,
+        _: &mut dyn FnMut(&[u8], ChunkSummary) -> bool,
+    ) -> Result<(), StoreError> {
+        Ok(())
+    }
+}

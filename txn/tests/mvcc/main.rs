@@ -1,9 +1,0 @@
-//! The multi-version store against a model, etcd's fine points and the watch guarantees.
-//!
-//! The files share one binary, so that their common code is compiled and linked once.
-
-#[allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
-mod common;
-mod mvcc_fine_points;
-mod mvcc_model;
-mod mvcc_watch;

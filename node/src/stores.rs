@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn the_book_lists_every_limit_with_its_default() {
-        let page = include_str!("../../docs/limits.md");
+        let page = include_str!("../../docs/operating/limits.md");
         for Limit { flag, default_text, .. } in LIMITS {
             let line = page.lines().find(|line| line.starts_with('|') && line.contains(&format!("`--{flag}`")));
             let cell = format!("|{default_text}|");

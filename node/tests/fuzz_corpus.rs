@@ -1,10 +1,10 @@
-//! Replays the fuzzer's seeds and the inputs that once failed (`node/fuzz/corpus`), without libFuzzer.
+//! Replays the fuzzer's seeds and the inputs that once failed (`fuzz/corpus`), without libFuzzer.
 //!
 //! This is a test binary of its own because the targets install a counting allocator.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
-#[path = "../fuzz/src/targets/mod.rs"]
+#[path = "../../fuzz/src/targets/mod.rs"]
 mod targets;
 
 use std::fs;
@@ -25,7 +25,7 @@ fn every_seed_is_valid() {
 
 #[test]
 fn inputs_that_once_failed_pass() {
-    for dir in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz/corpus")).unwrap().map(Result::unwrap) {
+    for dir in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus")).unwrap().map(Result::unwrap) {
         let target = Target::named(dir.file_name().to_str().unwrap());
         for file in fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
             println!("{}", file.path().display());

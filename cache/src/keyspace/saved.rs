@@ -1,4 +1,4 @@
-//! The rows of a durable keyspace. `docs/formats-cache.md` describes them.
+//! The rows of a durable keyspace. `docs/internals/formats-cache.md` describes them.
 
 use std::collections::BTreeMap;
 use std::mem;

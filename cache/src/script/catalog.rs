@@ -1,4 +1,4 @@
-//! The libraries of functions, as they are stored, listed and dumped. `docs/formats-cache.md` describes the encoding.
+//! The libraries of functions, as they are stored, listed and dumped. `docs/internals/formats-cache.md` describes the encoding.
 
 use std::collections::BTreeSet;
 

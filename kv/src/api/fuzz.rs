@@ -1,4 +1,4 @@
-//! Gives the fuzz targets in `node/fuzz` access to the API's private decoders.
+//! Gives the fuzz targets in `fuzz` access to the API's private decoders.
 
 pub use super::gateway::fuzz::json_request;
 use crate::mvcc::TxnOp;

@@ -1,4 +1,4 @@
-//! What a member writes to its log, its state files and its snapshots. `docs/formats.md` describes the bytes.
+//! What a member writes to its log, its state files and its snapshots. `docs/internals/formats.md` describes the bytes.
 
 pub(crate) mod command;
 pub mod mark;

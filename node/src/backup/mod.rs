@@ -1,7 +1,7 @@
 //! The two kinds of backup file: Triune's own, which holds every store, and etcd's snapshot.
 //!
 //! This module converts between files and rows. The etcd port serves the files, and [`restore`] makes a data
-//! directory from one. `docs/formats-backup.md` describes the bytes.
+//! directory from one. `docs/internals/formats-backup.md` describes the bytes.
 //!
 //! 1. Both kinds end with the SHA-256 of all earlier bytes. No row is imported before that has been checked.
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.

@@ -11,7 +11,7 @@ fn a_json_client_sees_no_difference() {
     let session = |mut cluster: Cluster| {
         let endpoints = cluster.endpoints();
         await_health(&mut cluster, &endpoints.join(","));
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/etcd/gateway.py");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/clients/etcd/gateway.py");
         stdout(Command::new("python3").args([script, &endpoints[0]]))
     };
     let expected = session(Cluster::start_current_etcd());

@@ -47,7 +47,9 @@ fn relative_links(text: &str) -> impl Iterator<Item = &str> {
 
 /// The words in code spans that start with a top-level directory, except patterns and build output.
 fn source_paths(text: &str) -> impl Iterator<Item = &str> {
-    let is_top_level = |dir: &str| CRATES.contains(&dir) || [".ci", "docs", "examples", "findings"].contains(&dir);
+    let is_top_level = |dir: &str| {
+        CRATES.contains(&dir) || [".ci", "bench", "docs", "examples", "findings", "fuzz", "scripts"].contains(&dir)
+    };
     let is_pattern = |word: &str| word.contains(['*', '{', '<', '…']) || word.to_lowercase().contains("/target/");
     let words = text.split('`').skip(1).step_by(2).flat_map(str::split_whitespace);
     words.filter(move |word| word.split_once('/').is_some_and(|(dir, _)| is_top_level(dir)) && !is_pattern(word))

@@ -85,10 +85,11 @@ impl Cluster {
         cluster
     }
 
-    /// Starts three members of the etcd release that `.ci/install-etcd` builds.
+    /// Starts three members of the etcd release that `scripts/install-etcd` builds.
     #[allow(dead_code, reason = "shared with the client tests")]
     pub fn start_current_etcd() -> Self {
-        let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of .ci/install-etcd");
+        let dir =
+            std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install-etcd");
         let mut cluster = Self::prepare(Server::Etcd);
         cluster.etcd_binary = Path::new(&dir).join("etcd");
         (0..MEMBERS).for_each(|at| cluster.launch(at));

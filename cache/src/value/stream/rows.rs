@@ -1,4 +1,4 @@
-//! The rows of a stream, as described in `docs/formats-cache.md`. A row sorts after those that it refers to.
+//! The rows of a stream, as described in `docs/internals/formats-cache.md`. A row sorts after those that it refers to.
 
 use super::{Cursor, Delivery, Header, Id, Stream};
 use crate::value::{Collection, Edit, Row};

@@ -1,4 +1,4 @@
-//! The gateway's entry for `node/fuzz`.
+//! The gateway's entry for `fuzz`.
 
 use super::routes::ROUTES;
 use super::schema::Method;

@@ -1,4 +1,4 @@
-//! Logins and rights on the Kafka port. `node/tests/clients/kafka/logins.py` adds stock clients and certificates.
+//! Logins and rights on the Kafka port. `tests/clients/kafka/logins.py` adds stock clients and certificates.
 
 use std::io::Write as _;
 

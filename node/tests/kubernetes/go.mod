@@ -1,6 +1,0 @@
-// This module takes the name of etcd's server, so that Kubernetes' tests import our `embed` package. See .ci/kubernetes.
-module go.etcd.io/etcd/server/v3
-
-go 1.26.0
-
-require k8s.io/apiserver v0.37.2

@@ -1,0 +1,221 @@
+"""Usage: cache_faults.py FAULTS GROUPS
+
+Clients on all three members write rising numbers and read them, while members are killed, paused and cut off.
+`scripts/faults-cache` runs it. Each key has one writer, so a read can be judged by the last acknowledgement before it began.
+
+1. No read is older than an acknowledged write, or than an earlier read. Near copies answer some of the reads.
+2. Only the memory class loses values. Durable keys and bound keys are never missing.
+3. A durable list holds every acknowledged element, once and in order.
+4. After each fault, the cache of a tracking client on each member holds nothing from before the fault ended.
+"""
+
+import base64
+import itertools
+import json
+import random
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections import Counter
+from contextlib import closing
+from http.client import HTTPException
+
+from cluster import HOST, MEMBERS, Cluster, background
+
+DATABASES = {"memory": 8, "bound": 8, "durable": 0}
+TIMEOUT_SECONDS = 15
+# Enough for a near copy, and for some reads of it.
+READS_PER_BURST = 20
+
+
+class Redis:
+    """A RESP3 connection that never repeats a command. `cache` follows the invalidations."""
+
+    def __init__(self, port):
+        self.socket = socket.create_connection((HOST, port), TIMEOUT_SECONDS)
+        self.input, self.cache = self.socket.makefile("rb"), {}
+        self.call("HELLO 3")
+
+    def close(self):
+        self.input.close()
+        self.socket.close()
+
+    def call(self, command):
+        self.socket.sendall(f"{command}\r\n".encode())
+        return self.read()
+
+    def read(self):
+        line = self.input.readline().decode()
+        kind, text = line[:1], line[1:-2]
+        if not line.endswith("\r\n") or line.startswith(("-LOADING", "-TRYAGAIN")):
+            raise ConnectionError(line)
+        assert kind != "-", line
+        if kind == "$":
+            return self.input.readline().decode()[:-2]
+        if kind not in "*%>":
+            return None if kind == "_" else text
+        items = [self.read() for _ in range(int(text) * (2 if kind == "%" else 1))]
+        if kind != ">":
+            return items
+        for key in items[1] or list(self.cache):
+            self.cache.pop(key, None)
+        return self.read()
+
+
+class Register:
+    """A key with one writer. `floor` is the highest value that was acknowledged or read."""
+
+    numbers = itertools.count()
+
+    def __init__(self, kind):
+        self.kind, self.key, self.floor = kind, f"{kind}:{next(self.numbers)}", 0
+
+    def check(self, floor, value):
+        if value is not None or self.kind != "memory":
+            assert int(value or 0) >= floor, f"stale read: {self.key} is {value} after {floor}"
+
+
+class Workload:
+    def __init__(self, cluster):
+        self.cluster, self.errors, self.done, self.stopped = cluster, [], Counter(), False
+        self.retired, self.appended, self.caches = [], [[] for _ in MEMBERS], {}
+        self.values = itertools.count(1)
+        self.roles = [(role, member, kind) for role in (self.write, self.read) for member in MEMBERS for kind in DATABASES]
+        self.roles += [(role, member, "durable") for role in (self.append, self.track) for member in MEMBERS]
+        self.registers = {(member, kind): Register(kind) for member in MEMBERS for kind in DATABASES}
+        self.threads = [background(self.run, *role) for role in self.roles]
+
+    def connect(self, member):
+        return closing(Redis(self.cluster.ports[member]["redis"]))
+
+    def run(self, role, member, kind):
+        """A role is a generator. It starts again on a new connection after a failure."""
+        while not self.stopped:
+            try:
+                with self.connect(member) as redis:
+                    redis.call(f"SELECT {DATABASES[kind]}")
+                    for _ in itertools.takewhile(lambda _: not self.stopped, role(redis, member, kind)):
+                        self.done[role, member, kind] += 1
+                        time.sleep(random.uniform(0, 0.3))
+            except (OSError, HTTPException):
+                time.sleep(0.2)
+            except Exception as error:
+                self.errors.append(error)
+                raise
+
+    def write(self, redis, member, kind):
+        # A write without a reply may take effect at any time, so the writer moves on to a new key.
+        self.retired.append(self.registers[member, kind])
+        register = self.registers[member, kind] = Register(kind)
+        for value in self.values:
+            if kind == "bound":
+                self.put(member, register.key.replace("bound:", "/rows/"), value)
+            elif kind == "memory" and value % 3 == 0 and GROUPS == "1":
+                self.put(member, f".triune/cache/{DATABASES[register.kind]}/{register.key}", value)
+            elif value % 3 == 1:
+                # The script declares another key of the same slot, so the owner learns of the write only afterwards.
+                redis.call(f"EVAL \"redis.call('set', unpack(ARGV))\" 1 {{{register.key}}} {register.key} {value}")
+            else:
+                redis.call(f"SET {register.key} {value}")
+            register.floor = value
+            # This catches a near copy that has outlived the write.
+            register.check(value, redis.call(f"GET {register.key}"))
+            yield
+            self.read_burst(redis, register)
+
+    def put(self, member, key, value):
+        body = {name: base64.b64encode(str(text).encode()).decode() for name, text in [("key", key), ("value", value)]}
+        url = f"http://{self.cluster.addresses('etcd')[member]}/v3/kv/put"
+        HTTP.open(url, json.dumps(body).encode(), TIMEOUT_SECONDS).close()
+
+    def read(self, redis, _member, kind):
+        while True:
+            yield self.read_burst(redis, self.registers[random.choice(MEMBERS), kind])
+
+    def read_burst(self, redis, register):
+        for _ in range(1 if register.kind == "durable" else READS_PER_BURST):
+            floor, value = register.floor, redis.call(f"GET {register.key}")
+            register.check(floor, value)
+            register.floor = max(register.floor, int(value or 0))
+            self.done["reads"] += 1
+
+    def append(self, redis, member, _kind):
+        for value in self.values:
+            redis.call(f"RPUSH list:{member} {value}")
+            yield self.appended[member].append(value)
+
+    def track(self, redis, member, _kind):
+        redis.call("CLIENT TRACKING ON")
+        self.caches[member] = redis.cache
+        while True:
+            register = random.choice(list(self.registers.values()))
+            redis.call(f"SELECT {DATABASES[register.kind]}")
+            if register.key not in redis.cache:
+                redis.cache[register.key] = redis.call(f"GET {register.key}")
+            yield
+
+    def await_progress(self):
+        before, floors = self.done.copy(), {register.key: register.floor for register in self.all_registers()}
+
+        def has_progress():
+            assert not self.errors, self.errors
+            return all(self.done[role] > before[role] for role in self.roles)
+
+        def caches_are_fresh():
+            cached = [item for cache in self.caches.values() for item in cache.copy().items()]
+            return all(value is None or int(value) >= floors.get(key, 0) for key, value in cached)
+
+        self.cluster.until("all clients make progress", has_progress)
+        self.cluster.until("the tracking clients have dropped old values", caches_are_fresh)
+
+    def all_registers(self):
+        return [*self.retired, *self.registers.values()]
+
+    def audit(self, member):
+        with self.connect(member) as redis:
+            for register in self.all_registers():
+                redis.call(f"SELECT {DATABASES[register.kind]}")
+                register.check(register.floor, redis.call(f"GET {register.key}"))
+            redis.call(f"SELECT {DATABASES['durable']}")
+            for writer in MEMBERS:
+                stored = [int(value) for value in redis.call(f"LRANGE list:{writer} 0 -1")]
+                assert len(stored) == len(set(stored)), f"list:{writer} has a duplicate"
+                acknowledged = set(self.appended[writer])
+                assert [n for n in stored if n in acknowledged] == self.appended[writer], f"list:{writer} lost an element"
+
+    def finish(self):
+        self.stopped = True
+        for thread in self.threads:
+            thread.join()
+        assert not self.errors, self.errors
+        for member in MEMBERS:
+            self.cluster.until("the audit gets its replies", lambda: succeeds(self.audit, member))
+
+
+def succeeds(function, *arguments):
+    try:
+        function(*arguments)
+        return True
+    except OSError:
+        return False
+
+
+def near_hits(cluster):
+    return sum(cluster.metric(member, "triune_redis_near_hits_total") or 0 for member in MEMBERS)
+
+
+HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+FAULTS, GROUPS = sys.argv[1:]
+FLAGS = ["--listeners=etcd,redis,admin", f"--groups={GROUPS}", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
+with Cluster(FLAGS) as cluster:
+    cluster.start_all()
+    subprocess.run([cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0]], check=True, capture_output=True)
+    workload = Workload(cluster)
+    for _ in itertools.chain([None], cluster.faults(int(FAULTS))):
+        hits = near_hits(cluster)
+        workload.await_progress()
+        cluster.until("near copies answer reads", lambda: near_hits(cluster) > hits)
+    workload.finish()
+    print(f"ok: {FAULTS} faults, {GROUPS} groups, {next(workload.values)} writes, {workload.done['reads']} reads")

@@ -99,7 +99,7 @@ pub(super) fn message_seeds() -> Vec<Vec<u8>> {
 
 pub(super) fn log_seeds() -> Vec<Vec<u8>> {
     let Some(Ok(Promise::Yes { redo })) = kv().prepare(TXN, work()).now_or_never() else { panic!("a put prepares") };
-    let mut seeds = vec![with_selector(KV, redo), zero_filled(&[CHECKPOINT, 1], log).unwrap()];
+    let mut seeds = vec![with_selector(KV, redo), zero_filled(&[CHECKPOINT, 2], log).unwrap()];
     for Trace { tag, logs, .. } in traces() {
         for (role, records) in logs {
             let prefix = |len| with_selector(tag, with_selector(role as u8, join(&records[..len])));

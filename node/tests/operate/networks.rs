@@ -66,7 +66,9 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
         // Database 8 is in memory, so its commands travel beside the log.
         for database in [0, 8] {
             let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(&configs[n].redis.addr.to_string()));
-            [&mut to, &mut from].map(|redis| redis.call(&format!("SELECT {database}")));
+            for redis in [&mut to, &mut from] {
+                assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
+            }
             retry("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
             assert_eq!(from.call("GET k"), format!("$1 {name}"));
         }

@@ -11,7 +11,7 @@ use super::cluster::{Cluster, Server};
 use super::connections::create;
 use super::{channel, runtime, until};
 
-const METHODS: &[(&str, &str)] = &include!("../../proto/generated/grpc_methods.rs");
+const METHODS: &[(&str, &str)] = &include!("../../../kv/proto/generated/grpc_methods.rs");
 const PASSWORD: &str = "root-secret";
 
 #[test]

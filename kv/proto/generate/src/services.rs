@@ -24,7 +24,8 @@ impl ServiceGenerator for Services {
 }
 
 fn handler(method: &Method) -> String {
-    let path = |name: &str| if name.starts_with("::") { name.to_owned() } else { format!("super::{name}") };
+    let is_absolute = |name: &str| name.starts_with("::") || name.starts_with("crate::");
+    let path = |name: &str| if is_absolute(name) { name.to_owned() } else { format!("super::{name}") };
     let (mut request, mut response) = (path(&method.input_type), path(&method.output_type));
     let mut stream_type = String::new();
     if method.client_streaming {

@@ -1,5 +1,5 @@
 //! Formation: how n members with empty directories become one cluster without a coordinator, and how a member that
-//! lost its data discovers that its cluster already exists. The shell saves identities and carries the messages.
+//! lost its data discovers that its cluster already exists. The host saves identities and carries the messages.
 //!
 //! ```text
 //! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
@@ -103,7 +103,7 @@ pub enum FormationError {
     SameName { name: String, disk: u64 },
 }
 
-/// What the shell must do next.
+/// What the host must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant describes its field")]
 pub enum Step {

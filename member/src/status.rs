@@ -115,7 +115,7 @@ pub struct Status {
     pub caught_up: bool,
     /// In a new cluster this is true before the member table gives the leader an id.
     pub has_leader: bool,
-    /// The size of the store file. The shell fills it in.
+    /// The size of the store file. The host fills it in.
     pub db_bytes: u64,
     /// Bytes of the rows in that file that count against the quota, and of the member table.
     pub db_bytes_in_use: u64,

@@ -5,7 +5,7 @@
 //! table 7:         group u32 → current generation u32; absent: 0
 //! ```
 //! A snapshot is imported under the next generation, and one row then makes it the group's state. Functions that
-//! commit are for the shell's store thread, never for the member's turn.
+//! commit are for the host's store thread, never for the member's turn.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};

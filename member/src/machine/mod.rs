@@ -1,4 +1,4 @@
-//! The pure core of a member. It has no thread, socket, file or clock, so the shell and the simulator run the same code.
+//! The pure core of a member. It has no thread, socket, file or clock, so the host and the simulator run the same code.
 //!
 //! ```text
 //!      frames, log writes                            calls
@@ -13,7 +13,7 @@
 //! ```
 //! The three machines meet only in `queues.rs`. Stores plug into a group through [`crate::store`].
 //!
-//! The shell runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says.
+//! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says.
 
 mod config;
 mod edge;
@@ -46,7 +46,7 @@ use order::{Clocks, Factory, Order};
 use queues::{Effects, Queues, ToClock, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use state::{Local, State};
 
-/// Everything that a member decides. The shell does the I/O.
+/// Everything that a member decides. The host does the I/O.
 #[derive(Debug)]
 pub struct Member {
     order: Order,

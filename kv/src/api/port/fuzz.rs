@@ -1,4 +1,4 @@
-//! Gives the fuzz targets in `fuzz` access to the shell's private decoders.
+//! Gives the fuzz targets in `fuzz` access to the port's private decoders.
 
 use bytes::BytesMut;
 

@@ -1,6 +1,6 @@
 //! The receiver's side: imports a stream into a successor store, and tells which offset it needs next.
 //!
-//! Its functions commit, so they are for the shell's store thread, never for the member's turn.
+//! Its functions commit, so they are for the host's store thread, never for the member's turn.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

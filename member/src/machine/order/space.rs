@@ -35,7 +35,7 @@ pub(super) struct Space {
     peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
     /// As last sent to the edge.
     pub(super) room: Room,
-    /// As last sent to the shell.
+    /// As last sent to the host.
     stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
     /// A transfer holds back proposals, so one that fails is not repeated before this.

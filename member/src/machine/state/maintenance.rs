@@ -54,7 +54,7 @@ impl State {
     /// Runs at the end of each turn.
     pub(super) fn maintain(&mut self, turn: &mut Turn<'_>) {
         // `compact` returns before its rows are removed, and a defragmentation right after it must not copy them. On a
-        // full disk the removal may never finish; the shell then answers that there is no room.
+        // full disk the removal may never finish; the host then answers that there is no room.
         if !self.maintenance.defragments.is_empty()
             && (!self.first().stores.is_removing_rows() || self.first_file.is_disk_full())
         {

@@ -18,7 +18,7 @@ use crate::system::reconcile::goal_of_groups;
 pub(super) struct Roster {
     /// The system store's version and the settled index that it was built from.
     built_from: Option<(u64, Index)>,
-    /// The shell has not received `members` yet.
+    /// The host has not received `members` yet.
     unpublished: bool,
     groups_open: bool,
     members: Arc<Vec<MemberRecord>>,

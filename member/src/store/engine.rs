@@ -196,7 +196,7 @@ pub trait Groups<E: Engine> {
 pub trait LeaderState: Engine {
     /// A question that only the leader can answer. It may arrive more than once.
     type Request: prost::Message + Default;
-    /// The leader's answer. A store without questions uses its `Answer` here, and `()` as its `Request`.
+    /// The leader's answer. A store without questions uses any type that fits here, and `()` as its `Request`.
     type Response: prost::Message + Default + Into<Self::Answer>;
 
     /// This member leads and has applied everything that earlier leaders committed.

@@ -29,6 +29,7 @@
 //! 1. After sending `Lead`, the leader serves no lease reads in its ballot. That message lets acceptors vote early, and
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
+//! 3. The target's `Prepare` names the ballot of the leader that asked. It lifts no promise made to a later leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -289,7 +290,7 @@ impl Paxos {
             tracing::debug!(ballot = ?best, own, "the highest quorum-connected ballot may campaign");
             self.connectivity.note_elected(best, now);
             if own {
-                self.become_candidate(false, false, out);
+                self.become_candidate(None, false, out);
             }
         } else if now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2) && !self.defers() {
             if ballot::config_of(self.connectivity.elected) > self.config_number() {
@@ -298,7 +299,7 @@ impl Paxos {
             }
             // A sole voter need not wait for other ballots.
             if self.draw() && self.config().is_election_quorum(|node| node == me) {
-                self.become_candidate(false, false, out);
+                self.become_candidate(None, false, out);
             }
         }
     }
@@ -359,7 +360,7 @@ impl Paxos {
 
     pub(super) fn on_lead(&mut self, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Follower && self.promised <= ballot && self.may_campaign() && self.draw() {
-            self.become_candidate(true, false, out);
+            self.become_candidate(Some(ballot), false, out);
         }
     }
 }

@@ -31,8 +31,8 @@ use crate::{Effect, Effects, FetchId, Role};
 
 #[derive(Clone, Debug)]
 pub(super) struct Preparing {
-    /// The leader asked it to campaign.
-    transfer: bool,
+    /// The ballot of the leader that asked it to campaign.
+    transfer: Option<Epoch>,
     /// It led until now: its proposals wait.
     pub(super) renewing: bool,
     /// The write that makes its own promise durable.
@@ -58,7 +58,7 @@ impl Preparing {
 
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { transfer, renewing, own_promise, promises, source } = self;
-        hash.flag(*transfer);
+        hash.option(*transfer, StateHash::epoch);
         hash.flag(*renewing);
         hash.write(*own_promise);
         hash.by_node(promises, |hash, Promised { accepted, last: _, end }| {
@@ -102,14 +102,14 @@ impl SuffixFetch {
 // The proposer.
 impl Paxos {
     /// Campaigns with the ballot that it picked.
-    pub(super) fn become_candidate(&mut self, transfer: bool, renewing: bool, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn become_candidate(&mut self, transfer: Option<Epoch>, renewing: bool, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot();
         assert_ne!(self.role, Role::Leader, "a leader must campaign through `renew`");
         assert!(ballot > self.promised || has_bug!(self.cfg, BallotReused), "P2: a ballot is used once");
-        let urged = transfer || renewing;
+        let urged = transfer.is_some() || renewing;
         assert!(urged || self.connectivity.is_connected(), "P7: a replica campaigns without a quorum");
         self.promise(ballot.max(self.promised));
-        tracing::debug!(?ballot, last = ?self.log.last(), transfer, renewing, "campaigning: requesting promises");
+        tracing::debug!(?ballot, last = ?self.log.last(), ?transfer, renewing, "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.leader = None;
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
@@ -292,13 +292,19 @@ impl Paxos {
             lead.snapshots.drop_all(out);
         }
         self.role = Role::Follower;
-        self.become_candidate(false, true, out);
+        self.become_candidate(None, true, out);
     }
 }
 
 // The acceptor.
 impl Paxos {
-    pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Epoch, transfer: bool, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn on_prepare(
+        &mut self,
+        from: NodeId,
+        ballot: Epoch,
+        transfer: Option<Epoch>,
+        out: &mut Effects<PaxosMsg>,
+    ) {
         let promised = self.promised;
         let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?ballot, ?promised, reason, "vote refused");
         if self.amnesia || self.receiver.is_installing() {
@@ -326,7 +332,9 @@ impl Paxos {
         }
         // A leader that renews its own ballot does not violate its lease.
         let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
-        if ballot > self.promised && self.is_led() && !transfer && !renews {
+        // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
+        let lifted = transfer.is_some_and(|requester| self.promised <= requester);
+        if ballot > self.promised && self.is_led() && !lifted && !renews {
             log_refusal(explain::LEADER_ACTIVE);
             return;
         }

@@ -3,7 +3,7 @@
 //! | message | channel | named in | deviation |
 //! |--|--|--|--|
 //! | `BeatRequest`, `BeatReply` | heartbeat | Omni-Paxos 5.2 | the reply also says whether a leader is heard |
-//! | `Prepare` | vote | 1a; Sequence Paxos | `transfer` lifts the acceptors' promise of silence |
+//! | `Prepare` | vote | 1a; Sequence Paxos | `transfer` lifts the acceptors' promise of silence to that leader |
 //! | `Promise` | vote | 1b; Sequence Paxos | names its log, does not carry it: only the best is fetched |
 //! | `Pull`, `Suffix` | log | – | the fetch; the suffix travels once, in pieces, not with every promise |
 //! | `Pull` to a leader | log | – | a damaged log is repaired; the answer is an `Accept` |
@@ -71,8 +71,8 @@ pub enum PaxosMsg {
     /// Phase 1a: requests a promise.
     Prepare {
         ballot: Epoch,
-        /// The leader requested this campaign.
-        transfer: bool,
+        /// The ballot of the leader that requested this campaign, if one did.
+        transfer: Option<Epoch>,
     },
     /// Phase 1b: a durable promise, which describes the accepted log.
     Promise {
@@ -243,7 +243,8 @@ impl Wire for PaxosMsg {
             }
             Self::Prepare { ballot, transfer } => {
                 put_head(buf, PREPARE, *ballot);
-                buf.put_u8(u8::from(*transfer));
+                buf.put_u8(u8::from(transfer.is_some()));
+                transfer.iter().for_each(|requester| buf.put_u64_le(requester.0));
             }
             Self::Promise { ballot, accepted, last } => {
                 put_head(buf, PROMISE, *ballot);
@@ -357,7 +358,10 @@ impl Wire for PaxosMsg {
                 connected: cursor.bool("connected")?,
                 led: cursor.bool("led")?,
             },
-            PREPARE => Self::Prepare { ballot: cursor.epoch()?, transfer: cursor.bool("transfer")? },
+            PREPARE => Self::Prepare {
+                ballot: cursor.epoch()?,
+                transfer: cursor.bool("transfer")?.then(|| cursor.epoch()).transpose()?,
+            },
             PROMISE => Self::Promise { ballot: cursor.epoch()?, accepted: cursor.epoch()?, last: cursor.position()? },
             NOT_ACCEPTED => {
                 Self::NotAccepted { promised: cursor.epoch()?, led: cursor.bool("led")?, stopped: cursor.position()? }
@@ -471,7 +475,7 @@ mod tests {
             match which {
                 0 => PaxosMsg::BeatRequest { round },
                 1 => PaxosMsg::BeatReply { round, ballot, connected: flag, led: !flag },
-                2 => PaxosMsg::Prepare { ballot, transfer: flag },
+                2 => PaxosMsg::Prepare { ballot, transfer: flag.then_some(ballot) },
                 3 => PaxosMsg::Promise { ballot, accepted: ballot, last },
                 4 => PaxosMsg::NotAccepted { promised: ballot, led: flag, stopped: last },
                 5 => PaxosMsg::Pull { ballot, after: last },

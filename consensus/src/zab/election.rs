@@ -37,6 +37,7 @@
 //! 1. After sending `Lead`, the leader serves no lease reads in its epoch. That message lets followers vote early, and
 //!    may arrive after the transfer has timed out.
 //! 2. At the deadline the transfer ends and proposals resume.
+//! 3. A transfer asks only for the very next epoch, so it lifts no promise made to a later leader.
 
 use std::collections::BTreeMap;
 
@@ -177,6 +178,10 @@ impl Zab {
         let Some(look) = self.look.as_mut().filter(|look| look.round == round) else {
             return;
         };
+        // The request to take over came late: that replica may owe its silence to a later leader (transfer, rule 3).
+        if look.transfer && accepted > self.accepted {
+            return;
+        }
         look.answers.insert(from, accepted);
         let transfer = look.transfer;
         if in_force.0 > look.newest.0 {

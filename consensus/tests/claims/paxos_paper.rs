@@ -99,7 +99,7 @@ fn p1a_nothing_is_accepted_below_the_promise() {
     pump.isolate(A);
     lead(&mut pump, B);
     assert!(pump.view(C).epoch > old);
-    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: old, transfer: true });
+    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: old, transfer: Some(old) });
     assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::Promise { .. }).then_some(())), []);
     assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::NotAccepted { led: true, .. }).then_some(())), [()]);
 }
@@ -489,7 +489,7 @@ fn a_ballot_of_an_unknown_configuration_is_not_promised() {
     pump.cut.clear();
     pump.net.clear();
     let promised = pump.view(C).epoch;
-    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: Epoch(2 << 44 | 1 << 8), transfer: true });
+    hear(&mut pump, A, C, PaxosMsg::Prepare { ballot: Epoch(2 << 44 | 1 << 8), transfer: Some(Epoch(2 << 44)) });
     assert_eq!(pump.view(C).epoch, promised);
     assert_eq!(said(&pump, C, |msg| matches!(msg, PaxosMsg::Missing { .. }).then_some(())).len(), 1, "it asks first");
 }

@@ -22,7 +22,7 @@ impl ScriptFormat for Paxos {
                 format!("BeatReply round={} ballot={} connected={connected} led={led}", round.count, number(*ballot))
             }
             PaxosMsg::Prepare { ballot, transfer } => {
-                format!("Prepare ballot={}{}", number(*ballot), if *transfer { " transfer" } else { "" })
+                format!("Prepare ballot={}{}", number(*ballot), if transfer.is_some() { " transfer" } else { "" })
             }
             PaxosMsg::Promise { ballot, accepted, last } => {
                 format!("Promise ballot={} accepted={} last={}", number(*ballot), number(*accepted), place(*last))

@@ -25,7 +25,7 @@ impl Explored for Paxos {
     }
 
     fn is_disturbance(msg: &PaxosMsg) -> bool {
-        matches!(msg, PaxosMsg::Prepare { transfer: false, .. })
+        matches!(msg, PaxosMsg::Prepare { transfer: None, .. })
     }
 
     fn is_of_leader(msg: &PaxosMsg) -> bool {

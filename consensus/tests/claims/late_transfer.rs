@@ -1,0 +1,59 @@
+//! A leadership transfer lifts only the promises made to the leader that asked for it, however late its message is.
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "tests")]
+#![cfg(feature = "check")]
+
+use triune_consensus::invariants::Subject;
+use triune_consensus::{AdminOp, ReadMode, Role};
+use triune_transport::{Nanos, NodeId};
+
+use crate::pump::Pump;
+
+/// The target of a transfer is paused until a later leader holds a lease. Then it reads the request to campaign.
+fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
+    // Ballots of one round are ordered by node, so try both orders.
+    for (target, next) in [(0, 1), (1, 0)] {
+        let mut pump = Pump::<S>::with(3, |cfg| cfg.read = ReadMode::Lease);
+        let first = pump.elect();
+        pump.pass(Nanos::from_millis(500));
+        let others: Vec<NodeId> = pump.nodes.keys().copied().filter(|id| *id != first).collect();
+        let (target, next) = (others[target], others[next]);
+
+        pump.admin(first, AdminOp::Transfer { to: Some(target) });
+        let late = std::mem::take(&mut pump.net);
+        let paused = pump.nodes.remove(&target).unwrap();
+        pump.pass(Nanos::from_secs(3));
+        pump.admin(first, AdminOp::Transfer { to: Some(next) });
+        pump.settle();
+        pump.pass(Nanos::from_millis(500));
+        assert!(pump.view(next).lease.is_some_and(|until| pump.now < until));
+
+        pump.isolate(next);
+        pump.nodes.insert(target, paused);
+        pump.cut.extend([(next, target), (target, next)]);
+        pump.net = late;
+        pump.settle();
+        assert_ne!(pump.role(target), Role::Leader, "elected while {next} serves reads under its lease");
+
+        pump.cut.clear();
+        pump.pass(Nanos::from_secs(5));
+        assert!(pump.leader().is_some());
+    }
+}
+
+#[cfg(feature = "raft")]
+#[test]
+fn raft_respects_the_lease_of_a_later_leader() {
+    a_late_transfer_respects_the_lease_of_a_later_leader::<triune_consensus::raft::Raft>();
+}
+
+#[cfg(feature = "paxos")]
+#[test]
+fn paxos_respects_the_lease_of_a_later_leader() {
+    a_late_transfer_respects_the_lease_of_a_later_leader::<triune_consensus::paxos::Paxos>();
+}
+
+#[cfg(feature = "zab")]
+#[test]
+fn zab_respects_the_lease_of_a_later_leader() {
+    a_late_transfer_respects_the_lease_of_a_later_leader::<triune_consensus::zab::Zab>();
+}

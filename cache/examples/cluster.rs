@@ -18,7 +18,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for ((name, peer_addr), port) in peers.into_iter().zip([6379, 6380, 6381]) {
         let mut host = Host::open(Settings::new(name, format!("cache-data/{name}"), &peers)).await?;
         let listeners = Listeners::new(&mut host, listener::Settings::default());
-        triune_cache::service::serve(&mut host, &listeners, ([127, 0, 0, 1], port).into()).await?;
+        let settings = triune_cache::config::Settings::default();
+        triune_cache::service::serve(&mut host, &listeners, ([127, 0, 0, 1], port).into(), &settings).await?;
         members.push(host.start(TcpNetwork::new(peer_addr.parse()?)));
     }
     let members = Running::all_ready(members).await?;

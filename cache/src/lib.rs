@@ -86,6 +86,8 @@ mod api;
 mod bindings;
 mod classes;
 mod command;
+#[cfg(feature = "server")]
+pub mod config;
 mod deadlines;
 mod durable;
 mod error;

@@ -18,7 +18,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for ((name, peer_addr), port) in peers.into_iter().zip([2379, 2479, 2579]) {
         let mut host = Host::open(Settings::new(name, format!("kv-data/{name}"), &peers)).await?;
         let listeners = Listeners::new(&mut host, listener::Settings::default());
-        triune_kv::api::serve(&mut host, &listeners, ([127, 0, 0, 1], port).into()).await?;
+        let settings = triune_kv::config::Settings::default();
+        triune_kv::api::serve(&mut host, &listeners, ([127, 0, 0, 1], port).into(), &settings).await?;
         members.push(host.start(TcpNetwork::new(peer_addr.parse()?)));
     }
     let members = Running::all_ready(members).await?;

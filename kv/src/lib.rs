@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`mvcc`] | | the model: a pure state machine, for any log |
 //! | `store` | `replicated` | the model as a store of `triune-member` |
-//! | `api`, `pb` | `server` (default) | etcd's gRPC services, JSON gateway and health checks, on a port |
+//! | `api`, `config`, `pb` | `server` (default) | etcd's gRPC services, JSON gateway and health checks, on a port |
 //!
 //! The README starts a cluster.
 //!
@@ -54,6 +54,8 @@
 
 #[cfg(feature = "server")]
 pub mod api;
+#[cfg(feature = "server")]
+pub mod config;
 pub mod mvcc;
 #[cfg(feature = "server")]
 pub mod pb;

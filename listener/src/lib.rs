@@ -13,6 +13,7 @@
 mod accept;
 mod client;
 mod connections;
+mod dialer;
 mod host_port;
 pub mod http;
 pub mod limits;
@@ -25,6 +26,7 @@ pub mod tls;
 pub use accept::{Acceptor, Connection};
 pub use client::{Client, User};
 pub use connections::{ConnectionLimit, Connections, Place};
+pub use dialer::{Dialer, handshake_failed};
 pub use host_port::HostPort;
 pub use listeners::{Listeners, Settings};
 pub use protocol::Protocol;

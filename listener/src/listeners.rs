@@ -12,6 +12,7 @@ use triune_transport::tcp::Security;
 use crate::accept::Acceptor;
 use crate::connections::{ConnectionLimit, Connections};
 use crate::login::{AuthSettings, Logins};
+use crate::metrics::Collectors;
 use crate::protocol::Protocol;
 use crate::tls::Certificates;
 
@@ -37,6 +38,7 @@ impl Default for Settings {
 pub struct Listeners {
     logins: Logins,
     connections: Connections,
+    collectors: Collectors,
     certificates: Arc<Certificates>,
 }
 
@@ -61,12 +63,17 @@ impl Listeners {
             let _ended = closing.wait_for(|closing| *closing).await.is_err();
             watched.watch().await;
         });
-        Self { logins, connections, certificates }
+        Self { logins, connections, collectors: Collectors::default(), certificates }
     }
 
     /// Returns the way to check passwords and rights.
     pub const fn logins(&self) -> &Logins {
         &self.logins
+    }
+
+    /// Returns the metrics of the stores and ports that were added so far.
+    pub const fn collectors(&self) -> &Collectors {
+        &self.collectors
     }
 
     /// Returns `https` if the ports use TLS, and otherwise `http`.

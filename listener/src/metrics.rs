@@ -1,13 +1,50 @@
 //! The metrics of one scrape, collected in a `prometheus_client` registry.
 
 use std::fmt;
+use std::sync::Arc;
 
+use async_trait::async_trait;
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder, text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
+use triune_member::api::{Header, Status};
+
+/// A store or a port that has metrics.
+#[async_trait]
+pub trait Collector: Send + Sync {
+    /// Adds them to a scrape. `member` is `None` while the member does not answer.
+    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>);
+}
+
+/// The collectors of one member. A clone shares them.
+#[derive(Clone, Default)]
+pub struct Collectors(Arc<Mutex<Vec<Arc<dyn Collector>>>>);
+
+impl Collectors {
+    /// Includes `collector` in all later scrapes.
+    pub fn add(&self, collector: Arc<dyn Collector>) {
+        self.0.lock().push(collector);
+    }
+
+    /// Asks each in turn.
+    pub async fn collect(&self, member: Option<(&Header, &Status)>) -> Page {
+        let (collectors, mut page) = (self.0.lock().clone(), Page::default());
+        for collector in collectors {
+            collector.collect(&mut page, member).await;
+        }
+        page
+    }
+}
+
+impl fmt::Debug for Collectors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collectors").finish_non_exhaustive()
+    }
+}
 
 /// The metrics of one scrape.
 #[derive(Debug, Default)]

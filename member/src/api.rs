@@ -2,7 +2,8 @@
 //!
 //! The member holds no channels. A call carries an id chosen by its API, and the reply carries the id back.
 
-use triune_consensus::{Role, SnapshotEvent, SnapshotOp};
+pub use triune_consensus::Role;
+use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 

@@ -34,6 +34,7 @@ mod machine;
 mod protocols;
 mod replica;
 mod rng;
+pub mod settings;
 pub mod sizes;
 mod status;
 pub mod store;

@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::settings::{Invalid, Key, TextOf, positive, positive_size, shared};
+
 /// Declares a constant for each row, and the list `ALL` of them.
 ///
 /// A row is `NAME [number] "setting" "flag" default unit, "help";`. The number and the unit may be left out.
@@ -62,6 +64,21 @@ pub struct Limit {
     pub default_text: &'static str,
     /// One sentence, without a full stop.
     pub help: &'static str,
+}
+
+impl Limit {
+    /// Returns it as a setting.
+    pub const fn key(&self) -> Key {
+        Key { help: self.help, ..shared(self.setting, self.flag, self.default_text) }
+    }
+
+    /// Parses its setting.
+    ///
+    /// # Errors
+    /// If that is not a positive count or size.
+    pub fn read(&self, text_of: &TextOf<'_>) -> Result<u64, Invalid> {
+        self.key().read(text_of, if self.setting.contains("bytes") { positive_size } else { positive })
+    }
 }
 
 /// A value for each [`Limit`]: the default, unless another was set.

@@ -1,5 +1,6 @@
 //! What a member reports about itself and its groups.
 
+use serde::{Serialize, Serializer};
 use triune_consensus::Role;
 
 use crate::limits::Usage;
@@ -76,15 +77,18 @@ impl Room {
 }
 
 /// One group, as this member's replica sees it.
-#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize)]
 pub struct GroupStatus {
     /// Groups are numbered from 0.
     pub group: u32,
     /// The role of the local replica.
+    #[serde(serialize_with = "lowercase")]
     pub role: Role,
     /// The leader's member id, or 0 if unknown.
+    #[serde(serialize_with = "hexadecimal")]
     pub leader: u64,
     /// The leader's disk id, or 0 if unknown.
+    #[serde(serialize_with = "hexadecimal")]
     pub leader_disk: u64,
     /// The term, ballot or epoch, depending on the protocol.
     pub term: u64,
@@ -97,7 +101,17 @@ pub struct GroupStatus {
     /// The group is idle and sends no heartbeats of its own.
     pub asleep: bool,
     /// Equal on all members at equal `applied`.
+    #[serde(serialize_with = "hexadecimal")]
     pub digest: u64,
+}
+
+fn lowercase<S: Serializer>(role: &Role, out: S) -> Result<S::Ok, S::Error> {
+    out.serialize_str(&format!("{role:?}").to_lowercase())
+}
+
+/// Readers of JSON lose the last bits of a large number.
+fn hexadecimal<S: Serializer>(number: &u64, out: S) -> Result<S::Ok, S::Error> {
+    out.collect_str(&format_args!("{number:016x}"))
 }
 
 /// This member's state. Indexes and figures are those of group 0.

@@ -12,7 +12,7 @@ use triune_mq::{Append, Batch, NewTopic, Record, tasks};
 
 fn replicated(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
-    let cluster = LocalCluster::start(async |host| Ok(tasks::add_store(host, tasks::Settings::default()).0));
+    let cluster = LocalCluster::start(async |host| Ok(tasks::add_store(host, &Default::default()).0));
     let cluster = runtime.block_on(cluster).unwrap();
     let queue = &cluster.members[cluster.leader().unwrap()].1;
     runtime.block_on(queue.write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();

@@ -51,6 +51,8 @@
 #[cfg(feature = "server")]
 pub mod api;
 mod batch;
+#[cfg(feature = "replicated")]
+pub mod config;
 mod error;
 #[cfg(feature = "folder")]
 mod folder;

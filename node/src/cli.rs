@@ -2,16 +2,27 @@
 //!
 //! `start` and `dev` run members. `status`, `member` and `bench etcd` work with any etcd-compatible server.
 
+#[cfg(feature = "all-stores")]
 mod backup;
+#[cfg(feature = "kv")]
 mod client;
+#[cfg(any(feature = "kv", feature = "mq"))]
+mod credentials;
 mod dev;
+#[cfg(feature = "kv")]
 mod member;
+mod output;
+#[cfg(feature = "mq")]
 mod queue;
 mod settings;
 #[cfg(feature = "sim")]
 mod sim;
+#[cfg(feature = "all-stores")]
 mod slots;
+#[cfg(feature = "kv")]
 mod start_command;
+#[cfg(any(feature = "kv", feature = "mq"))]
+mod table;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -20,9 +31,8 @@ use clap::{Args, Parser, Subcommand};
 use triune_member::host::recover::{Recover, recover};
 
 use crate::config::{ConfigError, Resolved};
-use crate::{bench, run, stores};
+use crate::{run, stores};
 use settings::StartSettings;
-pub(crate) use start_command::shell_quote;
 
 /// Parses the arguments of this process and runs the command.
 #[must_use]
@@ -30,23 +40,33 @@ pub fn run() -> ExitCode {
     match Cli::parse().command {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
+        #[cfg(feature = "all-stores")]
         Action::Backup(options) => client::run(backup::save::run(options)),
+        #[cfg(feature = "all-stores")]
         Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
         Action::Recover(options) => match recover(&options.resolve(), &stores::list()) {
             Ok(report) => {
-                client::print_line(&report.to_string());
+                output::print_line(&report.to_string());
                 ExitCode::SUCCESS
             }
             Err(error) => run::start::fail(&error),
         },
+        #[cfg(feature = "kv")]
         Action::Status(options) => client::run(client::status(options)),
+        #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
+        #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
+        #[cfg(feature = "mq")]
         Action::Topic(options) => queue::finish(queue::topic::run(options)),
+        #[cfg(feature = "mq")]
         Action::Produce(options) => queue::finish(queue::produce::run(options)),
+        #[cfg(feature = "mq")]
         Action::Consume(options) => queue::finish(queue::consume::run(options)),
+        #[cfg(feature = "mq")]
         Action::ConsumerGroup(options) => queue::finish(queue::consumer_group::run(options)),
-        Action::Bench(BenchAction::Etcd(options)) => bench::run(options),
+        #[cfg(feature = "kv")]
+        Action::Bench(action) => action.run().unwrap_or_else(|error| run::start::fail(&error)),
         #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
     }
@@ -65,7 +85,7 @@ fn usage_error(error: ConfigError) -> ExitCode {
 }
 
 fn print_group_limit(config: &Resolved) {
-    if config.node.groups > 1 {
+    if config.node.groups > 1 && cfg!(feature = "all-stores") {
         eprintln!(
             "triune: groups = {}: a transaction across stores can only use the partitions and cache slots of group 0",
             config.node.groups
@@ -96,39 +116,66 @@ enum Action {
     /// Run one member of a cluster
     Start(StartSettings),
     /// Show each member's version, role, log position and store size
+    #[cfg(feature = "kv")]
     Status(client::Target),
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
+    #[cfg(feature = "kv")]
     Member(member::MemberAction),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
     Slots(slots::Action),
     /// Create, list, describe, change or delete topics
+    #[cfg(feature = "mq")]
     Topic(queue::topic::Options),
     /// Append each line of standard input to a topic
+    #[cfg(feature = "mq")]
     Produce(queue::produce::Options),
     /// Print the records of a topic
+    #[cfg(feature = "mq")]
     Consume(queue::consume::Options),
     /// List consumer groups, show their lag or reset their offsets
+    #[cfg(feature = "mq")]
     ConsumerGroup(queue::consumer_group::Options),
     /// Save all three stores to a file while the cluster keeps serving (except the cache's memory databases)
+    #[cfg(feature = "all-stores")]
     Backup(backup::save::Options),
     /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot
+    #[cfg(feature = "all-stores")]
     Restore(backup::restore::Options),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load
     #[command(subcommand)]
+    #[cfg(feature = "kv")]
     Bench(BenchAction),
     /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
     #[cfg(feature = "sim")]
     Sim(sim::Options),
 }
 
+#[cfg(feature = "kv")]
 #[derive(Debug, Subcommand)]
 enum BenchAction {
     /// Benchmark any server that implements the etcd v3 API
-    Etcd(bench::Options),
+    Etcd {
+        #[command(flatten)]
+        options: triune_bench::Options,
+        #[command(flatten)]
+        credentials: credentials::Credentials,
+    },
+}
+
+#[cfg(feature = "kv")]
+impl BenchAction {
+    fn run(self) -> anyhow::Result<ExitCode> {
+        let Self::Etcd { options, credentials } = self;
+        triune_bench::run(
+            options,
+            triune_bench::Access { tls: credentials.tls()?.as_ref(), login: credentials.login()? },
+        )
+    }
 }
 
 #[derive(Debug, Args)]
@@ -231,7 +278,7 @@ mod tests {
     fn help_lists_the_settings_that_apply() {
         let help = |name: &str| Cli::command().find_subcommand_mut(name).unwrap().render_long_help().to_string();
         let start = help("start");
-        for key in KEYS {
+        for key in KEYS.iter() {
             assert!(start.contains(&format!("--{}", key.flag)), "{}", key.flag);
         }
         let dev = help("dev");

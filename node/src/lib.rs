@@ -6,18 +6,19 @@
 //! | [`stores`], [`run`] | which stores a member has; assembling and running it |
 //! | `across` | the requests that concern several stores: one commit, read-through, backups |
 //! | `admin` | the admin port and the metrics |
-//! | [`backup`], [`bench`](mod@bench) | the formats of backups; the load generator |
+//! | `backup` | the formats of backups |
 //!
 //! This is not a stable API. To embed a store or a protocol, use its own crate.
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "all-stores")]
 mod across;
 mod admin;
+#[cfg(feature = "all-stores")]
 pub mod backup;
-pub mod bench;
 pub mod cli;
 pub mod config;
-mod credentials;
 pub mod run;
+mod shell;
 pub mod stores;

@@ -1,4 +1,4 @@
-//! Atomic commit across resources, by the protocol of your choice; and a multi-version store with etcd's semantics.
+//! Atomic commit across resources, by the protocol of your choice; and one commit across replicated stores.
 //!
 //! A program that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its own
 //! cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
@@ -82,6 +82,7 @@
 //! | `e3pc` | `e3pc`: by quorums of coordinator and participants |
 //! | `paxos-commit` | `paxos_commit`: classic and faster, with acceptors |
 //! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
+//! | `global` | `global`: one transaction across the stores of a `triune-member` |
 //! | `mutants` | known bugs, for tests of tests; never in production |
 
 #![forbid(unsafe_code)]
@@ -92,6 +93,8 @@ pub mod commit;
 pub mod driver;
 #[cfg(feature = "e3pc")]
 pub mod e3pc;
+#[cfg(feature = "global")]
+pub mod global;
 #[cfg(feature = "paxos-commit")]
 pub mod paxos_commit;
 #[cfg(feature = "three-phase")]

@@ -90,6 +90,7 @@ pub struct Keyspace {
 
 /// Figures for `INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct Stats {
     /// An estimate of the memory of keys and values. The limit applies to this figure.
     pub used_bytes: u64,
@@ -107,6 +108,7 @@ pub struct Stats {
 
 /// The size of one database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct DatabaseStats {
     /// Includes expired keys that are not removed yet.
     pub keys: u64,

@@ -56,6 +56,7 @@ pub struct Settings {
 
 /// The sizes of the tables that all clients share. A full one costs clients work, but gives no wrong result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct Capacities {
     /// The scripts known to `EVALSHA`. Those used least recently are dropped. Default 32 MiB.
     pub script_bytes: usize,

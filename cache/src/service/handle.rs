@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_listener::Acceptor;
-use triune_listener::metrics::Page;
+use triune_listener::metrics::{Collector, Page};
 use triune_member::Observer;
-use triune_member::api::Output;
+use triune_member::api::{Header, Output, Status};
 use triune_member::clock::SharedClock;
 use triune_member::system::MemberRecord;
 use triune_storage::Disk;
@@ -66,7 +66,7 @@ pub(crate) struct Port {
 }
 
 /// The service's metrics, refreshed ten times a second.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct Figures {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
@@ -76,8 +76,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Adds these figures to a scrape.
-    pub fn export(&self, page: &mut Page) {
+    fn export(&self, page: &mut Page) {
         let Self { counters, clients, memory, .. } = self;
         page.gauge("triune_redis_clients", "Open Redis connections", *clients);
         page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
@@ -281,3 +280,10 @@ impl Service for CacheService {
 }
 
 pub(super) const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
+
+#[async_trait::async_trait]
+impl Collector for CacheService {
+    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+        self.figures().export(page);
+    }
+}

@@ -12,6 +12,7 @@ mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod machine;
 mod saved;
 mod scripts;
 mod users;
@@ -20,7 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::{fmt, io, thread};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use tokio::runtime::{Builder, LocalOptions};
@@ -35,41 +36,26 @@ use triune_transport::Nanos;
 use self::event_loop::EventLoop;
 pub use self::handle::{CacheService, Figures};
 use self::handle::{Port, SERVICE};
-use crate::server::{self, Capacities, Load, Mode, ProcessUsage, Round, SourceValue};
+use crate::config::Settings;
+use crate::server::{self, Capacities, Load, Mode, Round, SourceValue};
 use crate::store::{CacheStore, Limits, limits};
-use crate::{Bindings, Budget, Classes, EventClasses, Policy};
+use crate::{Budget, Classes};
 
-/// Adds the cache with default settings to `host`, and serves it on `addr` as one Redis server would.
+/// Adds the cache to `host`, and serves it on `addr` as one Redis server would.
 ///
-/// For other settings and the port for cluster clients, use [`add_store`] and [`listen`].
+/// For read-through and the port for cluster clients, use [`add_store`] and [`listen`].
 ///
 /// # Errors
-/// If the port cannot be bound, or the cache's thread cannot start.
-pub async fn serve(host: &mut Host, listeners: &Listeners, addr: SocketAddr) -> anyhow::Result<CacheService> {
-    let (advertise, cache) = (HostPort::advertising(addr)?, add_store(host, listeners, Settings::default())?);
+/// If the port cannot be bound, or as [`add_store`].
+pub async fn serve(
+    host: &mut Host,
+    listeners: &Listeners,
+    addr: SocketAddr,
+    settings: &Settings,
+) -> anyhow::Result<CacheService> {
+    let (advertise, cache) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, None)?);
     listen(host, listeners, &cache, &[(Mode::Standalone, addr, advertise)]).await?;
     Ok(cache)
-}
-
-/// The settings of the cache in one member. By default every database is durable, and memory has no limit.
-#[derive(Clone, Debug, Default)]
-pub struct Settings {
-    /// The databases of the memory class. `None` leaves the classes as they are.
-    pub memory_databases: Option<Classes>,
-    /// The database of the port for cluster clients.
-    pub cluster_database: u8,
-    /// In bytes, for each class. 0 means no limit.
-    pub maxmemory: u64,
-    /// What the memory class does at that limit.
-    pub maxmemory_policy: Policy,
-    /// What the durable class does.
-    pub durable_policy: Policy,
-    /// As Redis' `notify-keyspace-events`.
-    pub keyspace_events: EventClasses,
-    /// The keys that are read through, and where from.
-    pub read_through: Option<(Bindings, Arc<dyn Source>)>,
-    /// Measures the process for `INFO`.
-    pub process_usage: Option<fn() -> ProcessUsage>,
 }
 
 /// The store behind the keys that are read through. It reports its changes to [`CacheService::source_event`].
@@ -78,14 +64,20 @@ pub trait Source: fmt::Debug + Send + Sync {
     fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
 }
 
-/// Adds the cache to `host`, and starts its thread. Every member needs it, even one without a Redis port.
+/// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis port.
 ///
 /// # Errors
-/// If the thread cannot start.
-pub fn add_store(host: &mut Host, listeners: &Listeners, settings: Settings) -> anyhow::Result<CacheService> {
+/// If keys are [bound](Settings::bind) without a `source`, the machine's memory is unknown, or the thread cannot start.
+pub fn add_store(
+    host: &mut Host,
+    listeners: &Listeners,
+    settings: &Settings,
+    source: Option<Arc<dyn Source>>,
+) -> anyhow::Result<CacheService> {
+    ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
+    let maxmemory = machine::maxmemory(settings.maxmemory)?;
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
-    let (server, logins) = (server_settings(host, &settings), listeners.logins().clone());
-    let source = settings.read_through.map(|(_, source)| source);
+    let (server, logins) = (server_settings(host, settings, maxmemory), listeners.logins().clone());
     let run = move || {
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -99,6 +91,7 @@ pub fn add_store(host: &mut Host, listeners: &Listeners, settings: Settings) -> 
     host.add_resident(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
     host.route(SERVICE, Arc::new(cache.clone()));
     host.bridge().observe(Arc::new(cache.clone()));
+    listeners.collectors().add(Arc::new(cache.clone()));
     let measure = |limit, used: fn(Capacities) -> usize| {
         let cache = cache.clone();
         host.bridge().gauges().measure(limit, move || used(cache.figures().used) as u64);
@@ -110,7 +103,7 @@ pub fn add_store(host: &mut Host, listeners: &Listeners, settings: Settings) -> 
         turn_budget: Budget(20_000_000),
         first_classes: settings.memory_databases.unwrap_or(Classes::ALL_DURABLE),
         policy: settings.durable_policy,
-        maxmemory: settings.maxmemory,
+        maxmemory,
     });
     Ok(cache)
 }
@@ -138,7 +131,7 @@ pub async fn listen(
     Ok(())
 }
 
-fn server_settings(host: &Host, settings: &Settings) -> server::Settings {
+fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::Settings {
     let member = host.settings();
     server::Settings {
         node: host.node(),
@@ -147,12 +140,12 @@ fn server_settings(host: &Host, settings: &Settings) -> server::Settings {
         keeps_values: true,
         classes: settings.memory_databases,
         cluster_database: settings.cluster_database,
-        maxmemory: settings.maxmemory,
+        maxmemory,
         policy: settings.maxmemory_policy,
         // Part of the protocol between members: a new owner waits this long for the copies of the last one.
         copy_life: Nanos::from_millis(50),
         drift_ppm: member.consensus.drift_ppm,
-        bindings: settings.read_through.as_ref().map(|(bindings, _)| bindings.clone()).unwrap_or_default(),
+        bindings: settings.bind.clone(),
         tracking_table_max_keys: 1_000_000,
         connections_max: member.limits.len(limits::CONNECTIONS),
         capacities: Capacities {
@@ -161,9 +154,9 @@ fn server_settings(host: &Host, settings: &Settings) -> server::Settings {
             fill_bytes: member.limits.len(limits::FILL_BYTES),
         },
         busy_reply_threshold_ms: 5000,
-        keyspace_events: settings.keyspace_events,
+        keyspace_events: settings.notify_keyspace_events,
         tuning: Default::default(),
-        process_usage: settings.process_usage,
+        process_usage: Some(machine::usage),
         process_id: std::process::id(),
     }
 }

@@ -11,6 +11,7 @@ pub mod limits;
 mod long_read;
 mod messages;
 mod op;
+mod participant;
 mod rights;
 mod sweeper;
 

@@ -18,6 +18,7 @@ mod kv;
 mod large;
 mod lease;
 mod maintenance;
+mod metrics;
 mod port;
 mod router;
 mod streams;
@@ -29,6 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Request;
 use triune_listener::login::Logins;
@@ -42,14 +44,14 @@ use triune_member::{Bridge, Handle};
 use triune_transport::Nanos;
 
 use self::watches::{WatchStream, Watches};
+use crate::config::Settings;
 use crate::pb::etcdserverpb as pb;
-use crate::store::compactor::Keep;
 use crate::store::{KvStore, Limits};
 pub use errors::{status, status_of};
 pub use extension::{Extension, is_reserved, key_of, spans_stores};
 pub use framing::{decode, unary};
 pub use maintenance::minor_version;
-pub use port::{GrpcMetrics, fuzz as port_fuzz, listen};
+pub use port::{fuzz as port_fuzz, listen};
 pub use router::Router;
 pub use streams::{Responder, Responses, spawn as spawn_stream};
 
@@ -59,28 +61,53 @@ pub const ETCD_VERSION: &str = "3.5.21";
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";
 
-/// Adds the key-value store to `host`. If `history` is set, older revisions are compacted automatically.
-pub fn add_store(host: &mut Host, mut limits: Limits, history: Option<Keep>) -> Handle<KvStore> {
-    // The API limits these, and knows which connection has most.
-    (limits.streams_max, limits.scans_max) = (usize::MAX, usize::MAX);
-    if let Some(keep) = history {
-        host.spawn(auto_compaction::run(Arc::clone(host.bridge()), keep, boot_time));
-    }
-    host.add_store(limits)
-}
-
-/// Adds the key-value store with etcd's defaults to `host`, and serves it on `addr`.
+/// Adds the key-value store, its automatic compaction and its metrics to `host`.
 ///
-/// For other settings, use [`add_store`], [`EtcdApi::new`] and [`listen`].
+/// Changes of keys with a prefix in `followed` are reported as [events](crate::store::Event::Changed).
 ///
 /// # Errors
-/// If the port cannot be bound.
-pub async fn serve(host: &mut Host, listeners: &Listeners, addr: SocketAddr) -> anyhow::Result<Handle<KvStore>> {
-    let (advertise, request_bytes_max) = (HostPort::advertising(addr)?, host.settings().request_bytes_max);
-    let config = EtcdConfig { request_bytes_max, peer_scheme: listeners.peer_scheme(), ..EtcdConfig::default() };
-    listen(host, listeners, addr, &EtcdApi::new(listeners.logins().clone(), config), Default::default()).await?;
-    host.client_urls = vec![format!("{}://{advertise}", listeners.scheme())];
-    Ok(add_store(host, Limits::default(), None))
+/// If the settings contradict each other.
+pub fn add_store(
+    host: &mut Host,
+    listeners: &Listeners,
+    settings: &Settings,
+    followed: Vec<Bytes>,
+) -> anyhow::Result<Handle<KvStore>> {
+    if let Some(keep) = settings.history()? {
+        host.spawn(auto_compaction::run(Arc::clone(host.bridge()), keep, boot_time));
+    }
+    (host.request_bytes_max, host.quota_bytes) = (settings.request_bytes_max, settings.quota_bytes);
+    listeners.collectors().add(Arc::new(metrics::StoreMetrics));
+    Ok(host.add_store(Limits {
+        txn_ops_max: settings.txn_ops_max,
+        lease_ttl_s_min: settings.lease_ttl_s_min.into(),
+        progress_every: Nanos::from_secs(settings.watch_progress_s.into()),
+        followed,
+        // The API limits these two, and knows which connection has most.
+        streams_max: usize::MAX,
+        scans_max: usize::MAX,
+        ..Limits::default()
+    }))
+}
+
+/// Adds the key-value store to `host`, and serves it on `addr`. Clients are sent to the same address.
+///
+/// To advertise another address, or to add to the API, use [`add_store`], [`EtcdApi::new`] and [`listen`].
+///
+/// # Errors
+/// If the port cannot be bound, or as [`add_store`].
+pub async fn serve(
+    host: &mut Host,
+    listeners: &Listeners,
+    addr: SocketAddr,
+    settings: &Settings,
+) -> anyhow::Result<Handle<KvStore>> {
+    let (advertise, store) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, Vec::new())?);
+    let (request_bytes_max, peer_scheme) = (settings.request_bytes_max, listeners.peer_scheme());
+    let config = EtcdConfig { request_bytes_max, peer_scheme, shared_settings: Arc::default() };
+    let api = EtcdApi::new(listeners.logins().clone(), config);
+    listen(host, listeners, (addr, &advertise), &api, axum::Router::new()).await?;
+    Ok(store)
 }
 
 /// The settings that the API itself needs.
@@ -96,7 +123,11 @@ pub struct EtcdConfig {
 
 impl Default for EtcdConfig {
     fn default() -> Self {
-        Self { request_bytes_max: 3 << 19, shared_settings: Arc::default(), peer_scheme: "http" }
+        Self {
+            request_bytes_max: Settings::default().request_bytes_max,
+            shared_settings: Arc::default(),
+            peer_scheme: "http",
+        }
     }
 }
 

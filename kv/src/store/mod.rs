@@ -6,6 +6,7 @@ mod followed;
 mod lease;
 pub mod limits;
 mod messages;
+mod participant;
 mod reads;
 mod rights;
 mod watch;
@@ -39,7 +40,7 @@ use writes::{Sliced, SlicedWrite};
 pub const TABLES: mvcc::Tables = mvcc::Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
 
 /// The store's part of a member's status.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Report {
     /// Keys at the current revision.
     pub keys: u64,

@@ -54,7 +54,7 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a member that is not ready logs the reason.
 const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
+pub(super) type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
 
 pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
     let wal_sync = host.metrics.wal_sync.clone();

@@ -52,11 +52,11 @@ pub(super) fn member_config(
     let formed = formed_members(identity, settings);
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let limits = MemberLimits {
-        request_bytes_max: settings.request_bytes_max,
+        request_bytes_max: host.request_bytes_max,
         waiting_max: settings.limits.len(limits::WAITING_REQUESTS),
-        waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), settings.request_bytes_max),
-        quota_bytes: settings.quota_bytes,
-        free_bytes_min: settings.free_bytes_min,
+        waiting_bytes_max: backlog_bytes_max(settings.limits.len(limits::WAITING_BYTES), host.request_bytes_max),
+        quota_bytes: host.quota_bytes,
+        free_bytes_min: host.free_bytes_min,
         hands_over: true,
         member_stable_for: Nanos::from_secs(consensus.member_stable_s.into()),
         shared: settings.limits.clone(),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use triune_transport::{ClusterId, Network};
@@ -30,7 +30,17 @@ impl Host {
         stop: watch::Receiver<bool>,
         ready: impl FnOnce(ClusterId) + Send + 'static,
     ) -> End {
-        lifecycle::run(self, network, stop, Box::new(ready)).await
+        self.run_boxed(network, stop, Box::new(ready)).await
+    }
+
+    /// A future is compiled in the crate that polls it. Behind a pointer, the member is compiled here, and only once.
+    fn run_boxed(
+        self,
+        network: &dyn Network,
+        stop: watch::Receiver<bool>,
+        ready: lifecycle::OnReady,
+    ) -> BoxFuture<'_, End> {
+        Box::pin(lifecycle::run(self, network, stop, ready))
     }
 }
 

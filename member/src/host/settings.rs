@@ -6,8 +6,8 @@ use triune_consensus::ReadMode;
 use triune_storage::DiskMode;
 
 use crate::limits::LimitValues;
-use crate::machine::MemberLimits;
 use crate::protocols::Protocols;
+use crate::settings::{Invalid, Parsed, boolean, local, number, positive, shared, size};
 
 /// The settings of one member. Start with [`Settings::new`], and change fields as needed.
 #[derive(Clone, Debug)]
@@ -28,12 +28,6 @@ pub struct Settings {
     pub consensus: ConsensusSettings,
     /// How they are written.
     pub storage: StorageSettings,
-    /// See [`MemberLimits::request_bytes_max`].
-    pub request_bytes_max: usize,
-    /// See [`MemberLimits::quota_bytes`].
-    pub quota_bytes: u64,
-    /// See [`MemberLimits::free_bytes_min`].
-    pub free_bytes_min: u64,
     /// The limits that all clients share, of the member and of its stores.
     pub limits: LimitValues,
 }
@@ -47,7 +41,6 @@ impl Settings {
         let (_, peer_addr) = members.iter().find(|(listed, _)| *listed == name).expect("a founder lists itself");
         let mut initial_cluster: Vec<_> = members.iter().map(|&(name, addr)| (name.into(), addr.into())).collect();
         initial_cluster.sort();
-        let MemberLimits { request_bytes_max, quota_bytes, free_bytes_min, .. } = MemberLimits::default();
         Self {
             name: name.into(),
             data_dir: data_dir.into(),
@@ -57,9 +50,6 @@ impl Settings {
             groups: 1,
             consensus: ConsensusSettings::default(),
             storage: StorageSettings::default(),
-            request_bytes_max,
-            quota_bytes,
-            free_bytes_min,
             limits: LimitValues::default(),
         }
     }
@@ -70,64 +60,110 @@ impl Settings {
     }
 }
 
-/// The settings of each group's replica. [`triune_consensus::Config`] explains them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConsensusSettings {
-    /// Must be equal on all members. Default Raft.
-    pub protocols: Protocols,
-    /// Default 100.
-    pub heartbeat_ms: u32,
-    /// Default 1,000.
-    pub election_ms_min: u32,
-    /// Default 2,000.
-    pub election_ms_max: u32,
-    /// Members with a lower value wait longer before they start an election. Default 255.
-    pub priority: u8,
-    /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
-    pub member_stable_s: u32,
-    /// The entries that are kept for lagging members. Default 10,000.
-    pub snapshot_entries: u64,
-    /// The same in bytes. Default 512 MiB.
-    pub log_bytes_max: u64,
-    /// 0 means no limit. Default 64 MiB.
-    pub snapshot_bytes_per_s: u64,
-    /// How a linearizable read confirms the leadership. Default: with a round of heartbeats.
-    pub read: ReadMode,
-    /// How much the rates of two clocks may differ, for leases. Default 10,000.
-    pub drift_ppm: u32,
-}
-
-impl Default for ConsensusSettings {
-    fn default() -> Self {
-        Self {
-            protocols: Protocols::default(),
-            heartbeat_ms: 100,
-            election_ms_min: 1_000,
-            election_ms_max: 2_000,
-            priority: u8::MAX,
-            member_stable_s: 0,
-            snapshot_entries: 10_000,
-            log_bytes_max: 512 << 20,
-            snapshot_bytes_per_s: 64 << 20,
-            read: ReadMode::default(),
-            drift_ppm: 10_000,
-        }
+crate::settings! {
+    /// The settings of the data directory.
+    pub struct StorageSettings: Default {
+        /// real, or a fault for testing: lossy loses unsynced data on kill -9, fail-sync=N fails the Nth sync
+        disk: DiskMode = disk_mode, local("storage.disk", "disk", "real").named("DISK");
+        /// Size of a log segment; one extra segment is reserved for when the disk is full
+        segment_bytes: u64 = segment_size, local("storage.segment_bytes", "storage-segment-bytes", "8MiB");
+        /// Bypass the page cache for large writes and reads of records
+        direct_io: bool = boolean, local("storage.direct_io", "storage-direct-io", "true");
     }
 }
 
-/// The settings of the data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StorageSettings {
-    /// Faults to inject, for tests. Default: none.
-    pub disk: DiskMode,
-    /// The size of each file of the log. Default 8 MiB.
-    pub segment_bytes: u64,
-    /// Whether large reads and writes bypass the page cache. Default true.
-    pub direct_io: bool,
+crate::settings! {
+    /// The settings of each group's replica. [`triune_consensus::Config`] explains them.
+    pub struct ConsensusSettings: Default {
+        /// Replication protocol: raft, paxos or zab; fixed when the cluster is created. Single groups can differ, as in
+        /// raft,3=zab
+        protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
+        /// How the leader confirms linearizable reads: read-index (a round of heartbeats) or lease (its clock; see
+        /// --consensus-drift-ppm)
+        read: ReadMode = read_mode, local("consensus.read", "consensus-read", "read-index").named("MODE");
+        /// Maximum clock drift that lease reads tolerate, in parts per million (10000 is 1%)
+        drift_ppm: u32 = drift, local("consensus.drift_ppm", "consensus-drift-ppm", "10000").named("PPM");
+        /// Interval between heartbeats
+        heartbeat_ms: u32 = positive, shared("consensus.heartbeat_ms", "consensus-heartbeat-ms", "100");
+        /// Lower bound of the random election timeout
+        election_ms_min: u32 = positive, shared("consensus.election_ms_min", "consensus-election-ms-min", "1000");
+        /// Upper bound of the random election timeout
+        election_ms_max: u32 = positive, shared("consensus.election_ms_max", "consensus-election-ms-max", "2000");
+        /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Leaders of
+        /// groups other than 0 are still spread evenly
+        priority: u8 = |text| text.parse().or(Err("an integer from 0 to 255")),
+            local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
+        /// Reject adding or removing a member until a quorum has been connected for this long; etcd uses 5
+        member_stable_s: u32 = number, shared("consensus.member_stable_s", "consensus-member-stable-s", "0");
+        /// Number of log entries kept for lagging members; a member further behind receives a snapshot
+        snapshot_entries: u64 = positive, local("consensus.snapshot_entries", "consensus-snapshot-entries", "10000");
+        /// Maximum size of the log kept for lagging members, capped at an eighth of the disk; 0 means no limit
+        log_bytes_max: u64 = size, local("consensus.log_bytes_max", "consensus-log-bytes-max", "512MiB");
+        /// Maximum snapshot data sent per second, to all members together; 0 means no limit
+        snapshot_bytes_per_s: u64 = size,
+            local("consensus.snapshot_bytes_per_s", "consensus-snapshot-bytes-per-s", "64MiB");
+    }
+    check = check_timeouts;
 }
 
-impl Default for StorageSettings {
-    fn default() -> Self {
-        Self { disk: DiskMode::default(), segment_bytes: 8 << 20, direct_io: true }
+fn check_timeouts(settings: &ConsensusSettings) -> Result<(), Invalid> {
+    if u64::from(settings.election_ms_min) <= 2 * u64::from(settings.heartbeat_ms) {
+        return Err(Invalid { path: "consensus.election_ms_min", expected: "more than twice consensus.heartbeat_ms" });
+    }
+    if settings.election_ms_max <= settings.election_ms_min {
+        return Err(Invalid { path: "consensus.election_ms_max", expected: "more than consensus.election_ms_min" });
+    }
+    Ok(())
+}
+
+fn read_mode(text: &str) -> Parsed<ReadMode> {
+    match text {
+        "read-index" => Ok(ReadMode::ReadIndex),
+        "lease" => Ok(ReadMode::Lease),
+        _ => Err("read-index or lease"),
+    }
+}
+
+/// Two clocks can drift in opposite directions, so at 50% a lease would have no duration left.
+fn drift(text: &str) -> Parsed<u32> {
+    text.parse().ok().filter(|ppm| *ppm <= 400_000).ok_or("an integer from 0 to 400000")
+}
+
+fn segment_size(text: &str) -> Parsed<u64> {
+    Some(size(text)?).filter(|bytes| (1 << 20..=1 << 30).contains(bytes)).ok_or("a size from 1MiB to 1GiB")
+}
+
+fn disk_mode(text: &str) -> Parsed<DiskMode> {
+    const EXPECTED: &str = "real, or a comma-separated list of lossy and fail-sync=N (N at least 1)";
+    let mut mode = DiskMode::default();
+    if text == "real" {
+        return Ok(mode);
+    }
+    for word in text.split(',') {
+        match word.split_once('=') {
+            None if word == "lossy" => mode.lossy = true,
+            None if word == "nosync" && cfg!(feature = "mutants") => mode.nosync = true,
+            None if word == "nosync" => return Err("another mode: nosync requires a build with the feature `mutants`"),
+            Some(("fail-sync", n)) => mode.fail_sync = Some(positive(n).or(Err(EXPECTED))?),
+            _ => return Err(EXPECTED),
+        }
+    }
+    if mode.nosync && !mode.lossy { Err("nosync together with lossy") } else { Ok(mode) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_faults_can_be_combined() {
+        assert_eq!(disk_mode("real"), Ok(DiskMode::default()));
+        assert_eq!(disk_mode("lossy"), Ok(DiskMode { lossy: true, ..DiskMode::default() }));
+        let both = DiskMode { lossy: true, fail_sync: Some(7), ..DiskMode::default() };
+        assert_eq!(disk_mode("lossy,fail-sync=7"), Ok(both));
+        for text in ["", "Lossy", "real,lossy", "fail-sync", "fail-sync=0", "fail-sync=x", "nosync"] {
+            assert!(disk_mode(text).is_err(), "{text}");
+        }
+        assert_eq!(disk_mode("lossy,nosync").is_ok(), cfg!(feature = "mutants"));
     }
 }

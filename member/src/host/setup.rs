@@ -18,6 +18,7 @@ use super::settings::Settings;
 use super::{data_dir, restore};
 use crate::handle::{Bridge, Handle};
 use crate::list::StoreList;
+use crate::machine::MemberLimits;
 use crate::store::LeaderState;
 use crate::system::ClientAddrs;
 
@@ -29,6 +30,12 @@ pub struct Host {
     pub client_urls: Vec<String>,
     /// Its other addresses for clients.
     pub client_addrs: ClientAddrs,
+    /// See [`MemberLimits::request_bytes_max`].
+    pub request_bytes_max: usize,
+    /// See [`MemberLimits::quota_bytes`].
+    pub quota_bytes: u64,
+    /// See [`MemberLimits::free_bytes_min`].
+    pub free_bytes_min: u64,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
     /// Held for its lock.
@@ -63,7 +70,11 @@ impl Host {
         let disk = data_dir::with_disk_mode(data_dir::lock(&settings.data_dir, stop).await?, &settings);
         let identity = data_dir::identity(&*disk, &settings)?;
         let bridge = Arc::new(Bridge::new(settings.limits.clone()));
+        let MemberLimits { request_bytes_max, quota_bytes, free_bytes_min, .. } = MemberLimits::default();
         Ok(Self {
+            request_bytes_max,
+            quota_bytes,
+            free_bytes_min,
             client_urls: Vec::new(),
             client_addrs: ClientAddrs::default(),
             settings,

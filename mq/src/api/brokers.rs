@@ -219,8 +219,7 @@ impl KafkaApi {
     fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
-        let addr: HostPort =
-            if is_own { self.settings.advertise.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
+        let addr: HostPort = if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
         let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
         let rack = if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.kafka_rack.clone() };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))

@@ -55,8 +55,7 @@ impl KafkaApi {
                     check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
                 }
                 RESOURCE_BROKER => {
-                    let defaults =
-                        Settings::default().with_retention_default(self.settings.queue.limits.retention_ms_default);
+                    let defaults = Settings::default().with_retention_default(self.settings.retention_ms);
                     rights.cluster().map(|()| defaults).map_err(Rejection::from)
                 }
                 _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")),
@@ -83,8 +82,8 @@ impl KafkaApi {
             ("default.replication.factor", Type::Int, Some(members.to_string())),
             ("delete.topic.enable", Type::Boolean, Some(true.to_string())),
             ("group.initial.rebalance.delay.ms", Type::Int, Some(own.initial_rebalance_delay_ms.to_string())),
-            ("log.retention.check.interval.ms", Type::Long, Some(own.queue.cleanup_interval.as_millis().to_string())),
-            ("num.partitions", Type::Int, Some(own.queue.limits.partitions_default.to_string())),
+            ("log.retention.check.interval.ms", Type::Long, Some(own.cleanup_interval_ms.to_string())),
+            ("num.partitions", Type::Int, Some(own.partitions_default.to_string())),
         ];
         let configs = all.into_iter().map(|(name, kind, value)| DescribeConfigsResourceResult {
             name: name.into(),

@@ -488,11 +488,8 @@ mod tests {
     use crate::wire::{PartitionProduceData, TopicProduceData};
 
     fn kafka_and_client(auth: AuthSettings) -> (Arc<KafkaApi>, Client) {
-        let (logins, settings) = (
-            triune_listener::login::Logins::new(Arc::default(), auth),
-            crate::api::Settings::new("host:1".parse().unwrap()),
-        );
-        let kafka = Arc::new(KafkaApi::new(logins, settings, Arc::default()));
+        let logins = triune_listener::login::Logins::new(Arc::default(), auth);
+        let kafka = Arc::new(KafkaApi::new(logins, "host:1".parse().unwrap(), Default::default()));
         let address = ([127, 0, 0, 1], 1).into();
         (kafka, Client { user: User::Anonymous, remote: address, local: address, place: Place::default() })
     }

@@ -7,13 +7,14 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
-use triune_listener::metrics::Page;
+use triune_listener::metrics::{Collector, Page};
+use triune_member::api::{Header, Status};
 
 use crate::wire::{ApiKey, ErrorCode};
 
 /// The figures of one member's Kafka port.
 #[derive(Debug, Default)]
-pub struct KafkaMetrics {
+pub(crate) struct KafkaMetrics {
     pub(crate) connections: Gauge,
     pub(crate) bad_requests: Counter,
     pub(crate) received_bytes: Counter,
@@ -42,7 +43,7 @@ impl KafkaMetrics {
 
 impl KafkaMetrics {
     /// Adds these figures to a scrape.
-    pub fn export(&self, page: &mut Page) {
+    fn export(&self, page: &mut Page) {
         let Self {
             connections,
             bad_requests,
@@ -69,5 +70,12 @@ impl KafkaMetrics {
         let errors =
             errors.lock().clone().into_iter().map(|(code, counter)| ([("error", format!("{code:?}"))], counter));
         page.family("triune_kafka_errors", "Error codes in responses", errors);
+    }
+}
+
+#[async_trait::async_trait]
+impl Collector for KafkaMetrics {
+    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+        self.export(page);
     }
 }

@@ -27,6 +27,7 @@ mod order;
 mod partitions;
 mod patterns;
 mod produce;
+mod queue_metrics;
 mod quotas;
 mod rights;
 mod routing;
@@ -50,7 +51,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use triune_listener::login::Logins;
-use triune_listener::{Client, HostPort, Listeners, Protocol};
+use triune_listener::{Acceptor, Client, HostPort, Listeners, Protocol};
 use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
@@ -59,38 +60,59 @@ use triune_transport::GroupId;
 
 use self::connection::Connection;
 use self::fence::Progress;
-pub use self::metrics::KafkaMetrics;
+use self::metrics::KafkaMetrics;
+use self::queue_metrics::QueueMetrics;
 use self::throttle::Throttle;
+use crate::config::Settings;
 use crate::store::{Answer, MqStore, Op, Query, limits};
 use crate::{Shard, tasks};
 
-/// Adds the queue with default settings to `host`, and serves it on `addr`. Clients are sent to the same address.
+/// Adds the queue to `host`, and serves it on `addr`. Clients are sent to the same address.
 ///
-/// For other settings, use [`tasks::add_store`] and [`listen`].
+/// To advertise another address, use [`add_store`] and [`listen`].
 ///
 /// # Errors
 /// If the port cannot be bound, or is not [one that clients can use](HostPort::advertising).
-pub async fn serve(host: &mut Host, listeners: &Listeners, addr: SocketAddr) -> anyhow::Result<Handle<MqStore>> {
-    listen(host, listeners, addr, Settings::new(HostPort::advertising(addr)?), Arc::default()).await?;
-    Ok(tasks::add_store(host, tasks::Settings::default()).0)
+pub async fn serve(
+    host: &mut Host,
+    listeners: &Listeners,
+    addr: SocketAddr,
+    settings: &Settings,
+) -> anyhow::Result<Handle<MqStore>> {
+    listen(host, listeners, (addr, &HostPort::advertising(addr)?), settings).await?;
+    Ok(add_store(host, listeners, settings))
 }
 
-/// Serves Kafka's protocol on `addr` until the member ends. The member must have the queue.
+/// Adds the queue, its background work and its metrics to `host`.
+pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
+    let (queue, repair) = tasks::add_store(host, settings);
+    listeners.collectors().add(Arc::new(QueueMetrics { bridge: Arc::clone(host.bridge()), repair }));
+    queue
+}
+
+/// Serves Kafka's protocol on `addr` until the member ends, and names `advertise` in metadata. The member must have the
+/// queue.
 ///
 /// # Errors
 /// If the port cannot be bound.
 pub async fn listen(
     host: &mut Host,
     listeners: &Listeners,
-    addr: SocketAddr,
-    settings: Settings,
-    metrics: Arc<KafkaMetrics>,
+    (addr, advertise): (SocketAddr, &HostPort),
+    settings: &Settings,
 ) -> anyhow::Result<()> {
     const PROTOCOL: Protocol = Protocol::binary("kafka");
     let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
-    host.client_addrs.kafka = settings.advertise.to_string();
-    let (kafka, closing) = (Arc::new(KafkaApi::new(listeners.logins().clone(), settings, metrics)), host.closing());
+    accept(host, listeners, acceptor, KafkaApi::new(listeners.logins().clone(), advertise.clone(), settings.clone()));
+    Ok(())
+}
+
+/// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
+fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
+    let (kafka, closing) = (Arc::new(kafka), host.closing());
+    host.client_addrs.kafka = kafka.advertise.to_string();
     host.client_addrs.kafka_rack.clone_from(&kafka.settings.rack);
+    listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
         let (server, stop) = (Arc::clone(&kafka), closing.clone());
         tokio::select! {
@@ -98,30 +120,6 @@ pub async fn listen(
             () = kafka.watch() => {}
         }
     });
-    Ok(())
-}
-
-/// The settings of one member's Kafka port.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// The address that metadata gives for this member.
-    pub advertise: HostPort,
-    /// Consumers in the same rack read from this member (KIP-392). Default: none.
-    pub rack: Option<String>,
-    /// Whether a client's request for metadata may create a topic. Default true, as in Kafka.
-    pub auto_create_topics: bool,
-    /// How long an empty consumer group waits for further members. Default 0.
-    pub initial_rebalance_delay_ms: u16,
-    /// The settings that the queue was added with. Clients can ask for them.
-    pub queue: tasks::Settings,
-}
-
-impl Settings {
-    /// Returns the defaults for a member with this address.
-    pub fn new(advertise: HostPort) -> Self {
-        let queue = tasks::Settings::default();
-        Self { advertise, rack: None, auto_create_topics: true, initial_rebalance_delay_ms: 0, queue }
-    }
 }
 
 /// What all Kafka connections of one member share.
@@ -130,6 +128,7 @@ pub(crate) struct KafkaApi {
     bridge: Arc<Bridge>,
     logins: Logins,
     progress: Arc<Progress>,
+    advertise: HostPort,
     settings: Settings,
     metrics: Arc<KafkaMetrics>,
     /// The memory that all connections share for large requests, large fetches and their responses. A permit is a byte.
@@ -147,15 +146,16 @@ pub(crate) struct KafkaApi {
 }
 
 impl KafkaApi {
-    fn new(logins: Logins, settings: Settings, metrics: Arc<KafkaMetrics>) -> Self {
+    fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
         let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(Progress::default()));
         bridge.observe(progress.clone());
         let budget = |limit| Semaphore::new(permits(&bridge, limit));
         Self {
             logins,
             progress,
+            advertise,
             settings,
-            metrics,
+            metrics: Arc::default(),
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),

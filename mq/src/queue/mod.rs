@@ -96,6 +96,7 @@ pub struct Appended {
 
 /// Figures for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct QueueStats {
     /// Without deleted ones.
     pub topics: u64,

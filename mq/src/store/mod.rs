@@ -10,6 +10,7 @@ mod groups;
 pub mod limits;
 mod messages;
 mod op;
+mod participant;
 mod relay;
 mod shards;
 mod shares;

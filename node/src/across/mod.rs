@@ -17,28 +17,31 @@ use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, decode, unary};
 use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_member::api::{Call, Header, Refusal};
+use triune_member::host::Host;
 
 use self::commit::Commits;
-use self::read_through::BoundKeys;
+use self::read_through::{BoundKeys, SourceChanges};
 use crate::config::Resolved;
 
 /// What the cache and the queue add to the etcd port.
 #[derive(Debug)]
-pub(crate) struct AllStores {
+struct AllStores {
     commits: Commits,
     bound_keys: BoundKeys,
     /// A permit for each backup that may be sent.
     backups: Arc<Semaphore>,
 }
 
-impl AllStores {
-    pub(crate) fn new(config: &Resolved, cache: &CacheService) -> Self {
-        Self {
-            commits: Commits { txn_ops_max: config.etcd.txn_ops_max, cache: cache.clone() },
-            bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
-            backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
-        }
+/// Lets the cache follow the keys that it reads through, and returns what the etcd port gains from the other stores.
+pub(crate) fn connect(host: &Host, config: &Resolved, cache: CacheService) -> Arc<dyn Extension> {
+    if !config.cache.bind.is_empty() {
+        host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
     }
+    Arc::new(AllStores {
+        commits: Commits { txn_ops_max: config.kv.txn_ops_max, cache: cache.clone() },
+        bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache },
+        backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
+    })
 }
 
 #[tonic::async_trait]

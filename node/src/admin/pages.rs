@@ -10,7 +10,7 @@ use axum::routing::{get, post};
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
 use triune_member::CallError;
-use triune_member::api::{Call, GroupStatus, Refusal, Reply};
+use triune_member::api::{Call, Refusal, Reply};
 use triune_transport::Nanos;
 
 /// How long a page waits for the member.
@@ -38,22 +38,12 @@ async fn readyz(State(logins): State<Logins>) -> Response {
 async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
     match logins.bridge().call(Call::Groups, Some(Nanos::from(STATUS_TIMEOUT)), false).await {
         Ok((_, Reply::Groups(groups))) => {
-            let lines: Vec<String> = groups.iter().map(group_json).collect();
+            let lines: Vec<String> = groups.iter().flat_map(serde_json::to_string).collect();
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
         }
         _ => (StatusCode::SERVICE_UNAVAILABLE, "the member does not answer\n").into_response(),
     }
-}
-
-fn group_json(status: &GroupStatus) -> String {
-    let GroupStatus { group, role, leader, leader_disk, term, commit, applied, voters, asleep, digest } = status;
-    let role = format!("{role:?}").to_lowercase();
-    format!(
-        "{{\"group\":{group},\"role\":\"{role}\",\"leader\":\"{leader:016x}\",\"leader_disk\":\"{leader_disk:016x}\",\
-         \"term\":{term},\"commit\":{commit},\"applied\":{applied},\"voters\":{voters},\"asleep\":{asleep},\
-         \"digest\":\"{digest:016x}\"}}"
-    )
 }
 
 /// Sends a command that changes nothing through a group's log; answers when it is applied here.

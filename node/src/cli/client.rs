@@ -1,4 +1,4 @@
-//! `triune status`, and what all client commands share: connecting, errors and tables.
+//! `triune status`, and what all client commands share: connecting and errors.
 
 use std::io;
 use std::process::ExitCode;
@@ -17,9 +17,12 @@ use tonic::{Request, Status};
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{AuthenticateRequest, StatusRequest, StatusResponse};
+use triune_listener::{Dialer, handshake_failed};
 use triune_transport::tcp::Stream;
 
-use crate::credentials::{Credentials, Dialer, handshake_failed};
+use super::credentials::Credentials;
+use super::output::print_line;
+use super::table::Table;
 
 pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;
 
@@ -64,7 +67,7 @@ impl Target {
     }
 
     pub(super) async fn connect(&self, endpoint: &str) -> anyhow::Result<Channel> {
-        let dialer = self.credentials.dialer(endpoint)?;
+        let dialer = Dialer::new(endpoint, self.credentials.tls()?)?;
         let timeout = Duration::from_secs(self.timeout.max(1));
         let built = Endpoint::from_shared(format!("{}://{}", dialer.scheme(), dialer.addr))
             .with_context(|| format!("{endpoint} is not a valid host:port"))?;
@@ -77,7 +80,7 @@ impl Target {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => bail!("cannot connect to {endpoint}: {error}"),
             Err(error) => bail!("cannot connect to {endpoint}: {error}; check that a member is running there"),
         }
-        let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(dialer).await;
+        let connected = built.connect_timeout(timeout).timeout(timeout).connect_with_connector(Connector(dialer)).await;
         let channel = connected.with_context(|| format!("cannot connect to {endpoint}"))?;
         let token = self.log_in(Channel::new(channel.clone(), Token(None))).await?;
         Ok(Channel::new(channel, token))
@@ -95,7 +98,9 @@ impl Target {
     }
 }
 
-impl Service<Uri> for Dialer {
+struct Connector(Dialer);
+
+impl Service<Uri> for Connector {
     type Response = TokioIo<Stream>;
     type Error = io::Error;
     type Future = BoxFuture<Self::Response, io::Error>;
@@ -105,7 +110,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let dialer = self.clone();
+        let dialer = self.0.clone();
         Box::pin(async move { dialer.dial().await.map(TokioIo::new) })
     }
 }
@@ -209,56 +214,9 @@ fn size(bytes: i64) -> String {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "the table is this command's product")]
-pub(super) fn print_line(text: &str) {
-    println!("{text}");
-}
-
-/// Columns as wide as their widest cell, two spaces apart.
-pub(super) struct Table {
-    rows: Vec<Vec<String>>,
-}
-
-impl Table {
-    pub(super) fn new(head: &[&str]) -> Self {
-        Self { rows: vec![head.iter().map(|&cell| cell.to_owned()).collect()] }
-    }
-
-    /// A row with fewer cells than the header is a remark and does not widen the columns.
-    pub(super) fn push(&mut self, row: Vec<String>) {
-        self.rows.push(row);
-    }
-
-    fn width(&self, column: usize) -> usize {
-        let columns = self.rows.first().map_or(0, Vec::len);
-        let whole = self.rows.iter().filter(|row| row.len() == columns || column == 0);
-        whole.filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0)
-    }
-}
-
-impl std::fmt::Display for Table {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (at, row) in self.rows.iter().enumerate() {
-            let cells =
-                row.iter().enumerate().map(|(column, cell)| format!("{cell:<width$}", width = self.width(column)));
-            let line = cells.collect::<Vec<_>>().join("  ");
-            write!(f, "{}{}", if at == 0 { "" } else { "\n" }, line.trim_end())?;
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn columns_line_up_and_remarks_widen_nothing() {
-        let mut table = Table::new(&["A", "BB", "C"]);
-        table.push(vec!["xxx".into(), "y".into(), "z".into()]);
-        table.push(vec!["q".into(), "a long remark".into()]);
-        assert_eq!(table.to_string(), "A    BB  C\nxxx  y   z\nq    a long remark");
-    }
 
     #[test]
     fn sizes_are_short() {

@@ -6,13 +6,12 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use triune_cache::Class;
 
 use super::settings::DevSettings;
-use super::start_command::shell_quote;
 use super::{print_group_limit, print_settings};
 use crate::config::{ConfigError, Dev, Layers, Resolved};
 use crate::run::{self, dev_dirs};
+use crate::shell::shell_quote;
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -45,12 +44,16 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
     }
     if let Some(first) = dev.members.first() {
         print_group_limit(first);
-        if let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(Class::Memory)) {
+        #[cfg(feature = "cache")]
+        if let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory)) {
             eprintln!(
                 "Cache databases {classes} are kept only in the leader's memory (--cache-memory-databases). \
                  All others are durable."
             );
         }
+    }
+    if cfg!(debug_assertions) {
+        eprintln!("This build is for trying Triune, not for measuring it. For that, use `cargo run --release -- dev`.");
     }
     Ok(run::dev::run(dev))
 }

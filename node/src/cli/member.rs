@@ -15,10 +15,12 @@ use triune_kv::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
     ResponseHeader, StatusRequest,
 };
+use triune_listener::HostPort;
 
-use super::client::{Channel, Table, Target, print_line, refused};
-use super::start_command::{NewMember, StartCommand};
-use crate::config::HostPort;
+use super::client::{Channel, Target, refused};
+use super::output::print_line;
+use super::start_command::{NewMember, StartCommand, connectable, host_port};
+use super::table::Table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberAction {
@@ -182,15 +184,6 @@ async fn update(Update { change: Change { member, common }, peer_addr }: Update)
 fn peer_url(addr: &HostPort, existing: Option<&Member>) -> String {
     let parts = existing.and_then(|member| member.peer_ur_ls.first()?.split_once("://"));
     format!("{}://{addr}", parts.map_or("http", |(scheme, _)| scheme))
-}
-
-/// Parses an address that others connect to, which rules out 0.0.0.0 and its IPv6 equivalent.
-pub(super) fn connectable(text: &str) -> Result<HostPort, String> {
-    let addr: HostPort = text.parse().map_err(|expected| format!("expected {expected}"))?;
-    if addr.ip().is_some_and(|ip| ip.is_unspecified()) {
-        return Err("expected the machine's host name or IP address, not a wildcard address".to_owned());
-    }
-    Ok(addr)
 }
 
 impl CommonOptions {
@@ -372,10 +365,6 @@ fn named(member: &Member) -> String {
 
 fn addresses(urls: &[String]) -> String {
     urls.iter().map(|url| host_port(url)).collect::<Vec<_>>().join(",")
-}
-
-pub(super) fn host_port(url: &str) -> String {
-    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').to_owned()
 }
 
 fn or_dash(text: String) -> String {

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use triune_member::settings::Key;
 
-use crate::config::keys::{KEYS, Key, Scope};
+use crate::config::keys::{KEYS, heading, value_name};
 use crate::config::{ConfigError, Layers};
 
 pub(super) type StartSettings = Settings<true>;
@@ -35,17 +36,17 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
                 "TOML configuration file; TRIUNE_* variables override it, flags override both [env: TRIUNE_CONFIG]",
             ),
         );
-        for key in KEYS {
+        for key in KEYS.iter() {
             let help = match key.default {
-                Some(default) if default != "false" => format!("{} [default: {default}]", key.help),
-                _ => key.help.to_owned(),
+                "" | "false" => key.help.to_owned(),
+                default => format!("{} [default: {default}]", key.help),
             };
-            let applies = key.scope == Scope::Both || (IS_START && key.scope == Scope::Start);
-            let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(key.heading()).hide(!applies);
-            command = command.arg(if key.default == Some("false") {
-                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(key.value_name())
+            let applies = IS_START || !key.is_per_member;
+            let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(heading(key)).hide(!applies);
+            command = command.arg(if key.default == "false" {
+                arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(value_name(key))
             } else {
-                arg.action(ArgAction::Set).value_name(key.value_name())
+                arg.action(ArgAction::Set).value_name(value_name(key))
             });
         }
         command

@@ -13,7 +13,9 @@ use triune_cache::partition::Span;
 use triune_cache::{SLOTS, slot};
 use triune_transport::GroupId;
 
-use super::client::{Channel, Table, Target, print_line, refused};
+use super::client::{Channel, Target, refused};
+use super::output::print_line;
+use super::table::Table;
 use crate::across::slots::{PATH, SlotsRequest, SlotsResponse};
 
 #[derive(Debug, Subcommand)]

@@ -5,9 +5,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use clap::Args;
 use triune_kv::pb::etcdserverpb::Member;
+use triune_listener::HostPort;
 
-use super::member::{connectable, host_port};
-use crate::config::{Api, HostPort, Listener, keys, parse_bind, parse_name};
+use crate::config::{self, Api, Listener, keys, parse_bind, parse_name};
+use crate::shell::shell_quote;
 
 /// What the operator specifies about the member to add.
 #[derive(Debug, Args)]
@@ -53,8 +54,8 @@ impl StartCommand {
         flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
         flags.push(("join".to_owned(), join.join(",")));
         flags.extend(settings.iter().filter_map(|setting| {
-            let (path, value) = setting.split_once('=').filter(|(path, _)| keys::is_shared(path))?;
-            Some((keys::find(path)?.flag.to_owned(), value.to_owned()))
+            let (path, value) = setting.split_once('=')?;
+            Some((keys::find(path).filter(|key| key.is_shared)?.flag.to_owned(), value.to_owned()))
         }));
         Self {
             flags,
@@ -68,7 +69,7 @@ impl fmt::Display for StartCommand {
         f.write_str("triune start")?;
         for (flag, value) in &self.flags {
             // A switch takes a value only after `=`.
-            let is_switch = keys::KEYS.iter().any(|key| key.flag == flag && key.default == Some("false"));
+            let is_switch = keys::KEYS.iter().any(|key| key.flag == flag && key.default == "false");
             let separator = if is_switch || value.starts_with('-') { '=' } else { ' ' };
             write!(f, " --{flag}{separator}{}", shell_quote(value))?;
         }
@@ -138,11 +139,12 @@ fn is_protected(listener: Listener, settings: &[&str]) -> bool {
 fn can_listen(addr: &HostPort) -> bool {
     parse_bind(addr.as_str()).is_ok_and(|addr| TcpListener::bind(addr).is_ok())
 }
+pub(super) fn host_port(url: &str) -> String {
+    url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/').to_owned()
+}
 
-/// IPv6 addresses look like file patterns to a shell, and values that come from the server could contain anything.
-pub(crate) fn shell_quote(value: &str) -> String {
-    let is_plain = !value.is_empty() && value.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:,=".contains(&b));
-    if is_plain { value.to_owned() } else { format!("'{}'", value.replace('\'', r"'\''")) }
+pub(super) fn connectable(text: &str) -> Result<HostPort, String> {
+    config::connectable(text).map_err(|expected| format!("expected {expected}"))
 }
 
 #[cfg(test)]
@@ -184,10 +186,10 @@ mod tests {
             ["node.groups=4", "consensus.protocol=raft,3=zab", "exposed=peer", "exposed=etcd", "exposed=kafka"];
         let resolved = resolve(&command("203.0.113.2:2380", "203.0.113.1:2379", &settings));
         assert_eq!(resolved.shared_settings(), settings);
-        assert_eq!(resolved.etcd.advertise.as_str(), "203.0.113.2:2379");
-        assert_eq!(resolved.kafka.advertise.as_str(), "203.0.113.2:9092");
-        assert_eq!(resolved.redis.advertise.as_str(), "127.0.0.1:6379");
-        assert_eq!(resolved.admin.addr.to_string(), "127.0.0.1:8379");
+        assert_eq!(resolved.port(Listener::Etcd).unwrap().advertise.as_str(), "203.0.113.2:2379");
+        assert_eq!(resolved.port(Listener::Kafka).unwrap().advertise.as_str(), "203.0.113.2:9092");
+        assert_eq!(resolved.port(Listener::Redis).unwrap().advertise.as_str(), "127.0.0.1:6379");
+        assert_eq!(resolved.port(Listener::Admin).unwrap().addr.to_string(), "127.0.0.1:8379");
     }
 
     #[test]
@@ -204,12 +206,22 @@ mod tests {
     #[test]
     fn ports_of_other_members_on_the_host_are_skipped() {
         let resolved = resolve(&command("203.0.113.1:2381", "203.0.113.1:2379", &[]));
-        assert_eq!((resolved.etcd.addr.port(), resolved.admin.addr.port()), (2382, 8380));
+        assert_eq!(
+            (resolved.port(Listener::Etcd).unwrap().addr.port(), resolved.port(Listener::Admin).unwrap().addr.port()),
+            (2382, 8380)
+        );
     }
 
     #[test]
     fn clients_stay_on_loopback_if_the_cluster_keeps_them_there() {
-        assert!(resolve(&command("203.0.113.2:2380", "127.0.0.1:2379", &[])).etcd.addr.ip().is_loopback());
+        assert!(
+            resolve(&command("203.0.113.2:2380", "127.0.0.1:2379", &[]))
+                .port(Listener::Etcd)
+                .unwrap()
+                .addr
+                .ip()
+                .is_loopback()
+        );
     }
 
     #[test]

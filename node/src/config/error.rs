@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::{Listener, Origin};
+use super::listener::Listener;
+use super::origin::Origin;
 
 /// Why a configuration is refused. The caller prints it and exits 64: nothing was started or written.
 #[derive(Debug, thiserror::Error)]
@@ -31,20 +32,17 @@ pub enum ConfigError {
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
     #[error("{key} ({origin}) applies only to `triune start`; `triune dev` sets it for each member")]
     NotInDev { key: &'static str, origin: Origin },
-    /// Change one of the two conflicting settings.
-    #[error("{left} must be {relation} {right}")]
-    Contradiction { left: String, relation: &'static str, right: String },
     /// Protect the port, listen on loopback, or confirm that the network is trusted.
     #[error(
         "{} = {addr} is reachable from other machines and needs {missing}. Alternatively, listen on 127.0.0.1, or add \
          --insecure if you trust everyone on the network",
-        listener.addr_key()
+        listener.addr_key().path
     )]
     Exposed { listener: Listener, addr: SocketAddr, missing: &'static str },
     /// Set the advertised address: others cannot connect to a wildcard address.
     #[error(
         "{} = {addr} is a wildcard address; set --{}-advertise to the host:port that others connect to",
-        listener.addr_key(), listener.name()
+        listener.addr_key().path, listener.name()
     )]
     AdvertiseNeeded { listener: Listener, addr: SocketAddr },
     /// Move one of the two ports, or disable its port.

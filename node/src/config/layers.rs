@@ -1,35 +1,13 @@
 //! Collects the text of each setting from flags, the environment and a TOML file. Checks keys, but not values.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 
-use super::ConfigError;
-use super::keys::{self, KEYS, Key};
+use triune_member::settings::{Key, Text};
 
-/// Where a value was written.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Origin {
-    /// The operator did not set it.
-    Default,
-    /// The file given by `--config`.
-    File(PathBuf),
-    /// A `TRIUNE_*` variable.
-    Environment,
-    /// The command line.
-    Flag,
-}
-
-impl fmt::Display for Origin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Default => f.write_str("default"),
-            Self::File(path) => write!(f, "{}", path.display()),
-            Self::Environment => f.write_str("environment"),
-            Self::Flag => f.write_str("flag"),
-        }
-    }
-}
+use super::error::ConfigError;
+use super::keys::{self, KEYS};
+use super::origin::Origin;
 
 /// A value as written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,8 +42,8 @@ impl Layers {
         }
         let environment: BTreeMap<String, String> =
             environment.filter(|(name, _)| name.starts_with("TRIUNE_")).collect();
-        for key in KEYS {
-            if let Some(text) = environment.get(&key.env()) {
+        for key in KEYS.iter() {
+            if let Some(text) = environment.get(&keys::variable(key)) {
                 layers.insert(key, text.clone(), Origin::Environment);
             }
         }
@@ -114,12 +92,9 @@ impl Layers {
             for (name, value) in body {
                 let written = format!("{section}.{name}");
                 let key = keys::find(&written).ok_or_else(|| unknown(&written, origin.clone()))?;
-                let text = match value {
-                    toml::Value::Table(pairs) if key.path == "cache.bind" => flatten_pairs(&pairs),
-                    value => flatten(value),
-                };
-                let text = text.ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
-                self.insert(key, text, origin.clone());
+                let text: Text =
+                    value.try_into().map_err(|_| ConfigError::BadForm { key: written, origin: origin.clone() })?;
+                self.insert(key, text.to_string(), origin.clone());
             }
         }
         Ok(())
@@ -127,30 +102,7 @@ impl Layers {
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {
-    let paths = KEYS.iter().map(|key| key.path);
-    ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written, paths) }
-}
-
-/// Converts a TOML value to text. Returns `None` for types that no setting has.
-fn flatten(value: toml::Value) -> Option<String> {
-    match value {
-        toml::Value::String(text) => Some(text),
-        toml::Value::Integer(number) => Some(number.to_string()),
-        toml::Value::Boolean(flag) => Some(flag.to_string()),
-        toml::Value::Array(items) => {
-            let texts: Option<Vec<String>> = items
-                .into_iter()
-                .map(|item| if let toml::Value::String(text) = item { Some(text) } else { None })
-                .collect();
-            texts.map(|texts| texts.join(","))
-        }
-        toml::Value::Float(_) | toml::Value::Datetime(_) | toml::Value::Table(_) => None,
-    }
-}
-
-fn flatten_pairs(pairs: &toml::Table) -> Option<String> {
-    let texts: Option<Vec<_>> = pairs.iter().map(|(name, value)| Some(format!("{name}={}", value.as_str()?))).collect();
-    Some(texts?.join(","))
+    ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,19 @@
 //! The ports of a member: their names, settings and default numbers.
 
+use std::net::{SocketAddr, ToSocketAddrs as _};
+
+use triune_listener::HostPort;
+use triune_member::settings::{Key, Parsed, local};
+
+/// Where a port listens, and where others reach it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Port {
+    /// The address to bind.
+    pub addr: SocketAddr,
+    /// By default `addr` as it was written, so a host name stays a name and peers resolve it each time they connect.
+    pub advertise: HostPort,
+}
+
 /// A client protocol that `--listeners` can enable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Api {
@@ -14,21 +28,32 @@ pub enum Api {
 }
 
 impl Api {
+    /// The name of each, and whether this binary has its store.
+    const NAMES: [(Self, &str, bool); 4] = [
+        (Self::Etcd, "etcd", cfg!(feature = "kv")),
+        (Self::Redis, "redis", cfg!(feature = "cache")),
+        (Self::Kafka, "kafka", cfg!(feature = "mq")),
+        (Self::Admin, "admin", true),
+    ];
+
+    /// The default of `--listeners`.
+    pub(super) fn built() -> String {
+        Vec::from_iter(Self::NAMES.iter().filter(|(.., is_built)| *is_built).map(|(_, name, _)| *name)).join(",")
+    }
+
     /// Parses the value of `--listeners`.
-    pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, &'static str> {
-        let parse = |name| match name {
-            "etcd" => Ok(Self::Etcd),
-            "redis" => Ok(Self::Redis),
-            "kafka" => Ok(Self::Kafka),
-            "admin" => Ok(Self::Admin),
-            _ => Err("a comma-separated list of: etcd, redis, kafka, admin"),
+    pub(crate) fn parse_list(text: &str) -> Parsed<Vec<Self>> {
+        let parse = |written| match Self::NAMES.iter().find(|(_, name, _)| *name == written) {
+            Some((api, _, true)) => Ok(*api),
+            Some(_) => Err("only the interfaces of the stores that this binary was built with"),
+            None => Err("a comma-separated list of: etcd, redis, kafka, admin"),
         };
         text.split(',').filter(|name| !name.is_empty()).map(parse).collect()
     }
 }
 
 /// A port that a member listens on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Listener {
     /// For the other members. Always open.
     Peer,
@@ -71,14 +96,7 @@ impl Listener {
     }
 
     pub(crate) fn default_port(self) -> u16 {
-        match self {
-            Self::Peer => 2380,
-            Self::Etcd => 2379,
-            Self::Redis => 6379,
-            Self::RedisCluster => 7000,
-            Self::Kafka => 9092,
-            Self::Admin => 8379,
-        }
+        self.addr_key().default.parse::<SocketAddr>().expect("the default is an address").port()
     }
 
     /// The distance between the ports of consecutive members of `triune dev`.
@@ -89,14 +107,92 @@ impl Listener {
         }
     }
 
-    pub(super) fn addr_key(self) -> &'static str {
-        match self {
-            Self::Peer => "peer.addr",
-            Self::Etcd => "etcd.addr",
-            Self::Redis => "redis.addr",
-            Self::RedisCluster => "redis.cluster_addr",
-            Self::Kafka => "kafka.addr",
-            Self::Admin => "admin.addr",
+    pub(super) fn addr_key(self) -> Key {
+        let (path, flag, default, help) = match self {
+            Self::Peer => ("peer.addr", "peer-addr", "127.0.0.1:2380", "Address to listen on for other members"),
+            Self::Etcd => ("etcd.addr", "etcd-addr", "127.0.0.1:2379", "Address to listen on for etcd clients"),
+            Self::Redis => ("redis.addr", "redis-addr", "127.0.0.1:6379", "Address to listen on for Redis clients"),
+            Self::RedisCluster => (
+                "redis.cluster_addr",
+                "redis-cluster-addr",
+                "127.0.0.1:7000",
+                "Address to listen on for Redis Cluster clients",
+            ),
+            Self::Kafka => ("kafka.addr", "kafka-addr", "127.0.0.1:9092", "Address to listen on for Kafka clients"),
+            Self::Admin => {
+                ("admin.addr", "admin-addr", "127.0.0.1:8379", "Address to listen on for metrics and health checks")
+            }
+        };
+        Key { help, ..local(path, flag, default).named("HOST:PORT").per_member() }
+    }
+
+    /// Nobody is sent to the admin port.
+    pub(super) fn advertise_key(self) -> Option<Key> {
+        let (path, flag, help) = match self {
+            Self::Peer => {
+                ("peer.advertise", "peer-advertise", "Address that other members connect to [default: --peer-addr]")
+            }
+            Self::Etcd => {
+                ("etcd.advertise", "etcd-advertise", "Address that etcd clients connect to [default: --etcd-addr]")
+            }
+            Self::Redis => {
+                ("redis.advertise", "redis-advertise", "Address that Redis clients connect to [default: --redis-addr]")
+            }
+            Self::RedisCluster => (
+                "redis.cluster_advertise",
+                "redis-cluster-advertise",
+                "Address that Redis Cluster clients are redirected to [default: --redis-cluster-addr]",
+            ),
+            Self::Kafka => {
+                ("kafka.advertise", "kafka-advertise", "Address that Kafka clients connect to [default: --kafka-addr]")
+            }
+            Self::Admin => return None,
+        };
+        Some(Key { help, ..local(path, flag, "").named("HOST:PORT").per_member() })
+    }
+}
+
+/// Parses an address to listen on. A host name is resolved now, which can block; `localhost` always means 127.0.0.1.
+///
+/// Of several addresses, one that other machines can reach is preferred, then IPv4. Peers try all of them.
+///
+/// # Errors
+/// Describes the valid values.
+pub fn parse_bind(text: &str) -> Parsed<SocketAddr> {
+    let numeric = text.strip_prefix("localhost:").map(|port| format!("127.0.0.1:{port}"));
+    if let Ok(addr) = numeric.as_deref().unwrap_or(text).parse() {
+        return Ok(addr);
+    }
+    let addrs = text.parse::<HostPort>()?.as_str().to_socket_addrs().into_iter().flatten();
+    let best = addrs.min_by_key(|addr| (addr.ip().is_loopback(), addr.is_ipv6()));
+    best.ok_or("an IP address or a host name that resolves on this machine")
+}
+
+/// Parses an address that others connect to.
+///
+/// # Errors
+/// Describes the valid values.
+pub fn connectable(text: &str) -> Parsed<HostPort> {
+    let addr: HostPort = text.parse()?;
+    let is_wildcard = addr.ip().is_some_and(|ip| ip.is_unspecified());
+    if is_wildcard { Err("the machine's host name or IP address, not a wildcard address") } else { Ok(addr) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_host_and_port() {
+        for text in ["127.0.0.1:1", "[::1]:2380", "m1.triune.svc:2380"] {
+            assert_eq!(text.parse::<HostPort>().map(|a| a.to_string()).as_deref(), Ok(text));
         }
+        for text in ["", ":1", "host", "host:", "host:0", "host:65536", "http://host:1", "::1:2380", "a b:1"] {
+            assert!(text.parse::<HostPort>().is_err(), "{text}");
+        }
+        assert_eq!(parse_bind("localhost:80"), Ok(SocketAddr::from(([127, 0, 0, 1], 80))));
+        // In capitals the name goes through the system's resolver.
+        assert_eq!(parse_bind("LOCALHOST:80"), Ok(SocketAddr::from(([127, 0, 0, 1], 80))));
+        assert_eq!(parse_bind("http://host:80"), Err("host:port"));
     }
 }

@@ -1,17 +1,21 @@
 //! The complete settings of a member. An invalid configuration is rejected here, before a file or socket is opened.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+use triune_listener::HostPort;
 use triune_member::host::{ConsensusSettings, StorageSettings};
 use triune_member::limits::LimitValues;
+use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, number};
 
-use super::keys::{self, Scope};
-use super::machine::Machine;
-use super::reader::Reader;
-use super::{
-    Admin, Auth, Cache, ConfigError, Etcd, HostPort, InitialClusterProblem, Kafka, Layers, Listener, Mq, Node, Origin,
-    Peer, Redis, Throwaway, Tls,
-};
+use super::error::{ConfigError, InitialClusterProblem};
+use super::keys::{self, KEYS};
+use super::layers::Layers;
+use super::listener::{Api, Listener, Port, connectable, parse_bind};
+use super::origin::Origin;
+use super::sections::{Auth, Node, Peer, Tls, parse_name};
+use super::throwaway::Throwaway;
+use crate::stores;
 
 /// All settings of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,18 +23,20 @@ use super::{
 pub struct Resolved {
     pub node: Node,
     pub peer: Peer,
-    pub etcd: Etcd,
-    pub redis: Redis,
-    pub cache: Cache,
-    pub kafka: Kafka,
-    pub mq: Mq,
-    pub admin: Admin,
+    #[cfg(feature = "kv")]
+    pub kv: triune_kv::config::Settings,
+    #[cfg(feature = "cache")]
+    pub cache: triune_cache::config::Settings,
+    #[cfg(feature = "mq")]
+    pub mq: triune_mq::config::Settings,
     pub storage: StorageSettings,
     pub consensus: ConsensusSettings,
     pub tls: Tls,
     pub auth: Auth,
     pub limits: LimitValues,
-    pub(super) settings: Vec<Setting>,
+    /// Also the closed ones.
+    ports: BTreeMap<Listener, Port>,
+    settings: Vec<Setting>,
 }
 
 /// One line of the configuration, as printed at startup.
@@ -61,7 +67,7 @@ impl Resolved {
     /// # Errors
     /// Reports the first invalid setting.
     pub fn start(layers: &Layers) -> Result<Self, ConfigError> {
-        Self::of_member(layers, &Machine::detect(), 0, Vec::new())
+        Self::of_member(Texts { layers, defaults: Vec::new() }, 0)
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
@@ -70,71 +76,72 @@ impl Resolved {
         &self.settings
     }
 
-    /// What `triune member add` needs to know, each as `key=value`: the [shared](keys::is_shared) settings that were set
+    /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[must_use]
     pub fn shared_settings(&self) -> Vec<String> {
-        let is_shared = |setting: &&Setting| setting.origin != Origin::Default && keys::is_shared(setting.key);
-        let is_exposed = |listener: &Listener| self.advertised(*listener).is_some_and(|addr| !addr.is_loopback());
+        let is_shared =
+            |it: &&Setting| it.origin != Origin::Default && keys::find(it.key).is_some_and(|key| key.is_shared);
+        let is_exposed = |listener: &Listener| {
+            listener.advertise_key().and(self.port(*listener)).is_some_and(|port| !port.advertise.is_loopback())
+        };
         let shared = self.settings.iter().filter(is_shared).map(|setting| format!("{}={}", setting.key, setting.value));
         let exposed = Listener::ALL.into_iter().filter(is_exposed);
         shared.chain(exposed.map(|listener| format!("exposed={}", listener.name()))).collect()
     }
 
-    /// The address to listen on, or `None` if the port is disabled.
+    /// Returns `None` if the port is disabled.
     #[must_use]
-    pub fn bind_addr(&self, listener: Listener) -> Option<SocketAddr> {
-        listener.is_open(&self.node.listeners).then_some(match listener {
-            Listener::Peer => self.peer.addr,
-            Listener::Etcd => self.etcd.addr,
-            Listener::Redis => self.redis.addr,
-            Listener::RedisCluster => self.redis.cluster_addr,
-            Listener::Kafka => self.kafka.addr,
-            Listener::Admin => self.admin.addr,
-        })
+    pub fn port(&self, listener: Listener) -> Option<&Port> {
+        self.ports.get(&listener).filter(|_| listener.is_open(&self.node.listeners))
     }
 
-    /// The address that others connect to. `None` if the port is disabled, and for the admin port.
+    /// The port for the other members.
     #[must_use]
-    pub fn advertised(&self, listener: Listener) -> Option<&HostPort> {
-        listener.is_open(&self.node.listeners).then_some(match listener {
-            Listener::Peer => &self.peer.advertise,
-            Listener::Etcd => &self.etcd.advertise,
-            Listener::Redis => &self.redis.advertise,
-            Listener::RedisCluster => &self.redis.cluster_advertise,
-            Listener::Kafka => &self.kafka.advertise,
-            Listener::Admin => return None,
-        })
-    }
-
-    /// The scheme of the port's URL in etcd's member list.
-    #[must_use]
-    pub fn scheme(&self, listener: Listener) -> &'static str {
-        if self.has_tls(listener) { "https" } else { "http" }
+    pub fn peer_port(&self) -> &Port {
+        self.port(Listener::Peer).expect("it is always open")
     }
 
     /// The ports that this member opens.
     pub fn listeners(&self) -> impl Iterator<Item = (Listener, SocketAddr)> {
-        Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.bind_addr(listener)?)))
+        Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.port(listener)?.addr)))
     }
 
     /// `index` counts the members of `triune dev` from 0 and selects their default ports.
-    pub(super) fn of_member(
-        layers: &Layers,
-        machine: &Machine,
-        index: u16,
-        mut defaults: Vec<(&'static str, String)>,
-    ) -> Result<Self, ConfigError> {
-        for listener in Listener::ALL {
-            defaults.push((listener.addr_key(), default_addr(layers, listener, index)?));
+    fn of_member(mut texts: Texts<'_>, index: u16) -> Result<Self, ConfigError> {
+        texts.compute_defaults(index)?;
+        texts.check_pairs()?;
+        let mut limits = LimitValues::default();
+        for limit in stores::limits() {
+            limits.set(*limit, texts.read(|text_of| limit.read(text_of))?);
         }
-        let resolved = Reader::new(layers, &defaults).read_all(machine)?;
+        let resolved = Self {
+            ports: Listener::ALL.into_iter().map(|it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?,
+            node: texts.section()?,
+            peer: texts.section()?,
+            #[cfg(feature = "kv")]
+            kv: texts.section()?,
+            #[cfg(feature = "cache")]
+            cache: texts.section()?,
+            #[cfg(feature = "mq")]
+            mq: texts.section()?,
+            storage: texts.section()?,
+            consensus: texts.section()?,
+            tls: texts.section()?,
+            auth: texts.section()?,
+            limits,
+            settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
+        };
+        if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
+            return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
+        }
+        check_members(&resolved.node, &resolved.peer_port().advertise)?;
         resolved.check_listeners()?;
         Ok(resolved)
     }
 
     fn has_tls(&self, listener: Listener) -> bool {
-        if listener == Listener::Peer { self.tls.peers.is_some() } else { self.tls.clients.is_some() }
+        if listener == Listener::Peer { self.tls.peer_ca.is_some() } else { self.tls.cert.is_some() }
     }
 
     /// What the port needs before other machines may reach it.
@@ -177,14 +184,13 @@ impl Dev {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
         }
-        if let Some(key) = layers.keys().find(|key| key.scope == Scope::Start) {
+        if let Some(key) = layers.keys().find(|key| key.is_per_member) {
             let origin = layers.find(key.path).map_or(Origin::Default, |written| written.origin.clone());
             return Err(ConfigError::NotInDev { key: key.path, origin });
         }
         let root = layers.find("node.data_dir").map_or("./triune-dev", |written| &written.text);
         let peer = |index| Ok(format!("m{}={}", index + 1, default_addr(layers, Listener::Peer, index)?));
         let cluster = (0..count).map(peer).collect::<Result<Vec<_>, ConfigError>>()?.join(",");
-        let machine = Machine::detect();
         let members = (0..count).map(|index| {
             let name = format!("m{}", index + 1);
             let data_dir = format!("{root}/{name}");
@@ -203,15 +209,130 @@ impl Dev {
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
-            Resolved::of_member(&layers, &machine, index, defaults)
+            Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
     }
 }
 
+/// The text of each setting: what the operator wrote, or else a default.
+struct Texts<'a> {
+    layers: &'a Layers,
+    /// The defaults that depend on the machine or on other settings. The first for a key counts.
+    defaults: Vec<(&'static str, String)>,
+}
+
+impl Texts<'_> {
+    fn compute_defaults(&mut self, index: u16) -> Result<(), ConfigError> {
+        for listener in Listener::ALL {
+            let addr = listener.addr_key().path;
+            self.defaults.push((addr, default_addr(self.layers, listener, index)?));
+            self.defaults.extend(listener.advertise_key().map(|key| (key.path, self.text(addr))));
+        }
+        let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        self.defaults.push(("node.name", parse_name(host_name.trim()).unwrap_or_else(|_| "m1".to_owned())));
+        let name = self.text("node.name");
+        self.defaults.extend([
+            ("node.data_dir", format!("./triune-data/{name}")),
+            ("node.listeners", Api::built()),
+            ("node.initial_cluster", format!("{name}={}", self.text("peer.advertise"))),
+            ("node.log_level", "info".to_owned()),
+            ("tls.peer_ca", self.text("tls.ca")),
+        ]);
+        if !self.text("tls.peer_ca").is_empty() {
+            self.defaults.extend([("tls.peer_cert", self.text("tls.cert")), ("tls.peer_key", self.text("tls.key"))]);
+        }
+        Ok(())
+    }
+
+    /// Checks the settings that need or exclude each other.
+    fn check_pairs(&self) -> Result<(), ConfigError> {
+        const REQUIRES: [(&str, &str); 6] = [
+            ("tls.cert", "tls.key"),
+            ("tls.key", "tls.cert"),
+            ("tls.ca", "tls.cert"),
+            ("tls.peer_ca", "tls.peer_cert"),
+            ("tls.peer_cert", "tls.peer_key"),
+            ("tls.peer_key", "tls.peer_ca"),
+        ];
+        let jwt = self.layers.find("auth.jwt_method").map(|_| ("auth.jwt_method", "auth.jwt_key"));
+        let is_broken = |(key, required): &(&str, &str)| !self.text(key).is_empty() && self.text(required).is_empty();
+        if let Some((key, required)) = REQUIRES.into_iter().chain(jwt).find(is_broken) {
+            return Err(ConfigError::Requires { key, required });
+        }
+        if let (Some(join), Some(initial)) = (self.layers.find("node.join"), self.layers.find("node.initial_cluster")) {
+            return Err(ConfigError::JoinAndForm { join: join.origin.clone(), initial: initial.origin.clone() });
+        }
+        Ok(())
+    }
+
+    fn port(&self, listener: Listener) -> Result<Port, ConfigError> {
+        let addr = self.value(&listener.addr_key(), parse_bind)?;
+        let Some(key) = listener.advertise_key() else { return Ok(Port { addr, advertise: addr.into() }) };
+        if addr.ip().is_unspecified() && self.layers.find(key.path).is_none() {
+            return Err(ConfigError::AdvertiseNeeded { listener, addr });
+        }
+        Ok(Port { addr, advertise: self.value(&key, connectable)? })
+    }
+
+    fn section<S: Section>(&self) -> Result<S, ConfigError> {
+        self.read(S::parse)
+    }
+
+    fn value<T>(&self, key: &Key, parse: fn(&str) -> Parsed<T>) -> Result<T, ConfigError> {
+        self.read(|text_of| key.read(text_of, parse))
+    }
+
+    fn read<T>(&self, read: impl FnOnce(&TextOf<'_>) -> Result<T, Invalid>) -> Result<T, ConfigError> {
+        read(&|path| Some(self.text(path))).map_err(|invalid| self.refuse(invalid))
+    }
+
+    fn refuse(&self, Invalid { path, expected }: Invalid) -> ConfigError {
+        let Setting { key, value, origin } = self.setting(path);
+        ConfigError::BadValue { key, value, origin, expected }
+    }
+
+    fn setting(&self, key: &'static str) -> Setting {
+        let origin = self.layers.find(key).map_or(Origin::Default, |written| written.origin.clone());
+        Setting { key, value: self.text(key), origin }
+    }
+
+    fn text(&self, path: &str) -> String {
+        let written = self.layers.find(path).map(|written| written.text.as_str());
+        let computed = self.defaults.iter().find(|(key, _)| *key == path).map(|(_, text)| text.as_str());
+        written.or(computed).or(keys::find(path).map(|key| key.default)).unwrap_or_default().to_owned()
+    }
+}
+
 fn default_addr(layers: &Layers, listener: Listener, index: u16) -> Result<String, ConfigError> {
-    let offset = Reader::new(layers, &[]).port_offset()?;
+    let key = keys::find("node.port_offset").expect("it is a setting");
+    let offset: u16 = Texts { layers, defaults: Vec::new() }.value(key, number)?;
     let port = u32::from(listener.default_port() + listener.dev_step() * index) + u32::from(offset);
     let port = u16::try_from(port).map_err(|_| ConfigError::PortTooHigh { listener, port })?;
     Ok(format!("127.0.0.1:{port}"))
+}
+
+fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort) -> Result<(), ConfigError> {
+    if join.contains(own) {
+        return Err(ConfigError::JoinSelf { own: own.to_string() });
+    }
+    if !(1..=5).contains(&initial_cluster.len()) {
+        return Err(InitialClusterProblem::Count(initial_cluster.len()).into());
+    }
+    let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
+    for member in initial_cluster {
+        if !names.insert(&member.name) {
+            return Err(InitialClusterProblem::NameTwice(member.name.clone()).into());
+        }
+        if !peers.insert(&member.peer) {
+            return Err(InitialClusterProblem::AddressTwice(member.peer.to_string()).into());
+        }
+    }
+    match initial_cluster.iter().find(|member| member.name == *name) {
+        None => Err(InitialClusterProblem::SelfMissing(name.clone()).into()),
+        Some(listed) if listed.peer != *own => {
+            Err(InitialClusterProblem::SelfElsewhere { listed: listed.peer.to_string(), own: own.to_string() }.into())
+        }
+        Some(_) => Ok(()),
+    }
 }

@@ -1,104 +1,238 @@
-//! The typed settings, one struct for each section of the configuration file.
+//! The settings of the binary itself, one struct for each section of the configuration file.
 
-#![allow(missing_docs, reason = "each field is a setting, and `keys::KEYS` describes it")]
-
-use std::net::SocketAddr;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use super::{ClientTls, PeerTls, PeerTransport};
+use rustls::pki_types::ServerName;
+use triune_listener::HostPort;
+use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
+use triune_member::settings;
+use triune_member::settings::{Invalid, Parsed, boolean, local, number, positive, shared};
 
-use super::{Api, AutoCompaction, HostPort, InitialMember, LogFormat};
+use super::listener::Api;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+settings! {
+    /// The section `node`.
+    pub struct Node {
+        /// Name of this member, unique in the cluster [default: the host name]
+        name: String = parse_name, local("node.name", "name", "").named("NAME").per_member();
+        /// Directory for persistent data [default: ./triune-data/<name>; dev: ./triune-dev]
+        data_dir: PathBuf = |text| file(text)?.ok_or("a path"), local("node.data_dir", "data-dir", "").named("DIR");
+        /// Comma-separated client interfaces to enable: etcd, redis, kafka, admin [default: all]
+        listeners: Vec<Api> = Api::parse_list, shared("node.listeners", "listeners", "").named("LISTENERS");
+        /// Add K to every default port number
+        port_offset: u16 = number, local("node.port_offset", "port-offset", "0").named("K");
+        /// Names and peer addresses of all members of a new cluster; used only until this member has joined [default:
+        /// this member only]
+        initial_cluster: Vec<InitialMember> = founders,
+            local("node.initial_cluster", "initial-cluster", "").named("NAME=HOST:PORT,...").per_member();
+        /// Peer addresses of the cluster to join after `triune member add`; used only until this member has joined
+        join: Vec<HostPort> = peers, local("node.join", "join", "").named("HOST:PORT,...").per_member();
+        /// Number of replicated logs, 1 to 1024; equal on all members and fixed when the cluster is created
+        groups: u32 = |text| text.parse().ok().filter(|n| (1..=1024).contains(n)).ok_or("an integer from 1 to 1024"),
+            shared("node.groups", "groups", "1");
+        /// Allow listening on non-loopback addresses without TLS or authentication
+        insecure: bool = boolean, local("node.insecure", "insecure", "false");
+        /// Format of the log on stderr: text or json
+        log: LogFormat = log_format, local("node.log", "log", "text").named("FORMAT");
+        /// error, warn, info, debug or trace, or comma-separated target=level pairs [default: info; dev: warn]
+        log_level: String = log_level, local("node.log_level", "log-level", "").named("LEVEL");
+    }
+}
+
+settings! {
+    /// The section `peer`, without its addresses.
+    pub struct Peer {
+        /// Protocol between members: tcp, or grpc for networks that carry only HTTP/2
+        transport: PeerTransport = transport, shared("peer.transport", "peer-transport", "tcp").named("PROTOCOL");
+    }
+}
+
+settings! {
+    /// The section `tls`.
+    pub struct Tls {
+        /// Certificate chain in PEM format; enables TLS on all client ports
+        cert: Option<PathBuf> = file, shared("tls.cert", "tls-cert", "").named("FILE").per_member();
+        /// Private key of --tls-cert
+        key: Option<PathBuf> = file, shared("tls.key", "tls-key", "").named("FILE").per_member();
+        /// CA certificates that sign the certificates of clients and members
+        ca: Option<PathBuf> = file, shared("tls.ca", "tls-ca", "").named("FILE").per_member();
+        /// Require client certificates signed by --tls-ca: true, false or optional. The common name is the user
+        client_auth: Option<bool> = true_false_or_optional,
+            shared("tls.client_auth", "tls-client-auth", "false").named("MODE");
+        /// CA certificates for mutual TLS between members; empty disables it [default: --tls-ca]
+        peer_ca: Option<PathBuf> = file, shared("tls.peer_ca", "tls-peer-ca", "").named("FILE").per_member();
+        /// Certificate chain shown to other members [default: --tls-cert]
+        peer_cert: Option<PathBuf> = file, shared("tls.peer_cert", "tls-peer-cert", "").named("FILE").per_member();
+        /// Private key of --tls-peer-cert [default: --tls-key]
+        peer_key: Option<PathBuf> = file, shared("tls.peer_key", "tls-peer-key", "").named("FILE").per_member();
+        /// DNS name that only the certificates of members contain; may be empty if --tls-peer-ca signs no others
+        peer_name: Option<ServerName<'static>> = dns_name,
+            shared("tls.peer_name", "tls-peer-name", PEER_NAME).named("NAME").per_member();
+    }
+    check = Tls::check;
+}
+
+settings! {
+    /// The section `auth`.
+    pub struct Auth {
+        /// File with the first password of the user root; requires authentication on all client ports
+        root_password_file: Option<PathBuf> = file,
+            shared("auth.root_password_file", "root-password-file", "").named("FILE");
+        /// Lifetime of an etcd token; each use renews a simple token
+        token_ttl_s: u32 = positive, shared("auth.token_ttl_s", "auth-token-ttl-s", "300");
+        /// Private key or secret with which etcd logins get JWTs instead of simple tokens; a public key only verifies
+        /// them
+        jwt_key: Option<PathBuf> = file, shared("auth.jwt_key", "auth-jwt-key", "").named("FILE");
+        /// Signature of JWTs: RS256, RS384, RS512, HS256, HS384, HS512, ES256, ES384 or EdDSA
+        jwt_method: String = |text| Ok(text.to_owned()),
+            shared("auth.jwt_method", "auth-jwt-method", "RS256").named("METHOD");
+    }
+}
+
+/// The default of `tls.peer_name`. It has no dot, so no wildcard matches it and no public CA issues it.
+pub(super) const PEER_NAME: &str = "triune-member";
+
+impl Tls {
+    /// Returns `None` if the client ports are plain.
+    pub fn clients(&self) -> Option<ClientTls> {
+        let client_auth = match (self.client_auth, self.ca.clone()) {
+            (Some(true), Some(ca)) => ClientAuth::Required { ca },
+            (None, Some(ca)) => ClientAuth::Optional { ca },
+            _ => ClientAuth::Off,
+        };
+        Some(ClientTls { cert: self.cert.clone()?, key: self.key.clone()?, client_auth })
+    }
+
+    /// Returns `None` if the peer port is plain.
+    pub fn peers(&self) -> Option<PeerTls> {
+        let Self { peer_ca, peer_cert, peer_key, peer_name, ca, .. } = self.clone();
+        Some(PeerTls { ca: peer_ca?, cert: peer_cert?, key: peer_key?, name: peer_name, client_ca: ca })
+    }
+
+    fn check(&self) -> Result<(), Invalid> {
+        let invalid = Invalid { path: "tls.client_auth", expected: "false, because tls.ca is not set" };
+        if self.ca.is_none() && self.client_auth != Some(false) { Err(invalid) } else { Ok(()) }
+    }
+}
+
+/// One `name=host:port` of `--initial-cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InitialMember {
+    /// Matches that member's `--name`.
     pub name: String,
-    pub data_dir: PathBuf,
-    pub listeners: Vec<Api>,
-    /// Includes this member. Sorted by name.
-    pub initial_cluster: Vec<InitialMember>,
-    /// Empty if the member forms a new cluster.
-    pub join: Vec<HostPort>,
-    pub groups: u32,
-    pub insecure: bool,
-    pub log: LogFormat,
-    pub log_level: String,
+    /// Its peer address, as the others reach it.
+    pub peer: HostPort,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Peer {
-    pub transport: PeerTransport,
-    pub addr: SocketAddr,
-    pub advertise: HostPort,
+/// What carries the frames between members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PeerTransport {
+    /// Triune's own framing.
+    Tcp,
+    /// gRPC streams, for networks that carry only HTTP/2.
+    Grpc,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Etcd {
-    pub addr: SocketAddr,
-    pub advertise: HostPort,
-    pub request_bytes_max: usize,
-    pub txn_ops_max: usize,
-    pub quota_bytes: u64,
-    pub lease_ttl_s_min: u32,
-    pub watch_progress_s: u32,
-    pub auto_compaction: AutoCompaction,
+/// How log events are written to stderr.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Human-readable lines.
+    Text,
+    /// One JSON object per line.
+    Json,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Redis {
-    pub addr: SocketAddr,
-    pub advertise: HostPort,
-    pub cluster_addr: SocketAddr,
-    pub cluster_advertise: HostPort,
-    pub cluster_database: u8,
+/// Checks that a member name is safe to use in a path, a list and a log line.
+///
+/// # Errors
+/// Describes the valid values.
+pub fn parse_name(text: &str) -> Parsed<String> {
+    let fits = (1..=64).contains(&text.len())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
+        && !text.starts_with('.');
+    if fits { Ok(text.to_owned()) } else { Err("1 to 64 letters, digits, '.', '_' or '-', not starting with '.'") }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cache {
-    /// `None` leaves the classes as they are.
-    pub memory_databases: Option<triune_cache::Classes>,
-    /// In bytes; 0 means no limit.
-    pub maxmemory: u64,
-    pub maxmemory_policy: triune_cache::Policy,
-    pub durable_policy: triune_cache::Policy,
-    pub notify_keyspace_events: triune_cache::EventClasses,
-    pub bind: triune_cache::Bindings,
+/// Validates a level or comma-separated `target=level` pairs. `tracing_subscriber` would take a misspelled level for
+/// the name of a target and log nothing.
+fn log_level(text: &str) -> Parsed<String> {
+    let known = |level: &str| ["error", "warn", "info", "debug", "trace", "off"].contains(&level);
+    let parts = text.split(',').map(|part| part.rsplit_once('=').map_or(part, |(_, level)| level));
+    if parts.into_iter().all(known) {
+        Ok(text.to_owned())
+    } else {
+        Err("error, warn, info, debug, trace or off, or comma-separated target=level pairs")
+    }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kafka {
-    pub addr: SocketAddr,
-    pub advertise: HostPort,
+fn log_format(text: &str) -> Parsed<LogFormat> {
+    match text {
+        "text" => Ok(LogFormat::Text),
+        "json" => Ok(LogFormat::Json),
+        _ => Err("text or json"),
+    }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mq {
-    pub rack: Option<String>,
-    pub auto_create_topics: bool,
-    pub initial_rebalance_delay_ms: u16,
-    pub partitions_default: u32,
-    pub retention_ms: Option<i64>,
-    pub quota_bytes: Option<u64>,
-    pub disk_free_bytes_min: u64,
-    pub cleanup_interval_ms: u32,
-    pub scrub_interval_ms: u64,
+fn transport(text: &str) -> Parsed<PeerTransport> {
+    match text {
+        "tcp" => Ok(PeerTransport::Tcp),
+        "grpc" => Ok(PeerTransport::Grpc),
+        _ => Err("tcp or grpc"),
+    }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admin {
-    pub addr: SocketAddr,
+/// Sorts them by name.
+fn founders(text: &str) -> Parsed<Vec<InitialMember>> {
+    let founder = |text: &str| {
+        let (name, peer) = text.split_once('=')?;
+        Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })
+    };
+    let mut members: Vec<_> =
+        text.split(',').map(founder).collect::<Option<_>>().ok_or("a comma-separated list of name=host:port")?;
+    members.sort();
+    Ok(members)
 }
 
-/// `None` means plain connections.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
-    pub clients: Option<ClientTls>,
-    pub peers: Option<PeerTls>,
+fn peers(text: &str) -> Parsed<Vec<HostPort>> {
+    let peers = text.split(',').filter(|peer| !peer.is_empty()).map(str::parse);
+    Ok(Vec::from_iter(peers.collect::<Result<BTreeSet<_>, _>>().or(Err("a comma-separated list of host:port"))?))
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Auth {
-    pub root_password_file: Option<PathBuf>,
-    pub token_ttl_s: u32,
-    pub jwt_key: Option<PathBuf>,
-    pub jwt_method: String,
+/// An empty value means no file.
+fn file(text: &str) -> Parsed<Option<PathBuf>> {
+    Ok((!text.is_empty()).then(|| text.into()))
+}
+
+fn true_false_or_optional(text: &str) -> Parsed<Option<bool>> {
+    (text != "optional").then(|| text.parse().or(Err("true, false or optional"))).transpose()
+}
+
+fn dns_name(text: &str) -> Parsed<Option<ServerName<'static>>> {
+    (!text.is_empty()).then(|| text.to_owned().try_into().or(Err("a DNS name"))).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_safe_in_paths() {
+        for name in ["m0", "a.b-c_D", "x"] {
+            assert_eq!(parse_name(name).as_deref(), Ok(name));
+        }
+        for name in ["", ".", "..", ".x", "a/b", "a=b", "a,b", "ä", &"x".repeat(65)] {
+            assert!(parse_name(name).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn unknown_log_levels_are_rejected() {
+        for good in ["info", "off", "warn,triune_node=debug"] {
+            assert!(log_level(good).is_ok(), "{good}");
+        }
+        for bad in ["", "loud", "info,loud", "triune_node=loud"] {
+            assert!(log_level(bad).is_err(), "{bad}");
+        }
+    }
 }

@@ -2,8 +2,12 @@
 
 use std::path::PathBuf;
 
+use triune_cache::config::MemoryLimit;
+use triune_kv::store::compactor::Keep;
+use triune_listener::HostPort;
+use triune_transport::Nanos;
+
 use super::keys::{KEYS, find};
-use super::machine::Machine;
 use super::*;
 
 fn layers(written: &[(&str, &str)]) -> Result<Layers, ConfigError> {
@@ -12,12 +16,7 @@ fn layers(written: &[(&str, &str)]) -> Result<Layers, ConfigError> {
 }
 
 fn start(written: &[(&str, &str)]) -> Result<Resolved, ConfigError> {
-    Resolved::of_member(
-        &layers(written)?,
-        &Machine { host_name: "here".to_owned(), memory_bytes: Some(8 << 30) },
-        0,
-        Vec::new(),
-    )
+    Resolved::start(&layers(&[&[("node.name", "here")], written].concat())?)
 }
 
 /// The message must say what is wrong and how to fix it.
@@ -32,15 +31,15 @@ fn the_default_is_one_member_on_loopback() {
     assert_eq!(resolved.node.name, "here");
     assert_eq!(resolved.node.data_dir, PathBuf::from("./triune-data/here"));
     assert_eq!(resolved.node.listeners, [Api::Etcd, Api::Redis, Api::Kafka, Api::Admin]);
-    assert_eq!(resolved.cache.maxmemory, 2 << 30);
+    assert_eq!(resolved.cache.maxmemory, MemoryLimit::Percent(25));
     for (listener, addr) in resolved.listeners() {
-        assert_eq!(find(listener.addr_key()).unwrap().default.unwrap(), addr.to_string(), "the default in --help");
+        assert_eq!(listener.addr_key().default, addr.to_string(), "the default in --help");
     }
     assert_eq!(resolved.node.initial_cluster.len(), 1);
-    assert_eq!(resolved.etcd.request_bytes_max, 1_572_864);
+    assert_eq!(resolved.kv.request_bytes_max, 1_572_864);
     assert_eq!(resolved.mq.retention_ms, Some(7 * 24 * 3_600_000));
-    assert_eq!((resolved.etcd.txn_ops_max, resolved.etcd.quota_bytes), (128, 2 << 30));
-    assert!(resolved.settings().iter().all(|setting| setting.origin == Origin::Default));
+    assert_eq!((resolved.kv.txn_ops_max, resolved.kv.quota_bytes), (128, 2 << 30));
+    assert!(resolved.settings().iter().all(|it| it.origin == Origin::Default || it.key == "node.name"));
     let all = KEYS.iter().map(|key| key.path);
     let printed = resolved.settings().iter().map(|setting| setting.key);
     assert!(printed.eq(all), "every setting is resolved and printed, in the order of the table");
@@ -60,7 +59,7 @@ fn the_initial_cluster_is_sorted_by_name() {
     let names: Vec<_> = resolved.node.initial_cluster.iter().map(|member| member.name.as_str()).collect();
     assert_eq!(names, ["m0", "m1", "m2"]);
     assert_eq!(resolved.node.listeners, [Api::Etcd]);
-    assert_eq!(resolved.etcd.advertise.as_str(), "127.0.0.1:7002");
+    assert_eq!(resolved.port(Listener::Etcd).unwrap().advertise.as_str(), "127.0.0.1:7002");
 }
 
 #[test]
@@ -71,8 +70,8 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.initial_cluster", "here=127.0.0.1:9")], "127.0.0.1:2380", "--peer-advertise");
     refused(&[("node.initial_cluster", "here=127.0.0.1:2380,here=127.0.0.1:1")], "twice", "here");
     refused(&[("node.initial_cluster", "here")], "initial_cluster", "name=host:port");
-    refused(&[("consensus.election_ms_min", "200")], "election_ms_min = 200", "more than twice");
-    refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = 1000", "more than");
+    refused(&[("consensus.election_ms_min", "200")], "election_ms_min = \"200\"", "more than twice");
+    refused(&[("consensus.election_ms_max", "1000")], "election_ms_max = \"1000\"", "more than");
     refused(&[("node.listeners", "etcd,http")], "http", "etcd, redis, kafka, admin");
     for key in ["redis.addr", "redis.cluster_addr", "kafka.addr"] {
         refused(&[(key, "10.1.2.3:1")], key, "--insecure");
@@ -88,7 +87,7 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("node.groups", "0")], "node.groups", "1 to 1024");
     refused(&[("node.groups", "1025")], "node.groups", "1 to 1024");
     refused(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
-    refused(&[("consensus.protocol", "raft,1=zab")], "group 1 of consensus.protocol", "node.groups = 1");
+    refused(&[("consensus.protocol", "raft,1=zab")], "raft,1=zab", "below node.groups");
     refused(&[("node.insecure", "yes")], "node.insecure", "true or false");
     let both = [("node.join", "127.0.0.1:1"), ("node.initial_cluster", "here=127.0.0.1:2380")];
     refused(&both, "--join", "cannot be used together");
@@ -105,14 +104,14 @@ fn invalid_settings_are_rejected_with_advice() {
 
 #[test]
 fn auto_compaction_is_parsed_as_in_etcd() {
-    let kept = |written: &[(&str, &str)]| start(written).unwrap().etcd.auto_compaction;
-    let hours = |n: u64| AutoCompaction::Periodic(std::time::Duration::from_secs(n * 3_600));
+    let kept = |written: &[(&str, &str)]| start(written).unwrap().kv.history().unwrap();
+    let hours = |n: u64| Some(Keep::Time(Nanos::from_secs(n * 3_600)));
     let (mode, retention) = ("etcd.auto_compaction_mode", "etcd.auto_compaction_retention");
-    assert_eq!(kept(&[]), AutoCompaction::Off);
+    assert_eq!(kept(&[]), None);
     assert_eq!(kept(&[(retention, "72")]), hours(72));
-    assert_eq!(kept(&[(retention, "90m")]), AutoCompaction::Periodic(std::time::Duration::from_secs(5_400)));
-    assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), AutoCompaction::Revision(1_000));
-    assert_eq!(kept(&[(mode, "revision")]), AutoCompaction::Off);
+    assert_eq!(kept(&[(retention, "90m")]), Some(Keep::Time(Nanos::from_secs(5_400))));
+    assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), Some(Keep::Revisions(1_000)));
+    assert_eq!(kept(&[(mode, "revision")]), None);
 }
 
 #[test]
@@ -124,7 +123,8 @@ fn a_member_joins_by_the_addresses_of_others() {
 
 #[test]
 fn a_host_name_is_resolved_for_listening_and_advertised_as_a_name() {
-    let peer = start(&[("peer.addr", "localhost:7"), ("node.initial_cluster", "here=localhost:7")]).unwrap().peer;
+    let resolved = start(&[("peer.addr", "localhost:7"), ("node.initial_cluster", "here=localhost:7")]).unwrap();
+    let peer = resolved.peer_port();
     assert_eq!((peer.addr.to_string().as_str(), peer.advertise.as_str()), ("127.0.0.1:7", "localhost:7"));
 }
 
@@ -153,4 +153,10 @@ fn dev_refuses_what_it_chooses_itself() {
     let none = layers(&[]).expect("read");
     assert!(Dev::resolve(&none, false, 0, false).is_err());
     assert!(Dev::resolve(&none, false, 6, false).is_err());
+}
+
+#[test]
+fn a_crate_reads_its_section_of_a_file_by_itself() {
+    let read: triune_mq::config::Settings = toml::from_str("quota_bytes = '1GiB'\nretention_ms = -1").unwrap();
+    assert_eq!(read, start(&[("mq.quota_bytes", "1GiB"), ("mq.retention_ms", "0")]).unwrap().mq);
 }

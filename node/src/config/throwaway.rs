@@ -7,7 +7,7 @@ use std::path::Path;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose};
 
-use super::keys::PEER_NAME;
+use super::sections::PEER_NAME;
 
 /// The directory `tls` beside the members' data.
 pub(crate) struct Throwaway(String);

@@ -1,11 +1,8 @@
-//! Puts a member together: the three stores, the ports that `--listeners` selects, and the network between members.
+//! Puts a member together: its stores, the ports that `--listeners` selects, and the network between members.
 
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use triune_cache::server::Mode;
-use triune_cache::service::{self as cache, CacheService};
-use triune_kv::api::{self as etcd, EtcdApi};
 use triune_listener::tls::Certificates;
 use triune_listener::{Listeners, Protocol, http};
 use triune_member::host::{End, Host};
@@ -15,11 +12,10 @@ use triune_transport::{ClusterId, Network};
 
 use super::open_files::OpenFiles;
 use super::settings;
-use crate::across::AllStores;
-use crate::across::read_through::SourceChanges;
+#[cfg(feature = "all-stores")]
+use crate::across::{self, read_through};
 use crate::admin::metrics::Exporter;
 use crate::admin::pages;
-use crate::backup::restore;
 use crate::config::{Listener, PeerTransport, Resolved};
 
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
@@ -33,7 +29,7 @@ pub(super) async fn run_member(
         Ok(assembled) => assembled,
         Err(end) => return end,
     };
-    let (listen, security, inbound_max) = (config.peer.addr, certificates.for_peers(), files.for_peers());
+    let (listen, security, inbound_max) = (config.peer_port().addr, certificates.for_peers(), files.for_peers());
     let network: Box<dyn Network> = match config.peer.transport {
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
@@ -53,7 +49,8 @@ pub async fn assemble(
     let listeners = settings::listeners(config, connections_max).map_err(End::Refused)?;
     let certificates = Arc::clone(&listeners.certificates);
     let mut host = Host::open_until(settings::member(config), stop).await?;
-    host.restored_from()?.map_or(Ok(()), |backup| restore::check_groups(&backup, config.node.groups))?;
+    #[cfg(feature = "all-stores")]
+    host.restored_from()?.map_or(Ok(()), |backup| crate::backup::restore::check_groups(&backup, config.node.groups))?;
     match add_parts(&mut host, config, listeners).await {
         Ok(()) => Ok((host, certificates)),
         Err(error) => {
@@ -67,42 +64,67 @@ pub async fn assemble(
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
-
-    etcd::add_store(host, settings::kv(config), config.etcd.auto_compaction.keep());
-    let (_, repair) = triune_mq::tasks::add_store(host, settings::queue(config));
-    let cache = cache::add_store(host, listeners, settings::cache(config))?;
-    if !config.cache.bind.is_empty() {
-        host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
+    let exporter = Exporter::new(host, listeners, certificates);
+    #[cfg(feature = "kv")]
+    let etcd = add_kv(host, listeners, config)?;
+    #[cfg(feature = "mq")]
+    add_queue(host, listeners, config).await?;
+    #[cfg(feature = "cache")]
+    #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
+    let cache = add_cache(host, listeners, config).await?;
+    #[cfg(feature = "all-stores")]
+    let etcd = etcd.with_extension(across::connect(host, config, cache));
+    #[cfg(feature = "kv")]
+    if let Some(port) = config.port(Listener::Etcd) {
+        triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, exporter.routes()).await?;
     }
-    let exporter = Exporter::new(host, listeners.logins().clone(), certificates, cache.clone(), repair);
-
-    if let Some(addr) = config.bind_addr(Listener::Etcd) {
-        let api = EtcdApi::new(listeners.logins().clone(), settings::etcd(config));
-        let api = api.with_extension(Arc::new(AllStores::new(config, &cache)));
-        etcd::listen(host, listeners, addr, &api, (Arc::clone(&exporter.grpc), exporter.routes())).await?;
-        host.client_urls = vec![format!("{}://{}", listeners.scheme(), config.etcd.advertise)];
-    }
-    if let Some(addr) = config.bind_addr(Listener::Kafka) {
-        triune_mq::api::listen(host, listeners, addr, settings::kafka(config), Arc::clone(&exporter.kafka)).await?;
-    }
-    open_redis(host, listeners, config, &cache).await?;
-    if let Some(addr) = config.bind_addr(Listener::Admin) {
-        let acceptor = listeners.bind(addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
+    if let Some(port) = config.port(Listener::Admin) {
+        let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
         let routes = pages::routes(listeners.logins().clone()).merge(exporter.routes());
         host.serve(http::serve(acceptor, routes, host.closing()));
     }
     Ok(())
 }
 
-async fn open_redis(
+#[cfg(feature = "kv")]
+fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::api::EtcdApi> {
+    use triune_kv::api::{EtcdApi, EtcdConfig, add_store};
+    let followed = cfg_select! {
+        feature = "all-stores" => config.cache.bind.source_prefixes(),
+        _ => Vec::new(),
+    };
+    add_store(host, listeners, &config.kv, followed)?;
+    let api = EtcdConfig {
+        request_bytes_max: config.kv.request_bytes_max,
+        shared_settings: config.shared_settings().into(),
+        peer_scheme: listeners.peer_scheme(),
+    };
+    Ok(EtcdApi::new(listeners.logins().clone(), api))
+}
+
+#[cfg(feature = "mq")]
+async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<()> {
+    triune_mq::api::add_store(host, listeners, &config.mq);
+    let Some(port) = config.port(Listener::Kafka) else { return Ok(()) };
+    triune_mq::api::listen(host, listeners, (port.addr, &port.advertise), &config.mq).await
+}
+
+#[cfg(feature = "cache")]
+async fn add_cache(
     host: &mut Host,
     listeners: &Listeners,
     config: &Resolved,
-    cache: &CacheService,
-) -> anyhow::Result<()> {
-    let port = |(listener, mode)| Some((mode, config.bind_addr(listener)?, config.advertised(listener)?.clone()));
+) -> anyhow::Result<triune_cache::service::CacheService> {
+    use triune_cache::server::Mode;
+    let source = cfg_select! {
+        feature = "all-stores" => Some(Arc::new(read_through::KvSource) as _),
+        _ => None,
+    };
+    let cache = triune_cache::service::add_store(host, listeners, &config.cache, source)?;
+    let port = |(listener, mode)| config.port(listener).map(|port| (mode, port.addr, port.advertise.clone()));
     let modes = [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)];
-    cache::listen(host, listeners, cache, &Vec::from_iter(modes.into_iter().filter_map(port))).await
+    triune_cache::service::listen(host, listeners, &cache, &Vec::from_iter(modes.into_iter().filter_map(port))).await?;
+    Ok(cache)
 }
 
 const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);

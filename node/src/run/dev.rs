@@ -55,7 +55,7 @@ pub fn run(dev: Dev) -> ExitCode {
         Err(End::Stopped) => return ExitCode::SUCCESS,
         Err(end) => return fail(&anyhow::anyhow!("{end}")),
     }
-    if first.tls.clients.is_some()
+    if first.tls.cert.is_some()
         && let Err(error) = Throwaway::under(&dev.root).create()
     {
         return fail(&error.context(format!("cannot create certificates in {}", dev.root)));

@@ -64,7 +64,7 @@ pub(super) fn reject_marked(dir: &Path) -> anyhow::Result<()> {
 }
 
 fn mark_text(dev: &Dev) -> String {
-    let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer.advertise));
+    let members = dev.members.iter().map(|member| format!("{} {}", member.node.name, member.peer_port().advertise));
     members.collect::<Vec<_>>().join(", ")
 }
 

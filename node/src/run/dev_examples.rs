@@ -2,24 +2,27 @@
 
 use std::io::{IsTerminal as _, Write as _};
 
-use crate::config::Throwaway;
+use triune_listener::tls::ClientAuth;
 
-use crate::cli::shell_quote;
-use crate::config::{ClientAuth, Dev, Listener, Resolved};
+use crate::config::{Dev, Listener, Resolved, Throwaway};
+use crate::shell::shell_quote;
 
 /// Prints a command to try for each store and one for a transaction.
 pub(super) fn print(dev: &Dev) {
     let Some(member) = dev.members.first() else { return };
     let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
-    let scheme = if member.tls.clients.is_some() { "https://" } else { "" };
-    let etcdctl = member.advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {scheme}{addr}{etcdctl}"));
-    let redis_cli = member.advertised(Listener::Redis).map(|addr| format!("redis-cli -p {}{redis_cli}", addr.port()));
-    let kcat = member.advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr}{kcat} -t hello"));
+    let scheme = if member.tls.cert.is_some() { "https://" } else { "" };
+    let advertised = |listener| member.port(listener).map(|port| &port.advertise);
+    let etcdctl = advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {scheme}{addr}{etcdctl}"));
+    let redis_cli = advertised(Listener::Redis).map(|addr| format!("redis-cli -p {}{redis_cli}", addr.port()));
+    let kcat = advertised(Listener::Kafka).map(|addr| format!("kcat -b {addr}{kcat} -t hello"));
     let lines = [
         etcdctl.as_ref().map(|etcdctl| format!("{etcdctl} put hello world\n")),
         redis_cli.map(|redis_cli| format!("{redis_cli} set hello world\n")),
         kcat.map(|kcat| format!("echo world | {kcat} -P && {kcat} -C -e -q\n")),
-        etcdctl.map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
+        etcdctl
+            .filter(|_| cfg!(feature = "all-stores"))
+            .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
     ];
     let mut stdout = std::io::stdout().lock();
     let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
@@ -39,7 +42,7 @@ struct Options {
 impl Options {
     fn new(member: &Resolved, files: &Throwaway) -> Self {
         let mut options = Self::default();
-        if let Some(tls) = &member.tls.clients {
+        if let Some(tls) = member.tls.clients() {
             options.redis_cli += " --tls";
             options.add_file("cacert", "ca", &files.path("ca"));
             if matches!(tls.client_auth, ClientAuth::Required { .. }) {
@@ -53,7 +56,7 @@ impl Options {
             options.redis_cli += &format!(" --user root --pass {password} --no-auth-warning");
             options.kcat += &format!(" -X sasl.mechanism=PLAIN -X sasl.username=root -X sasl.password={password}");
         }
-        options.kcat += match (&member.tls.clients, &member.auth.root_password_file) {
+        options.kcat += match (&member.tls.cert, &member.auth.root_password_file) {
             (None, None) => "",
             (None, Some(_)) => " -X security.protocol=sasl_plaintext",
             (Some(_), None) => " -X security.protocol=ssl",

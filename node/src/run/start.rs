@@ -9,7 +9,7 @@ use triune_member::host::{End, retire};
 use super::assembly::run_member;
 use super::open_files::OpenFiles;
 use super::{dev_dirs, logs, settings};
-use crate::config::{Peer, Resolved};
+use crate::config::{Port, Resolved};
 
 /// A bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
@@ -25,7 +25,7 @@ pub fn run(config: Resolved) -> ExitCode {
     if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
         return fail(&error);
     }
-    warn_if_unreachable(&config.peer);
+    warn_if_unreachable(config.peer_port());
     let files = OpenFiles::raise(1);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
@@ -75,7 +75,7 @@ pub fn run(config: Resolved) -> ExitCode {
 }
 
 /// Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
-fn warn_if_unreachable(Peer { addr, advertise, .. }: &Peer) {
+fn warn_if_unreachable(Port { addr, advertise }: &Port) {
     if addr.ip().is_loopback() && !advertise.is_loopback() {
         tracing::warn!(
             %addr, %advertise,

@@ -7,7 +7,7 @@ use triune_member::Handle;
 use triune_member::host::{Host, Running};
 use triune_mq::NewTopic;
 use triune_mq::store::{Answer, MqStore, Op, Query};
-use triune_node::config::{Layers, Resolved, keys};
+use triune_node::config::{Layers, Listener, Resolved, keys};
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
 use triune_transport::tcp::TcpNetwork;
@@ -57,7 +57,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
         let mut members = Vec::new();
         for config in &configs {
             let (host, _) = triune_node::run::assemble(config, 100, &watch::channel(false).1).await.unwrap();
-            members.push(start(host, config.peer.addr));
+            members.push(start(host, config.peer_port().addr));
         }
         Running::all_ready(members).await.unwrap()
     });
@@ -65,7 +65,8 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
         let name = &configs[writer].node.name;
         // Database 8 is in memory, so its commands travel beside the log.
         for database in [0, 8] {
-            let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(&configs[n].redis.addr.to_string()));
+            let [mut to, mut from] =
+                [writer, reader].map(|n| Redis::connect(&configs[n].port(Listener::Redis).unwrap().addr.to_string()));
             for redis in [&mut to, &mut from] {
                 assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
             }
@@ -73,7 +74,8 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             assert_eq!(from.call("GET k"), format!("$1 {name}"));
         }
         runtime.block_on(async {
-            let [to, from] = [writer, reader].map(|n| channel(&configs[n].etcd.addr.to_string()));
+            let [to, from] =
+                [writer, reader].map(|n| channel(&configs[n].port(Listener::Etcd).unwrap().addr.to_string()));
             put(&to, "k", name.as_bytes()).await.unwrap();
             assert_eq!(get(&from, "k", false).await.unwrap().unwrap(), name.as_bytes());
 

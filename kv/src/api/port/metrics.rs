@@ -19,7 +19,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 use tonic::Code;
 use tonic::codegen::Service;
-use triune_listener::metrics::Page;
+use triune_listener::metrics::{Collector, Page};
+use triune_member::api::{Header, Status};
 
 use crate::pb::METHODS;
 
@@ -115,7 +116,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeasuredBody<B> {
 
 /// The series of all methods.
 #[derive(Debug)]
-pub struct GrpcMetrics {
+pub(crate) struct GrpcMetrics {
     /// In the order of [`METHODS`].
     methods: Vec<Arc<MethodMetrics>>,
     received_bytes: Counter,
@@ -150,7 +151,7 @@ impl GrpcMetrics {
     }
 
     /// Adds all series to a scrape.
-    pub fn export(&self, page: &mut Page) {
+    fn export(&self, page: &mut Page) {
         let (mut started, mut handled, mut latency) = (Vec::new(), Vec::new(), Vec::new());
         for ((path, kind), method) in METHODS.iter().zip(&self.methods) {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
@@ -219,3 +220,10 @@ const CODES: [&str; 17] = [
 /// etcd's buckets, and three more below 5 ms, where most calls end.
 const LATENCY_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+#[tonic::async_trait]
+impl Collector for GrpcMetrics {
+    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+        self.export(page);
+    }
+}

@@ -13,29 +13,36 @@ mod pages;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use triune_listener::{Listeners, Protocol};
+use triune_listener::{Acceptor, HostPort, Listeners, Protocol};
 use triune_member::host::Host;
 
-pub use self::metrics::GrpcMetrics;
-use self::metrics::Measured;
+use self::metrics::{GrpcMetrics, Measured};
 use super::EtcdApi;
 use crate::store::limits;
 
-/// Serves `etcd` on `addr` until the member ends. `pages` are served beside etcd's own.
+/// Serves `etcd` on `addr` until the member ends, and lists `advertise` for it. `pages` are served beside etcd's own.
 ///
 /// # Errors
 /// If the port cannot be bound.
 pub async fn listen(
     host: &mut Host,
     listeners: &Listeners,
-    addr: SocketAddr,
+    (addr, advertise): (SocketAddr, &HostPort),
     etcd: &EtcdApi,
-    (metrics, pages): (Arc<GrpcMetrics>, axum::Router),
+    pages: axum::Router,
 ) -> anyhow::Result<()> {
     let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
+    host.client_urls = vec![format!("{}://{advertise}", listeners.scheme())];
+    serve(host, listeners, acceptor, etcd, pages);
+    Ok(())
+}
+
+/// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
+fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &EtcdApi, pages: axum::Router) {
+    let metrics = Arc::new(GrpcMetrics::default());
+    listeners.collectors().add(metrics.clone());
     let routes = Measured::new(pages::beside(etcd, pages, Arc::clone(&metrics)), metrics);
     host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), host.closing()));
-    Ok(())
 }
 
 const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);

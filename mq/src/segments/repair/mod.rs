@@ -63,6 +63,7 @@ pub struct RepairMessage {
 
 /// Figures for monitoring. The counts begin with [`Repairer::new`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct RepairStats {
     /// Chunks that are damaged now.
     pub damaged: u64,

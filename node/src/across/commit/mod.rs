@@ -5,8 +5,7 @@
 //! Txn ──────┼─ .triune/cache/<db>/<key> ──────────────▶ cache transaction ─────┼─▶ one log entry ─▶ one response
 //!           └─ .triune/mq/<topic>/<partition>/<key> ──▶ queue transaction ─────┘
 //! ```
-//! This file splits the request and merges the answers. `keys.rs` decides what each reserved key means. Atomicity comes
-//! from the member: see `Ops::All`.
+//! This file translates between etcd's messages and a [`Transaction`]. `keys.rs` decides what each reserved key means.
 
 mod keys;
 #[cfg(test)]
@@ -17,15 +16,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tonic::Status;
 use triune_cache::service::CacheService;
-use triune_cache::{store as cache, txn as cache_txn};
+use triune_cache::txn as cache_txn;
 use triune_kv::api::{CallOptions, EtcdApi, key_of, mismatch, status};
 use triune_kv::mvcc::{
     DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
 };
 use triune_kv::store::{self as kv, KvError, KvStore};
-use triune_member::api::{Call, Header, Refusal, Reply};
-use triune_member::store::Op;
-use triune_mq::store as mq;
+use triune_member::api::{Call, Header, Refusal};
+use triune_txn::global::{Branch, Committed, Transaction};
 
 use keys::{Address, invalid};
 
@@ -48,11 +46,10 @@ impl Commits {
             return Err(status(KvError::TooManyOps { max }));
         }
         let ttls = granted_ttls(etcd, options, &txn).await?;
-        let (ops, layout) = split(txn, &ttls, self.cache.txn_bytes_max()).map_err(status)?;
-        match etcd.ask(options, Call::commit(ops)).await? {
-            (header, Reply::Commit { replies, .. }) => Ok((header, layout.merge(replies).ok_or_else(mismatch)?)),
-            _ => Err(mismatch()),
-        }
+        let (transaction, layout) = split(txn, &ttls, self.cache.txn_bytes_max()).map_err(status)?;
+        let (call, pending) = transaction.into_call();
+        let (header, reply) = etcd.ask(options, call).await?;
+        Ok((header, pending.finish(reply).and_then(|committed| layout.merge(committed)).ok_or_else(mismatch)?))
     }
 }
 
@@ -94,38 +91,29 @@ enum Source {
     Queue,
 }
 
-/// The steps of one branch, sorted by store.
-#[derive(Default)]
-struct Branch {
-    kv: Vec<RequestOp>,
-    cache: Vec<cache_txn::Step>,
-    queue: Vec<triune_mq::Publish>,
-    sources: Vec<Source>,
-}
-
-/// Returns one operation for each store concerned. The key-value store always comes first: it supplies the revision.
-fn split(txn: TxnOp, ttls: &TtlsMs, cache_bytes_max: u64) -> Result<(Vec<Op>, Layout), Refusal> {
+fn split(txn: TxnOp, ttls: &TtlsMs, cache_bytes_max: u64) -> Result<(Transaction, Layout), Refusal> {
     check_compares(&txn)?;
-    let (mut compares, mut cache_compares) = (Vec::new(), Vec::new());
+    let mut transaction = Transaction::default();
+    // The key-value store always takes part: it supplies the revision.
+    transaction.part::<TxnOp>();
+    let mut keys = txn.compares.iter().map(|compare| &compare.key).chain(steps(&txn).filter_map(key_of));
+    if keys.any(|key| key.starts_with(kv::CACHE_PREFIX.as_bytes())) {
+        transaction.part::<cache_txn::Txn>().bytes_max = cache_bytes_max;
+    }
+    drop(keys);
     for compare in txn.compares {
         match Address::parse(&compare.key)? {
-            Address::Kv => compares.push(compare),
-            Address::Cache(key) => cache_compares.push(key.compare(compare)?),
+            Address::Kv => transaction.part::<TxnOp>().compares.push(compare),
+            Address::Cache(key) => transaction.part::<cache_txn::Txn>().compares.push(key.compare(compare)?),
             Address::Queue(_) => return Err(invalid(&compare.key, "a queue key cannot be compared")),
         }
     }
-    let (success, failure) = (Branch::split(txn.success, ttls)?, Branch::split(txn.failure, ttls)?);
-    let mut ops = vec![kv::Op::Txn(TxnOp { compares, success: success.kv, failure: failure.kv }).into()];
-    if !(cache_compares.is_empty() && success.cache.is_empty() && failure.cache.is_empty()) {
-        let mut txn = cache_txn::Txn::new(cache_compares, success.cache, failure.cache);
-        txn.bytes_max = cache_bytes_max;
-        ops.push(cache::Op::Txn(txn).into());
-    }
-    if !(success.queue.is_empty() && failure.queue.is_empty()) {
-        let txn = triune_mq::Txn { success: success.queue, failure: failure.queue, ..triune_mq::Txn::default() };
-        ops.push(mq::Op::Txn(txn).into());
-    }
-    Ok((ops, Layout { success: success.sources, failure: failure.sources }))
+    let mut add_all = |branch, steps: Vec<RequestOp>| -> Result<_, Refusal> {
+        steps.into_iter().map(|step| add(&mut transaction, branch, step, ttls)).collect()
+    };
+    let layout =
+        Layout { success: add_all(Branch::Success, txn.success)?, failure: add_all(Branch::Failure, txn.failure)? };
+    Ok((transaction, layout))
 }
 
 /// The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
@@ -138,58 +126,40 @@ fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
     })
 }
 
-impl Branch {
-    fn split(steps: Vec<RequestOp>, ttls: &TtlsMs) -> Result<Self, Refusal> {
-        let mut branch = Self::default();
-        for step in steps {
-            let source = branch.add(step, ttls)?;
-            branch.sources.push(source);
+fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<Source, Refusal> {
+    let key = key_of(&step).cloned().unwrap_or_default();
+    Ok(match (Address::parse(&key)?, step.request) {
+        (Address::Cache(target), Some(Request::Range(range))) => {
+            to.push::<cache_txn::Txn>(branch, target.get(&range)?);
+            Source::CacheGet { key, keys_only: range.keys_only, count_only: range.count_only }
         }
-        Ok(branch)
-    }
-
-    fn add(&mut self, step: RequestOp, ttls: &TtlsMs) -> Result<Source, Refusal> {
-        let key = key_of(&step).cloned().unwrap_or_default();
-        Ok(match (Address::parse(&key)?, step.request) {
-            (Address::Cache(target), Some(Request::Range(range))) => {
-                self.cache.push(target.get(&range)?);
-                Source::CacheGet { key, keys_only: range.keys_only, count_only: range.count_only }
-            }
-            (Address::Cache(target), Some(Request::Put(put))) => {
-                self.cache.push(target.set(ttls.get(&put.lease).copied(), put)?);
-                Source::CacheSet { key }
-            }
-            (Address::Cache(target), Some(Request::DeleteRange(delete))) => {
-                self.cache.push(target.delete(&delete)?);
-                Source::CacheDelete { key }
-            }
-            (Address::Queue(target), Some(Request::Put(put))) => {
-                self.queue.push(target.publish(put)?);
-                Source::Queue
-            }
-            (Address::Queue(_), _) => {
-                return Err(invalid(&key, "a queue key can only be put; read it with a Kafka client"));
-            }
-            (_, request) => {
-                self.kv.push(RequestOp { request });
-                Source::Kv
-            }
-        })
-    }
+        (Address::Cache(target), Some(Request::Put(put))) => {
+            to.push::<cache_txn::Txn>(branch, target.set(ttls.get(&put.lease).copied(), put)?);
+            Source::CacheSet { key }
+        }
+        (Address::Cache(target), Some(Request::DeleteRange(delete))) => {
+            to.push::<cache_txn::Txn>(branch, target.delete(&delete)?);
+            Source::CacheDelete { key }
+        }
+        (Address::Queue(target), Some(Request::Put(put))) => {
+            to.push::<triune_mq::Txn>(branch, target.publish(put)?);
+            Source::Queue
+        }
+        (Address::Queue(_), _) => {
+            return Err(invalid(&key, "a queue key can only be put; read it with a Kafka client"));
+        }
+        (_, request) => {
+            to.push::<TxnOp>(branch, RequestOp { request });
+            Source::Kv
+        }
+    })
 }
 
 impl Layout {
     /// Returns `None` if the replies do not match the operations that `split` made.
-    fn merge(self, replies: Vec<Reply>) -> Option<TxnResult> {
-        let mut replies = replies.into_iter();
-        let kv::Answer::Txn(TxnResult { revision, succeeded, responses }) = replies.next()?.answer()? else {
-            return None;
-        };
-        let cached = if let Some(cache::Answer::Txn(results)) = replies.next().and_then(Reply::answer) {
-            results
-        } else {
-            Vec::new()
-        };
+    fn merge(self, mut committed: Committed) -> Option<TxnResult> {
+        let TxnResult { revision, succeeded, responses } = committed.take::<TxnOp>()?;
+        let cached = committed.take::<cache_txn::Txn>().unwrap_or_default();
         let (mut responses, mut cached) = (responses.into_iter(), cached.into_iter());
         // A cache key has no revisions. Version 1 tells clients that it exists.
         let pair =

@@ -1,10 +1,19 @@
 //! Splitting a transaction by store, and merging the answers.
 
+use triune_cache::store as cache;
 use triune_cache::txn::{Step, StepResult, Test};
 use triune_kv::api::spans_stores;
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
+use triune_member::api::Reply;
+use triune_member::store::Op;
+use triune_mq::store as mq;
 
 use super::*;
+
+fn ops(txn: TxnOp, ttls: &TtlsMs) -> Vec<Op> {
+    let Call::Write { ops, .. } = split(txn, ttls, 0).unwrap().0.into_call().0 else { panic!("not a write") };
+    ops.as_slice().to_vec()
+}
 
 fn put(key: &'static str) -> PutOp {
     PutOp { key: key.into(), value: "v".into(), ..PutOp::default() }
@@ -30,7 +39,7 @@ fn when(key: &'static str, target: CompareTarget, result: CompareResult, operand
 fn each_key_goes_to_its_store_and_may_contain_slashes() {
     let leased = PutOp { lease: 7, ..put(".triune/cache/8/a/b") };
     let txn = then([put(".triune/mq/t//"), leased, put("row"), put(".triune/mq/t/3/a/b")].map(Request::Put));
-    let (ops, _) = split(txn, &[(7, 60_000)].into(), 0).unwrap();
+    let ops = ops(txn, &[(7, 60_000)].into());
     let (Some(kv::Op::Txn(kv)), Some(cache::Op::Txn(cache)), Some(mq::Op::Txn(queue))) =
         (ops[0].get(), ops[1].get(), ops[2].get())
     else {
@@ -46,7 +55,7 @@ fn each_key_goes_to_its_store_and_may_contain_slashes() {
 fn a_revision_compared_with_zero_tests_existence() {
     for (result, test) in [(CompareResult::Equal, Test::Missing), (CompareResult::Greater, Test::Exists)] {
         let txn = when(".triune/cache/0/k", CompareTarget::Create, result, CompareOperand::CreateRevision(0));
-        let (ops, _) = split(txn, &TtlsMs::new(), 0).unwrap();
+        let ops = ops(txn, &TtlsMs::new());
         let Some(cache::Op::Txn(cache)) = ops[1].get() else { panic!("{ops:?}") };
         assert_eq!(cache.compares, [cache_txn::Compare::new(0, "k".into(), test, Bytes::new())]);
     }
@@ -56,11 +65,14 @@ fn a_revision_compared_with_zero_tests_existence() {
 fn responses_follow_the_steps_of_the_branch_taken() {
     let steps =
         [Request::Put(put(".triune/mq/t//")), Request::Range(get(".triune/cache/0/k")), Request::Put(put("row"))];
-    let (_, layout) = split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new(), 0).unwrap();
+    let (transaction, layout) =
+        split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new(), 0).unwrap();
     let row = OpResult::Put(PutResult { revision: 9, prev_kv: Some(KeyValue::default()) });
     let kv = kv::Answer::Txn(TxnResult { revision: 9, succeeded: false, responses: vec![row.clone()] });
     let cached = cache::Answer::Txn(vec![StepResult { existed: true, value: Some("cached".into()) }]);
-    let merged = layout.merge(vec![Reply::of(kv), Reply::of(cached)]).unwrap();
+    let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::Answer::Txn(Vec::new()))];
+    let committed = transaction.into_call().1.finish(Reply::Commit { succeeded: false, replies }).unwrap();
+    let merged = layout.merge(committed).unwrap();
     let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };
     assert_eq!(
         (&range.kvs[0].key[..], &range.kvs[0].value[..], last),

@@ -4,10 +4,9 @@
 //! The others start with `triune_`. Latencies and gRPC calls are recorded as they happen; everything
 //! else is read at the scrape. Nothing is global, because `triune dev` runs several members in one process.
 
-mod lag;
 mod limits;
 mod peers;
-pub(crate) mod process;
+mod process;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,75 +17,57 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use prometheus_client::metrics::gauge::ConstGauge;
-use triune_cache::service::CacheService;
 use triune_consensus::Role;
 use triune_consensus::driver::DriverStats;
-use triune_kv::api::{ETCD_VERSION, GrpcMetrics, minor_version};
-use triune_kv::store::Report;
+use triune_listener::Listeners;
 use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
-use triune_listener::metrics::Page;
+use triune_listener::metrics::{Collectors, Page};
 use triune_listener::tls::Certificates;
 use triune_member::api::{AlarmKind, Header, Status};
 use triune_member::host::{Host, Metrics};
-use triune_mq::api::KafkaMetrics;
-use triune_mq::group::LagReport;
-use triune_mq::tasks::Repair;
-use triune_mq::{QueueStats, RepairStats};
 
 use self::peers::PeerMetrics;
 
 /// Everything that a scrape reads.
 #[derive(Clone)]
 pub(crate) struct Exporter {
-    pub(crate) grpc: Arc<GrpcMetrics>,
-    pub(crate) kafka: Arc<KafkaMetrics>,
+    /// The stores and the ports.
+    collectors: Collectors,
     logins: Logins,
     disk: Arc<Metrics>,
     peers: Arc<PeerMetrics>,
-    cache: CacheService,
-    repair: Repair,
     certificates: Arc<Certificates>,
 }
 
 impl Exporter {
     /// Adds the probes of the peers and the warnings about limits to `host`.
-    pub(crate) fn new(
-        host: &mut Host,
-        logins: Logins,
-        certificates: Arc<Certificates>,
-        cache: CacheService,
-        repair: Repair,
-    ) -> Self {
+    pub(crate) fn new(host: &mut Host, listeners: &Listeners, certificates: Arc<Certificates>) -> Self {
         let (disk, peers) = (Arc::clone(host.metrics()), Arc::new(PeerMetrics::default()));
         host.bridge().observe(peers.clone());
         host.spawn(Arc::clone(&peers).probe(Arc::clone(host.bridge())));
         host.spawn(limits::watch(Arc::clone(host.bridge())));
-        Self { grpc: Arc::default(), kafka: Arc::default(), logins, disk, peers, cache, repair, certificates }
+        Self {
+            collectors: listeners.collectors().clone(),
+            logins: listeners.logins().clone(),
+            disk,
+            peers,
+            certificates,
+        }
     }
 
     pub(crate) fn routes(&self) -> Router {
         Router::new().route("/metrics", get(scrape)).with_state(self.clone())
     }
 
-    fn render(&self, member: Option<&(Header, Box<Status>)>, lag: Option<&LagReport>) -> String {
-        let (mut page, bridge) = (Page::default(), self.logins.bridge());
+    fn render(&self, mut page: Page, member: Option<&(Header, Box<Status>)>) -> String {
+        let bridge = self.logins.bridge();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
         let has_leader = member.is_some_and(|(_, status)| status.has_leader);
         page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
-        page.constant("etcd_server_version", "The etcd version reported to clients", "server_version", ETCD_VERSION);
-        let cluster_version = minor_version();
-        let cluster_version = cluster_version.strip_suffix(".0").unwrap_or(&cluster_version);
-        page.constant(
-            "etcd_cluster_version",
-            "The cluster version reported to clients",
-            "cluster_version",
-            cluster_version,
-        );
         if let Some((header, status)) = member {
             export_consensus(&mut page, header, status);
-            export_store(&mut page, header, status);
-            export_queue(&mut page, &status.reports.get());
+            export_space(&mut page, status);
         }
         if let Some(stats) = bridge.driver_stats() {
             export_driver(&mut page, &stats);
@@ -95,13 +76,6 @@ impl Exporter {
             self.peers.export(&mut page, &*transport);
         }
         export_disk(&mut page, &self.disk);
-        export_repair(&mut page, self.repair.stats());
-        self.grpc.export(&mut page);
-        if let Some(report) = lag {
-            lag::export(&mut page, report);
-        }
-        self.kafka.export(&mut page);
-        self.cache.figures().export(&mut page);
         page.counter("triune_login_failures", "Failed logins on all ports", self.logins.failures());
         limits::export(&mut page, &limits::usage(bridge, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
@@ -118,10 +92,9 @@ impl FromRef<Exporter> for Logins {
 
 async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
     let member = exporter.logins.bridge().status().await;
-    let leads = member.as_ref().is_some_and(|(_, status)| status.role == Role::Leader);
-    let lag = if leads { lag::read(exporter.logins.bridge()).await } else { None };
+    let page = exporter.collectors.collect(member.as_ref().map(|(header, status)| (header, &**status))).await;
     // Rendering reads `/proc`, and the member shares this runtime.
-    match tokio::task::spawn_blocking(move || exporter.render(member.as_ref(), lag.as_ref())).await {
+    match tokio::task::spawn_blocking(move || exporter.render(page, member.as_ref())).await {
         Ok(text) => ([(header::CONTENT_TYPE, OPEN_METRICS)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
@@ -151,19 +124,7 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     );
 }
 
-fn export_store(page: &mut Page, header: &Header, status: &Status) {
-    let Report { keys, watchers, leases } = status.reports.get();
-    page.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of live rows and history", status.db_bytes_in_use);
-    // As a float: the encoder rejects integers above `i64::MAX`, which a quota may be.
-    page.gauge(
-        "etcd_server_quota_backend_bytes",
-        "Bytes in use at which writes are rejected",
-        status.quota_bytes as f64,
-    );
-    page.gauge("etcd_debugging_mvcc_keys_total", "Keys, including deleted ones until compaction", keys);
-    page.gauge("etcd_debugging_mvcc_current_revision", "The current revision", header.revision);
-    page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers at this member", watchers);
-    page.gauge("triune_leases", "Leases in the store", leases);
+fn export_space(page: &mut Page, status: &Status) {
     let alarms = [AlarmKind::NoSpace, AlarmKind::Corrupt].map(|kind| {
         let count = status.alarms.iter().filter(|(_, active)| active.name() == kind.name()).count();
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
@@ -172,23 +133,6 @@ fn export_store(page: &mut Page, header: &Header, status: &Status) {
     let (own, quorum) = (status.room.own as u64, status.room.quorum as u64);
     page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
     page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
-}
-
-fn export_queue(page: &mut Page, stats: &QueueStats) {
-    page.gauge("triune_mq_topics", "Topics in the queue", stats.topics);
-    page.gauge("triune_mq_partitions", "Partitions of all topics", stats.partitions);
-    page.gauge("triune_mq_producer_states", "Idempotent producers, counted once per partition", stats.producers);
-    page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
-    page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
-    page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
-}
-
-fn export_repair(page: &mut Page, stats: RepairStats) {
-    page.gauge("triune_mq_damaged_chunks", "Chunks of records that wait for a repair", stats.damaged);
-    page.counter("triune_mq_chunks_found_damaged", "Chunks of records that failed their checksum", stats.found);
-    page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
-    page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
-    page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
 }
 
 fn export_tls(page: &mut Page, tls: &Certificates) {

@@ -4,9 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use triune_cache::server::ProcessUsage;
 use triune_listener::metrics::Page;
-use triune_transport::Nanos;
 
 pub(super) fn export(page: &mut Page) {
     if let Ok(cpu) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
@@ -21,15 +19,6 @@ pub(super) fn export(page: &mut Page) {
     if let Some(limit) = number_after("/proc/self/limits", "Max open files") {
         page.gauge("process_max_fds", "The limit on open file descriptors", limit);
     }
-}
-
-/// The same for Redis' `INFO`. See `proc_pid_stat(5)`; a tick is 10 ms.
-pub(crate) fn usage() -> ProcessUsage {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let ticks = |field| stat.rsplit_once(')')?.1.split_whitespace().nth(field)?.parse::<u64>().ok();
-    let [user, system] = [11, 12].map(|field| Nanos::from_millis(10 * ticks(field).unwrap_or(0)));
-    let kib = number_after("/proc/self/status", "VmRSS:").unwrap_or(0);
-    ProcessUsage { user, system, resident_bytes: kib.unsigned_abs() << 10 }
 }
 
 /// The first number on the line of a file that starts with `label`.

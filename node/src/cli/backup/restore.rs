@@ -10,7 +10,7 @@ use clap::Args;
 
 use super::progress::ProgressBar;
 use crate::backup::{Source, Verified, restore};
-use crate::cli::client::print_line;
+use crate::cli::output::print_line;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

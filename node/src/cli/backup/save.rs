@@ -19,7 +19,8 @@ use super::progress::ProgressBar;
 use crate::across::backup::BACKUP_HEADER;
 use crate::backup::Verifier;
 use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
-use crate::cli::client::{Target, print_line, refused};
+use crate::cli::client::{Target, refused};
+use crate::cli::output::print_line;
 use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]

@@ -11,13 +11,14 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use triune_listener::handshake_failed;
 use triune_mq::wire::{
     Api, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
     MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
 };
 use triune_transport::tcp::server_name;
 
-use crate::credentials::{Credentials, handshake_failed};
+use crate::cli::credentials::Credentials;
 
 #[derive(Debug, Args)]
 pub(super) struct Brokers {

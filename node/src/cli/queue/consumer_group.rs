@@ -10,7 +10,7 @@ use triune_mq::wire::{
 };
 
 use super::client::{Brokers, Client, select_partitions};
-use crate::cli::client::Table;
+use crate::cli::table::Table;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

@@ -11,7 +11,7 @@ use triune_mq::wire::{
 };
 
 use super::client::{Brokers, Client, check, select_partitions};
-use crate::cli::client::Table;
+use crate::cli::table::Table;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

@@ -11,9 +11,10 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
+use triune_listener::Dialer;
 
 use super::{
-    Options,
+    Access, Options,
     process::Usage,
     report::{Errors, Report},
     watch::Watchers,
@@ -22,8 +23,8 @@ use super::{
 };
 
 /// Runs all phases.
-pub(super) async fn run(options: Options) -> anyhow::Result<Report> {
-    let connections = connect(&options).await?;
+pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<Report> {
+    let connections = connect(&options, access).await?;
     let before = Usage::of(&options.pids).context("--pids")?; // a wrong pid fails before the load, not after
     drop(before);
     if options.workload.reads() {
@@ -77,12 +78,12 @@ struct Shared {
     outcome: RefCell<Outcome>,
 }
 
-async fn connect(options: &Options) -> anyhow::Result<Vec<Rc<Connection>>> {
+async fn connect(options: &Options, access: Access<'_>) -> anyhow::Result<Vec<Rc<Connection>>> {
     let mut connections = Vec::new();
     for endpoint in options.endpoints.iter().cycle().take(options.connections() as usize) {
-        let opened = Connection::open(options.credentials.dialer(endpoint)?).await;
+        let opened = Connection::open(Dialer::new(endpoint, access.tls.cloned())?).await;
         let mut connection = opened.with_context(|| format!("cannot connect to {endpoint}"))?;
-        if let Some((user, password)) = options.credentials.login()? {
+        if let Some((user, password)) = access.login {
             connection.log_in(user, password).await.with_context(|| format!("cannot log in as {user}"))?;
         }
         connections.push(Rc::new(connection));

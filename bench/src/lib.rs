@@ -19,8 +19,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
-
-use crate::credentials::Credentials;
+use rustls::ClientConfig;
 
 pub use workload::Workload;
 
@@ -75,8 +74,15 @@ pub struct Options {
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
-    #[command(flatten)]
-    credentials: Credentials,
+}
+
+/// How to get into the servers.
+#[derive(Clone, Copy, Default)]
+pub struct Access<'a> {
+    /// `None` for plain connections.
+    pub tls: Option<&'a ClientConfig>,
+    /// A user's name and password.
+    pub login: Option<(&'a str, &'a str)>,
 }
 
 impl Options {
@@ -86,25 +92,20 @@ impl Options {
     }
 }
 
-/// Runs the benchmark and prints the report. Fails if all requests failed, or if events or keys are missing.
-#[must_use]
-pub fn run(options: Options) -> ExitCode {
+/// Runs the benchmark and prints the report. It is a failure if all requests failed, or if events or keys are missing.
+///
+/// # Errors
+/// If a server cannot be reached, or refuses the login.
+pub fn run(options: Options, access: Access<'_>) -> anyhow::Result<ExitCode> {
     let json = options.json;
-    match measure(options) {
-        Ok(report) => {
-            report.print(json);
-            if report.is_sound() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-        }
-        Err(error) => {
-            eprintln!("triune: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    let report = measure(options, access)?;
+    report.print(json);
+    Ok(if report.is_sound() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn measure(options: Options) -> anyhow::Result<report::Report> {
+fn measure(options: Options, access: Access<'_>) -> anyhow::Result<report::Report> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")?;
     let local = tokio::task::LocalSet::new();
-    local.block_on(&runtime, drive::run(options))
+    local.block_on(&runtime, drive::run(options, access))
 }

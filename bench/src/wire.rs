@@ -12,8 +12,7 @@ use h2::{RecvStream, SendStream};
 use prost::Message;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Uri, header};
 use triune_kv::pb::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
-
-use crate::credentials::Dialer;
+use triune_listener::Dialer;
 
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

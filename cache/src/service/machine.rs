@@ -1,27 +1,48 @@
-//! The facts about this machine that defaults depend on.
+//! What the cache reads from `/proc`: the memory that it may use, and what the process has used.
 
 use std::path::Path;
 
-use super::parse_name;
+use anyhow::Context as _;
+use triune_transport::Nanos;
 
-pub(super) struct Machine {
-    pub(super) host_name: String,
-    /// Physical memory, or the limit of this process's control group if that is lower.
-    pub(super) memory_bytes: Option<u64>,
-}
+use crate::config::MemoryLimit;
+use crate::server::ProcessUsage;
 
-impl Machine {
-    pub(super) fn detect() -> Self {
-        let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-        let host_name = parse_name(read("/proc/sys/kernel/hostname".as_ref()).trim());
-        Self { host_name: host_name.unwrap_or_else(|_| "m1".to_owned()), memory_bytes: memory_bytes(read) }
+pub(super) fn maxmemory(limit: MemoryLimit) -> anyhow::Result<u64> {
+    match limit {
+        MemoryLimit::Bytes(bytes) => Ok(bytes),
+        MemoryLimit::Percent(percent) => memory_bytes(read)
+            .map(|bytes| bytes.saturating_mul(percent.into()) / 100)
+            .context("cannot read /proc/meminfo; set cache.maxmemory to a size such as 512MiB"),
     }
 }
 
+/// For `INFO`. See `proc_pid_stat(5)`; a tick is 10 ms.
+pub(super) fn usage() -> ProcessUsage {
+    let stat = read("/proc/self/stat".as_ref());
+    let ticks = |field| stat.rsplit_once(')')?.1.split_whitespace().nth(field)?.parse::<u64>().ok();
+    let [user, system] = [11, 12].map(|field| Nanos::from_millis(10 * ticks(field).unwrap_or(0)));
+    ProcessUsage {
+        user,
+        system,
+        resident_bytes: size_after("VmRSS:", &read("/proc/self/status".as_ref())).unwrap_or(0),
+    }
+}
+
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+fn size_after(label: &str, text: &str) -> Option<u64> {
+    let kib = |line: &str| line.strip_prefix(label)?.strip_suffix("kB")?.trim().parse::<u64>().ok();
+    text.lines().find_map(kib).map(|kib| kib << 10)
+}
+
+/// Physical memory, or the limit of this process's control group if that is lower.
+///
 /// `read` returns the text of a file, or an empty string if the file is missing.
 fn memory_bytes(read: impl Fn(&Path) -> String) -> Option<u64> {
-    let total = |line: &str| line.strip_prefix("MemTotal:")?.strip_suffix("kB")?.trim().parse::<u64>().ok();
-    let physical = read("/proc/meminfo".as_ref()).lines().find_map(total).map(|kib| kib << 10);
+    let physical = size_after("MemTotal:", &read("/proc/meminfo".as_ref()));
     read("/proc/self/cgroup".as_ref()).lines().filter_map(|line| cgroup_limit(line, &read)).chain(physical).min()
 }
 

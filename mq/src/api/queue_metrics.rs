@@ -1,24 +1,72 @@
-//! Offsets and consumer lag, under the names of `kafka_exporter`. Only the leader of group 0 exports them, so that
-//! sums over all members count each series once.
+//! The metrics of the queue.
+//!
+//! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
+//! over all members count each series once.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
-use triune_listener::metrics::Page;
+use triune_listener::metrics::{Collector, Page};
 use triune_member::Bridge;
-use triune_member::api::Call;
-use triune_mq::group::{LagReport, PartitionLag};
-use triune_mq::store::{Answer, MqStore, Query};
+use triune_member::api::{Call, Header, Role, Status};
 use triune_transport::GroupId;
 
-pub(super) async fn read(bridge: &Bridge) -> Option<LagReport> {
+use crate::group::{LagReport, PartitionLag};
+use crate::store::{Answer, MqStore, Query};
+use crate::tasks::Repair;
+use crate::{QueueStats, RepairStats};
+
+pub(super) struct QueueMetrics {
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) repair: Repair,
+}
+
+#[async_trait::async_trait]
+impl Collector for QueueMetrics {
+    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+        export_repair(page, self.repair.stats());
+        let Some((_, status)) = member else { return };
+        export_queue(page, &status.reports.get());
+        if status.role == Role::Leader
+            && let Some(reports) = read_lag(&self.bridge).await
+        {
+            // There can be a hundred thousand series, and the member shares this runtime.
+            let mut longer = std::mem::take(page);
+            let export = move || {
+                export_lag(&mut longer, &LagReport::merge(reports));
+                longer
+            };
+            *page = tokio::task::spawn_blocking(export).await.unwrap_or_default();
+        }
+    }
+}
+
+fn export_queue(page: &mut Page, stats: &QueueStats) {
+    page.gauge("triune_mq_topics", "Topics in the queue", stats.topics);
+    page.gauge("triune_mq_partitions", "Partitions of all topics", stats.partitions);
+    page.gauge("triune_mq_producer_states", "Idempotent producers, counted once per partition", stats.producers);
+    page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
+    page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
+    page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
+}
+
+fn export_repair(page: &mut Page, stats: RepairStats) {
+    page.gauge("triune_mq_damaged_chunks", "Chunks of records that wait for a repair", stats.damaged);
+    page.counter("triune_mq_chunks_found_damaged", "Chunks of records that failed their checksum", stats.found);
+    page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
+    page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
+    page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
+}
+
+async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
     let Answer::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
     let mut reports = Vec::new();
     for group in 0..shard?.count {
         let Answer::Lag(report) = ask(bridge, group, Query::Lag).await? else { return None };
         reports.push(*report);
     }
-    tokio::task::spawn_blocking(|| LagReport::merge(reports)).await.ok()
+    Some(reports)
 }
 
 async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<Answer> {
@@ -27,7 +75,7 @@ async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<Answer> {
     tokio::time::timeout(READ_TIMEOUT, call).await.ok()?.ok()?.1.answer()
 }
 
-pub(super) fn export(page: &mut Page, report: &LagReport) {
+fn export_lag(page: &mut Page, report: &LagReport) {
     page.gauge("triune_mq_lag_truncated", "Whether some topics or groups are left out", u64::from(report.is_truncated));
     let [mut partitions, mut oldest, mut newest] = [const { Vec::new() }; 3];
     for (topic, offsets) in &report.topics {

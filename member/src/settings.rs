@@ -1,0 +1,253 @@
+//! Settings, each declared once: with its type, parser, flag, default and help text.
+//!
+//! [`settings!`](crate::settings!) turns the declarations into a struct that is a [`Section`] and implements
+//! `Deserialize`. A value is written in the same way in a file, in a variable and as a flag, so all parsers take text.
+//!
+//! ```
+//! use triune_member::settings::{local, positive, size};
+//!
+//! triune_member::settings! {
+//!     /// The settings of a store of one's own.
+//!     pub struct Settings: Default {
+//!         /// Maximum number of counters
+//!         counters_max: u32 = positive, local("own.counters_max", "own-counters-max", "1000");
+//!         /// Memory for all counters
+//!         memory_bytes: u64 = size, local("own.memory_bytes", "own-memory-bytes", "64MiB");
+//!     }
+//! }
+//!
+//! let settings: Settings = toml::from_str("memory_bytes = '1.5KiB'")?;
+//! assert_eq!(settings, Settings { counters_max: 1_000, memory_bytes: 1_536 });
+//! assert!(toml::from_str::<Settings>("counters_max = 0").is_err());
+//! assert!(toml::from_str::<Settings>("counter_max = 1").is_err());
+//! # Ok::<(), toml::de::Error>(())
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+#[doc(hidden)]
+pub use serde;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+/// Declares a struct of settings. See [the module](mod@crate::settings) for an example.
+///
+/// A row is its help text, then `field: Type = parser, key;`. The parser is a `fn(&str) -> Parsed<Type>`, and the key a
+/// [`Key`](crate::settings::Key). `check = …;` after the struct validates the fields together.
+#[macro_export]
+macro_rules! settings {
+    (
+        $(#[$meta:meta])*
+        pub struct $name:ident $(: $default:ident)? {
+            $($(#[doc = $help:literal])+ $field:ident: $type:ty = $parse:expr, $key:expr;)*
+        }
+        $(check = $check:expr;)?
+    ) => {
+        $(#[$meta])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        #[allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help texts are plain text")]
+        pub struct $name {
+            $($(#[doc = $help])+ pub $field: $type,)*
+        }
+
+        impl $crate::settings::Section for $name {
+            const KEYS: &'static [$crate::settings::Key] =
+                &[$($crate::settings::Key { help: concat!($($help),+).trim_ascii(), ..$key }),*];
+
+            fn parse(text_of: &$crate::settings::TextOf<'_>) -> Result<Self, $crate::settings::Invalid> {
+                let section = Self { $($field: $key.read(text_of, $parse)?,)* };
+                $($check(&section)?;)?
+                Ok(section)
+            }
+        }
+
+        impl<'de> $crate::settings::serde::Deserialize<'de> for $name {
+            fn deserialize<D: $crate::settings::serde::Deserializer<'de>>(table: D) -> Result<Self, D::Error> {
+                $crate::settings::deserialize(table)
+            }
+        }
+
+        $(impl $default for $name {
+            fn default() -> Self {
+                $crate::settings::Section::parse(&|_| None).expect("the defaults are valid")
+            }
+        })?
+    };
+}
+
+/// A struct of settings. [`settings!`](crate::settings!) implements it.
+pub trait Section: Sized {
+    /// One for each field, in their order.
+    const KEYS: &'static [Key];
+
+    /// Parses what was written, and takes the defaults for the rest.
+    ///
+    /// # Errors
+    /// Names the first invalid setting.
+    fn parse(text_of: &TextOf<'_>) -> Result<Self, Invalid>;
+}
+
+/// Returns what was written for the setting with this [path](Key::path).
+pub type TextOf<'a> = dyn Fn(&str) -> Option<String> + 'a;
+
+/// The result of a parser. The error describes the valid values, and follows the word "expected".
+pub type Parsed<T> = Result<T, &'static str>;
+
+/// A setting has a value that it does not take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{path}: expected {expected}")]
+pub struct Invalid {
+    /// See [`Key::path`].
+    pub path: &'static str,
+    /// The valid values.
+    pub expected: &'static str,
+}
+
+/// The names of a setting, its default and its description.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// `section.name`, as in a configuration file.
+    pub path: &'static str,
+    /// Its name on a command line, without dashes in front.
+    pub flag: &'static str,
+    /// As a person would write it. Empty if there is none, or if the program computes it.
+    pub default: &'static str,
+    /// One sentence, without a full stop.
+    pub help: &'static str,
+    /// What a help page calls the value. Empty if the name implies it.
+    pub value_name: &'static str,
+    /// All members should have the same value, so a new member copies it from its cluster.
+    pub is_shared: bool,
+    /// It says where one member is, or names its files. Members in one process cannot take it from one flag.
+    pub is_per_member: bool,
+}
+
+/// Starts the key of a setting that may differ between members.
+pub const fn local(path: &'static str, flag: &'static str, default: &'static str) -> Key {
+    Key { path, flag, default, help: "", value_name: "", is_shared: false, is_per_member: false }
+}
+
+/// Starts the key of a setting that [is shared](Key::is_shared).
+pub const fn shared(path: &'static str, flag: &'static str, default: &'static str) -> Key {
+    Key { is_shared: true, ..local(path, flag, default) }
+}
+
+impl Key {
+    /// Sets [`Self::value_name`].
+    #[must_use]
+    pub const fn named(self, value_name: &'static str) -> Self {
+        Self { value_name, ..self }
+    }
+
+    /// Sets [`Self::is_per_member`].
+    #[must_use]
+    pub const fn per_member(self) -> Self {
+        Self { is_per_member: true, ..self }
+    }
+
+    /// Returns the part of the path behind the dot.
+    pub fn name(&self) -> &'static str {
+        self.path.split_once('.').map_or(self.path, |(_, name)| name)
+    }
+
+    /// Parses this setting.
+    ///
+    /// # Errors
+    /// If `parse` refuses it.
+    pub fn read<T>(&self, text_of: &TextOf<'_>, parse: fn(&str) -> Parsed<T>) -> Result<T, Invalid> {
+        let text = text_of(self.path);
+        parse(text.as_deref().unwrap_or(self.default)).map_err(|expected| Invalid { path: self.path, expected })
+    }
+}
+
+/// A value in a configuration file. It displays as the flag would take it.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(untagged, expecting = "a string, an integer, a boolean, or a list or table of strings")]
+#[expect(missing_docs, reason = "the types of TOML")]
+pub enum Text {
+    String(String),
+    Integer(i64),
+    Boolean(bool),
+    List(Vec<String>),
+    Table(BTreeMap<String, String>),
+}
+
+impl fmt::Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::String(text) => text.fmt(f),
+            Self::Integer(number) => number.fmt(f),
+            Self::Boolean(flag) => flag.fmt(f),
+            Self::List(items) => items.join(",").fmt(f),
+            Self::Table(pairs) => {
+                Vec::from_iter(pairs.iter().map(|(name, text)| format!("{name}={text}"))).join(",").fmt(f)
+            }
+        }
+    }
+}
+
+#[doc(hidden)]
+pub fn deserialize<'de, S: Section, D: Deserializer<'de>>(table: D) -> Result<S, D::Error> {
+    let mut texts = BTreeMap::new();
+    for (name, text) in BTreeMap::<String, Text>::deserialize(table)? {
+        let key = S::KEYS.iter().find(|key| key.name() == name);
+        texts.insert(key.ok_or_else(|| D::Error::custom(format!("unknown setting {name}")))?.path, text);
+    }
+    S::parse(&|path| texts.get(path).map(Text::to_string)).map_err(D::Error::custom)
+}
+
+/// Parses `true` or `false`.
+pub fn boolean(text: &str) -> Parsed<bool> {
+    text.parse().or(Err("true or false"))
+}
+
+/// Parses an integer from 0 on.
+pub fn number<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
+    text.parse::<u64>().or(Err("a non-negative integer"))?.try_into().or(Err("a smaller number"))
+}
+
+/// Parses an integer from 1 on.
+pub fn positive<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
+    if matches!(text.parse::<u64>(), Ok(1..)) { number(text) } else { Err("a positive integer") }
+}
+
+/// Parses a number of bytes with an optional suffix KiB, MiB or GiB.
+pub fn size(text: &str) -> Parsed<u64> {
+    const EXPECTED: &str = "a size such as 512, 64KiB, 1.5MiB or 2GiB";
+    let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(digits);
+    let shift = match unit.trim() {
+        "" | "B" => 0,
+        "KiB" => 10,
+        "MiB" => 20,
+        "GiB" => 30,
+        _ => return Err(EXPECTED),
+    };
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    let whole: u64 = whole.parse().map_err(|_| EXPECTED)?;
+    let scale = 10u64.checked_pow(u32::try_from(fraction.len()).unwrap_or(u32::MAX)).ok_or(EXPECTED)?;
+    let fraction: u64 = fraction.parse().map_err(|_| EXPECTED)?;
+    let bytes = (u128::from(whole) << shift) + (u128::from(fraction) << shift) / u128::from(scale);
+    u64::try_from(bytes).map_err(|_| EXPECTED)
+}
+
+/// Like [`size`], but refuses 0.
+pub fn positive_size(text: &str) -> Parsed<u64> {
+    Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_binary_units() {
+        for (text, bytes) in [("0", 0), ("512", 512), ("64KiB", 65_536), ("1.5MiB", 1_572_864), ("2 GiB", 2 << 30)] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "GiB", "1GB", "-1", "1.2.3", ".", "1.", "99999999999999999999", "18446744073709551615GiB"] {
+            assert!(size(text).is_err(), "{text}");
+        }
+    }
+}

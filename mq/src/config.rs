@@ -1,0 +1,62 @@
+//! The settings of the queue and its port. The settings of a topic are [`crate::Settings`].
+
+use triune_member::settings::{Parsed, boolean, local, number, positive, shared, size};
+
+use crate::store::Limits;
+
+triune_member::settings! {
+    /// The section `mq` of a configuration file.
+    pub struct Settings: Default {
+        /// Number of partitions of an automatically created topic
+        partitions_default: i32 = partitions, shared("mq.partitions_default", "mq-partitions-default", "1");
+        /// Create a topic when a Kafka client first asks for it
+        auto_create_topics: bool = boolean, local("mq.auto_create_topics", "mq-auto-create-topics", "true");
+        /// Time that a new classic consumer group waits for more members
+        initial_rebalance_delay_ms: u16 = |text| text.parse().or(Err("an integer from 0 to 65535")),
+            local("mq.initial_rebalance_delay_ms", "mq-initial-rebalance-delay-ms", "0");
+        /// Rack or zone of this member; Kafka consumers with this client.rack read from it
+        rack: Option<String> = rack, local("mq.rack", "mq-rack", "").named("NAME").per_member();
+        /// Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit
+        retention_ms: Option<i64> = retention, shared("mq.retention_ms", "mq-retention-ms", "604800000");
+        /// Size of all topics at which records are rejected; 0 for no limit
+        quota_bytes: u64 = size, shared("mq.quota_bytes", "mq-quota-bytes", "0");
+        /// Disk space that the queue leaves to the other stores, up to a quarter of the disk
+        disk_free_bytes_min: u64 = size, shared("mq.disk_free_bytes_min", "mq-disk-free-bytes-min", "4GiB");
+        /// Pause between rounds of retention and compaction
+        cleanup_interval_ms: u32 = positive, local("mq.cleanup_interval_ms", "mq-cleanup-interval-ms", "30000");
+        /// Time between background checks of all stored records for damage; 0 for none
+        scrub_interval_ms: u64 = number, local("mq.scrub_interval_ms", "mq-scrub-interval-ms", "86400000");
+    }
+}
+
+impl Settings {
+    pub(crate) fn limits(&self) -> Limits {
+        Limits {
+            partitions_default: self.partitions_default,
+            retention_ms_default: self.retention_ms,
+            quota_bytes: if self.quota_bytes == 0 { u64::MAX } else { self.quota_bytes },
+            ..Limits::default()
+        }
+    }
+}
+
+fn partitions(text: &str) -> Parsed<i32> {
+    text.parse().ok().filter(|count| (1..=10_000).contains(count)).ok_or("an integer from 1 to 10000")
+}
+
+fn rack(text: &str) -> Parsed<Option<String>> {
+    match text.len() {
+        0 => Ok(None),
+        1..=255 => Ok(Some(text.to_owned())),
+        _ => Err("at most 255 bytes"),
+    }
+}
+
+fn retention(text: &str) -> Parsed<Option<i64>> {
+    match text.parse() {
+        // Kafka writes -1.
+        Ok(-1 | 0) => Ok(None),
+        Ok(ms @ 1..) => Ok(Some(ms)),
+        _ => Err("a time in ms, or 0 for no limit"),
+    }
+}

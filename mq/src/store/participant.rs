@@ -1,0 +1,27 @@
+//! This store's part in a transaction across stores.
+
+use triune_member::store::{self, Reply};
+use triune_txn::global::{Branch, Participant};
+
+use super::{Answer, Op};
+use crate::{Appended, Publish, Txn};
+
+impl Participant for Txn {
+    type Step = Publish;
+    type Results = Vec<Appended>;
+
+    fn steps(&mut self, branch: Branch) -> &mut Vec<Publish> {
+        match branch {
+            Branch::Success => &mut self.success,
+            Branch::Failure => &mut self.failure,
+        }
+    }
+
+    fn into_op(self) -> store::Op {
+        Op::Txn(self).into()
+    }
+
+    fn results(reply: Reply) -> Option<Self::Results> {
+        if let Answer::Txn(results) = reply.answer()? { Some(results) } else { None }
+    }
+}

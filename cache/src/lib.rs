@@ -95,6 +95,8 @@ mod families;
 mod fill;
 mod glob;
 mod hash;
+#[cfg(feature = "replicated")]
+pub mod hosting;
 mod keyspace;
 pub mod local;
 mod messages;

@@ -42,6 +42,8 @@ mod orders;
 mod pipeline;
 #[path = "sim_member/queue.rs"]
 mod queue;
+#[path = "sim_member/redis.rs"]
+mod redis;
 #[path = "sim_member/shares.rs"]
 mod shares;
 #[path = "sim_member/transactions.rs"]
@@ -87,6 +89,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
+        summary.counters.require(&redis::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&shares::SOMETIMES).unwrap();
         summary.counters.require(&delays::SOMETIMES).unwrap();
@@ -116,6 +119,14 @@ fn seeds_that_failed_once_hold() {
             panic!("seed {seed}: {failure}");
         }
     }
+}
+
+/// Proves that the world reaches the requests that only the fence stops.
+#[test]
+#[ignore = "seconds: .ci/run has it, optimised"]
+fn a_seed_fails_without_the_fence_against_late_kafka_requests() {
+    let failure = (1..200).find_map(|seed| world::run(seed, 6_000, Workload::Unfenced).err()).expect("a failure");
+    assert!(failure.starts_with("Kafka transaction"), "{failure}");
 }
 
 #[test]

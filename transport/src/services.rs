@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 
 use crate::{Channel, Event, EventSink, NodeId};
 
@@ -90,11 +90,8 @@ impl Services {
     fn route(&self, event: &mut Event) -> bool {
         match event {
             Event::Frame { from, channel, frame, .. } => {
-                let owns = |id: &ServiceId| id.channel == *channel && frame.starts_with(&id.header());
-                let Some((_, service)) = self.services.iter().find(|(id, _)| owns(id)) else { return false };
-                frame.advance(HEADER_BYTES);
-                service.receive(*from, std::mem::take(frame));
-                true
+                let found = self.services.iter().find_map(|(id, service)| Some((service, id.body(*channel, frame)?)));
+                found.map(|(service, body)| service.receive(*from, body)).is_some()
             }
             // Not consumed: replication needs the ends of sessions too.
             Event::Down { peer, lane, .. } => {
@@ -118,6 +115,11 @@ impl ServiceId {
     /// Puts the header in front of `body`. Send the result on [`ServiceId::channel`].
     pub fn frame(self, body: &[u8]) -> Bytes {
         [&self.header(), body].concat().into()
+    }
+
+    /// Reverses [`Self::frame`]. Returns `None` for a frame that is not this service's.
+    pub fn body(self, channel: Channel, frame: &Bytes) -> Option<Bytes> {
+        (channel == self.channel && frame.starts_with(&self.header())).then(|| frame.slice(HEADER_BYTES..))
     }
 
     fn header(self) -> [u8; HEADER_BYTES] {

@@ -12,17 +12,17 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
+use triune_member::Bridge;
 use triune_member::api::{FIRST_GROUP, Request};
-use triune_member::{Bridge, store as stores};
 use triune_transport::Nanos;
 
 use super::connection::{self, Redis};
-use super::handle::{Figures, Inbox, Message, Port, SERVICE};
+use super::handle::{Figures, Inbox, Message, Port};
 use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, saved};
+use crate::hosting::{self, SERVICE};
 use crate::server::{DurableRequest, Effect, Input, Settings, SourceEvent};
-use crate::store as cache;
 
 pub(super) struct EventLoop {
     redis: Rc<Redis>,
@@ -156,10 +156,7 @@ impl EventLoop {
                 self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
             }
             Effect::Cancel(call) => self.calls.remove(&call).iter().for_each(AbortHandle::abort),
-            Effect::Prepared(id, txn) => self.tell_member(move || Request::Store {
-                group: FIRST_GROUP,
-                input: stores::Input::new::<cache::CacheStore>(cache::Input::Prepared(id, txn.clone())),
-            }),
+            Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
             Effect::KeepAwake(group) => {
                 let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp);
                 self.tasks.spawn_local(async move {

@@ -12,14 +12,12 @@ use triune_listener::metrics::{Collector, Page};
 use triune_member::Observer;
 use triune_member::api::{Header, Output, Status};
 use triune_member::clock::SharedClock;
-use triune_member::system::MemberRecord;
 use triune_storage::Disk;
-use triune_transport::{Channel, GroupId, Nanos, NodeId, Service, ServiceId};
+use triune_transport::{GroupId, Nanos, NodeId, Service};
 
-use crate::Stats;
 use crate::partition::GROUPS_MAX;
-use crate::server::{Capacities, Clock, Counters, Departure, Input, Lease, Member, Mode, Reading, SourceEvent};
-use crate::store::{self as cache, CacheStore};
+use crate::server::{Capacities, Clock, Counters, Departure, Input, Lease, Mode, Reading, SourceEvent};
+use crate::{Stats, hosting};
 
 /// The way to one member's cache thread. A clone is cheap.
 #[derive(Clone, Debug)]
@@ -195,19 +193,6 @@ impl CacheService {
         self.messages.closed().await;
     }
 
-    pub(crate) fn set_members(&self, members: &[MemberRecord]) {
-        let split = |addr: &str| {
-            let (host, port) = addr.rsplit_once(':')?;
-            Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
-        };
-        let member = |record: &MemberRecord| Member {
-            node: NodeId(record.disk),
-            cluster_addr: record.addrs.as_ref().and_then(|addrs| split(&addrs.redis_cluster)),
-            standalone_addr: record.addrs.as_ref().and_then(|addrs| split(&addrs.redis)),
-        };
-        self.input(Input::Members(members.iter().map(member).collect()));
-    }
-
     fn set_lease(&self, group: GroupId, lease: Option<Lease>) {
         let before =
             self.shared.leases.lock().get_mut(group.0 as usize).and_then(|known| std::mem::replace(known, lease));
@@ -240,32 +225,16 @@ impl Clock for Shared {
 
 impl Observer for CacheService {
     fn observe(&self, output: Output) -> Option<Output> {
-        match output {
-            Output::HandOver { group, epoch, candidates } => self.input(Input::HandOver(group, epoch, candidates)),
-            Output::Lease { group, epoch, until } => self.set_lease(group, until.map(|until| Lease { epoch, until })),
-            Output::Store { group, event, .. } if event.get::<CacheStore>().is_some() => self.input(match event
-                .take::<CacheStore>(
-            )? {
-                cache::Event::Changed(_) if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => return None,
-                cache::Event::Changed(keys) => Input::DurableChanges(keys),
-                cache::Event::Ready(keys) => Input::DurableReady(keys),
-                cache::Event::Installed => Input::DurableInstalled,
-                cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
-                cache::Event::Begin(epoch) => Input::Begin(group, epoch),
-                cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
-                cache::Event::Conclude(id, held) => Input::Conclude(id, held),
-            }),
-            Output::Role { group, leader, epoch, .. } => {
-                self.input(Input::Leader(group, leader, epoch));
-                return Some(output);
-            }
-            Output::Members(ref members) => {
-                self.set_members(members);
-                return Some(output);
-            }
-            _ => return Some(output),
+        if let Output::Lease { group, epoch, until } = output {
+            self.set_lease(group, until.map(|until| Lease { epoch, until }));
+            return None;
         }
-        None
+        let (input, rest) = hosting::input_of(output);
+        match input {
+            Some(Input::DurableChanges(_)) if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
+            input => input.into_iter().for_each(|input| self.input(input)),
+        }
+        rest
     }
 }
 
@@ -278,8 +247,6 @@ impl Service for CacheService {
         self.input(Input::PeerDown(peer));
     }
 }
-
-pub(super) const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
 
 #[async_trait::async_trait]
 impl Collector for CacheService {

@@ -34,9 +34,10 @@ use triune_storage::Disk;
 use triune_transport::Nanos;
 
 use self::event_loop::EventLoop;
+use self::handle::Port;
 pub use self::handle::{CacheService, Figures};
-use self::handle::{Port, SERVICE};
 use crate::config::Settings;
+use crate::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::server::{self, Capacities, Load, Mode, Round, SourceValue};
 use crate::store::{CacheStore, Limits, limits};
 use crate::{Budget, Classes};
@@ -120,11 +121,11 @@ pub async fn listen(
 ) -> anyhow::Result<()> {
     let limit = listeners.limit(limits::CONNECTIONS, PROTOCOL);
     for (mode, addr, advertise) in ports {
-        let (name, advertised) = match mode {
-            Mode::Standalone => ("redis", &mut host.client_addrs.redis),
-            Mode::Cluster => ("redis-cluster", &mut host.client_addrs.redis_cluster),
+        let (name, number) = match mode {
+            Mode::Standalone => ("redis", STANDALONE_ADDRESS),
+            Mode::Cluster => ("redis-cluster", CLUSTER_ADDRESS),
         };
-        *advertised = advertise.to_string();
+        host.client_addrs.set(number, advertise.to_string());
         let acceptor = listeners.bind(*addr, Protocol { name, ..PROTOCOL }, limit.clone()).await?;
         cache.listen(Port { acceptor, mode: *mode, closing: host.closing() });
     }

@@ -8,8 +8,8 @@ use triune_listener::login::{Logins, Verifiers as _, random};
 use triune_member::api::{AuthError, Refusal};
 use triune_member::users::{Account, Accounts, Op, Password, Principal, ROOT, User};
 
-use super::durable::error_text;
 use crate::acl::{self, PasswordChange, Secret, Update, Users};
+use crate::hosting::error_text;
 use crate::server::{UserRequest, UserResult};
 
 /// Notices changes of this member's copy of the table.

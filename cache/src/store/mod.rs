@@ -284,6 +284,10 @@ impl Engine for CacheStore {
         self.durable.digest()
     }
 
+    fn check_invariants(&self) {
+        self.durable.keyspace().check_invariants();
+    }
+
     fn report(&self, status: &mut Status) {
         status.usage.record(limits::WORK.setting, self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {

@@ -93,6 +93,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
     fn rows_done(&mut self, outbox: &mut Outbox, durable: bool);
     fn digest(&self) -> u64;
+    fn check_invariants(&self);
     fn report(&self, status: &mut Status);
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
@@ -181,6 +182,10 @@ impl<E: LeaderState> Instance for E {
 
     fn digest(&self) -> u64 {
         Engine::digest(self)
+    }
+
+    fn check_invariants(&self) {
+        Engine::check_invariants(self);
     }
 
     fn report(&self, status: &mut Status) {

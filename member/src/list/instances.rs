@@ -134,6 +134,10 @@ impl Stores {
         self.all().fold(0, |digest, store| digest ^ store.digest())
     }
 
+    pub(crate) fn check_invariants(&self) {
+        self.all().for_each(Instance::check_invariants);
+    }
+
     pub(crate) fn report(&self, status: &mut Status) {
         self.all().for_each(|store| store.report(status));
     }

@@ -84,8 +84,6 @@ pub struct MemberLimits {
     pub flush_bytes: usize,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
     pub member_stable_for: Nanos,
-    /// Whether a transfer of the leadership begins with `Output::HandOver`. It applies to leased groups only. Default false.
-    pub hands_over: bool,
     /// The limits that all clients share. The leader of a group logs those that decide the result of an entry.
     pub shared: LimitValues,
 }
@@ -101,7 +99,6 @@ impl Default for MemberLimits {
             flush_every: Nanos::from_millis(100),
             flush_bytes: 16 << 20,
             member_stable_for: Nanos::ZERO,
-            hands_over: false,
             shared: LimitValues::default(),
         }
     }

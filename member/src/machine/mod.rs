@@ -120,7 +120,7 @@ impl Member {
         let members = first_records(cluster, &formed);
         let form = FormCluster { members, groups, protocols: protocols.to_string() };
         let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
-        let MemberLimits { hands_over, free_bytes_min, .. } = limits;
+        let free_bytes_min = limits.free_bytes_min;
         let leased_groups = stores.leased_groups();
         let edge = Edge::new(EdgeConfig { node, boot, form, announce, stores, limits, election_min, election_max });
 
@@ -128,7 +128,6 @@ impl Member {
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
         let factory = Factory {
-            hands_over,
             leased_groups,
             free_bytes_min,
             groups,
@@ -229,6 +228,19 @@ impl Member {
 
 /// For tests and the simulator's checks. Unless they say otherwise, these concern group 0.
 impl Member {
+    /// Checks the waiting calls, the groups and, between entries, all their stores. It visits everything in memory.
+    ///
+    /// # Panics
+    /// If an invariant is broken, which is a bug in this crate or in a store.
+    pub fn check_invariants(&self) {
+        self.edge.check_invariants();
+        self.state.check_invariants();
+        for ((id, replica), group) in self.order.views().zip(&self.state.groups) {
+            assert_eq!(id, group.id, "the replicas and the groups are in different orders");
+            assert!(replica.commit <= replica.last.index, "group {id} has committed beyond its log");
+        }
+    }
+
     /// Returns the last position applied.
     pub fn position(&self) -> Position {
         self.state.first().mark.position

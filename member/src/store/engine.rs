@@ -153,6 +153,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {}
     /// Equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
+    /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
+    fn check_invariants(&self) {}
     /// Adds this store's figures. It is called every few seconds for every group, so it must be quick.
     fn report(&self, status: &mut Status) {}
     /// A counter of changes for the header of every answer. At most one store of a member has one.

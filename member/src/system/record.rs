@@ -1,5 +1,10 @@
 //! The rows of the member table.
 
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut};
+use prost::DecodeError;
+use prost::encoding::{DecodeContext, WireType, string};
 use triune_transport::{ClusterId, NodeId};
 
 use crate::rng::mix;
@@ -57,21 +62,47 @@ pub struct MemberRecord {
     pub addrs: Option<Box<ClientAddrs>>,
 }
 
-/// The addresses that a member advertises to clients, each as `host:port`. An empty one means that the port is closed.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ClientAddrs {
-    /// Appears in Kafka's Metadata and FindCoordinator.
-    #[prost(string, tag = "1")]
-    pub kafka: String,
-    /// The port that behaves like a single Redis server.
-    #[prost(string, tag = "2")]
-    pub redis: String,
-    /// Appears in MOVED and in the CLUSTER commands.
-    #[prost(string, tag = "3")]
-    pub redis_cluster: String,
-    /// Kafka consumers in this rack read from the member.
-    #[prost(string, optional, tag = "8")]
-    pub kafka_rack: Option<String>,
+/// What a member advertises to clients, such as the `host:port` of each open port.
+///
+/// Each store chooses the numbers of its texts. Those from 1,000 on are free for your own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientAddrs(BTreeMap<u32, String>);
+
+impl ClientAddrs {
+    /// Returns the text with this number.
+    pub fn get(&self, number: u32) -> Option<&str> {
+        self.0.get(&number).map(String::as_str)
+    }
+
+    /// `number` must be a valid field number of Protocol Buffers.
+    pub fn set(&mut self, number: u32, text: String) {
+        self.0.insert(number, text);
+    }
+}
+
+/// Each text is a field of its own.
+impl prost::Message for ClientAddrs {
+    fn encode_raw(&self, buf: &mut impl BufMut) {
+        self.0.iter().for_each(|(number, text)| string::encode(*number, text, buf));
+    }
+
+    fn merge_field(
+        &mut self,
+        number: u32,
+        wire_type: WireType,
+        buf: &mut impl Buf,
+        context: DecodeContext,
+    ) -> Result<(), DecodeError> {
+        string::merge(wire_type, self.0.entry(number).or_default(), buf, context)
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.0.iter().map(|(number, text)| string::encoded_len(*number, text)).sum()
+    }
+
+    fn clear(&mut self) {
+        self.0.clear();
+    }
 }
 
 impl MemberRecord {

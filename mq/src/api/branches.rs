@@ -1,19 +1,14 @@
-//! Sends a transaction's batches and offsets to a group other than its coordinator's.
-//!
-//! That group accepts them only after they have joined the transaction. Older clients ask the coordinator for that
-//! themselves. In version 2 of the protocol (KIP-890) the API does it, as a Kafka broker does.
+//! Sends a transaction's batches and offsets to a group other than its coordinator's. [`Join`] decides the steps.
 
-use std::collections::BTreeSet;
-
-use triune_member::api::{Call, Refusal};
+use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_refused, merge};
-use super::routing::by_topic;
 use super::transactions::transaction_answer;
 use super::{HOLD_MAX, KafkaApi};
-use crate::store::{self as mq, MqStore};
-use crate::transaction::{Action, Answer, Op, Producer, Query, Sender};
+use crate::store as mq;
+use crate::store::routing::{Join, JoinStep, NOT_JOINED};
+use crate::transaction::{Answer, Op, Sender};
 use crate::wire::ErrorCode;
 use crate::{Append, Appended};
 
@@ -24,33 +19,21 @@ impl KafkaApi {
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
-        let Some(producer) = appends.iter().find_map(|append| Producer::of(&append.batch)) else {
+        let Some(mut join) = Join::of_appends(self.shard(), group, sender, &appends) else {
             return self.append(group, None, appends).await;
         };
-        let action = Action::AddPartitions(by_topic(&appends, |it| (&it.topic, it.partition)));
-        let join = Op { transactional_id: sender.transactional_id.clone(), producer, v2: sender.v2, action };
-        let topics = match self.join(group, &join).await {
-            Err(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
+        match self.join(&mut join).await {
+            JoinStep::Joined => {}
+            JoinStep::Refused(refusal @ (Refusal::NoSpace | Refusal::Corrupt)) => {
                 return all_refused(appends.len(), &refusal, Kind::Produce);
             }
-            answer => match transaction_answer(answer) {
-                Answer::Failed(code) => return vec![Err(for_produce(code).into()); appends.len()],
-                Answer::Partitions(topics) => topics,
-                _ => Vec::new(),
-            },
-        };
-        let unknown: BTreeSet<_> = topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter().map(move |one| (topic.name.as_str(), one)))
-            .filter(|(_, one)| one.error_code == UNKNOWN)
-            .map(|(name, one)| (name, one.partition_index))
-            .collect();
-        // The coordinator adds all partitions or none, so the known ones join again.
-        if !unknown.is_empty() {
-            let is_known = |append: &Append| !unknown.contains(&(append.topic.as_str(), append.partition));
-            let checks = appends.iter().map(|it| if is_known(it) { Ok(()) } else { Err(UNKNOWN.into()) }).collect();
-            let known = appends.into_iter().filter(is_known).collect();
-            return merge(checks, Box::pin(self.append_to_branch(group, sender, known)).await).collect();
+            JoinStep::Unknown(unknown) => {
+                let is_known = |append: &Append| !unknown.contains(&(append.topic.clone(), append.partition));
+                let checks = appends.iter().map(|it| if is_known(it) { Ok(()) } else { Err(UNKNOWN.into()) }).collect();
+                let known = appends.into_iter().filter(is_known).collect();
+                return merge(checks, Box::pin(self.append_to_branch(group, sender, known)).await).collect();
+            }
+            failure => return vec![Err(for_produce(code_of(failure)).into()); appends.len()],
         }
         let mut results = self.append(group, Some(sender), appends).await;
         let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
@@ -63,39 +46,45 @@ impl KafkaApi {
     }
 
     pub(super) async fn write_transaction(&self, op: Op) -> Answer {
-        let group = self.group_of_name(op.routing_name());
-        if group == self.group_of_name(&op.transactional_id) {
-            return self.log(op).await;
-        }
-        let (transactional_id, action) = (op.transactional_id.clone(), Action::AddGroup(op.routing_name().into()));
-        let join = Op { transactional_id, action, ..op };
-        if let Answer::Failed(code) = transaction_answer(self.join(group, &join).await) {
-            return Answer::Failed(code);
-        }
-        match self.log(op).await {
-            Answer::Failed(NOT_JOINED) => Answer::Failed(self.explain(join).await),
-            answer => answer,
+        let Some(mut join) = Join::of_op(self.shard(), &op) else { return self.log(op).await };
+        match self.join(&mut join).await {
+            JoinStep::Joined => match self.log(op).await {
+                Answer::Failed(NOT_JOINED) => Answer::Failed(self.explain(join).await),
+                answer => answer,
+            },
+            failure => Answer::Failed(code_of(failure)),
         }
     }
 
-    /// The local replica may lag. It then causes a needless join, or skips one for a transaction that has ended.
-    async fn join(&self, group: GroupId, op: &Op) -> Result<mq::Answer, Refusal> {
-        let joined = || Call::read::<MqStore>(mq::Query::Transaction(Query::Joined(op.clone().into())), false);
-        if !op.v2 || matches!(transaction_answer(self.call_in(group, joined(), HOLD_MAX).await), Answer::Producer(_)) {
-            return Ok(mq::Answer::Transaction(Answer::Producer(op.producer)));
+    /// Returns the first step that is no call.
+    async fn join(&self, join: &mut Join) -> JoinStep {
+        let mut step = join.start();
+        while let JoinStep::Ask(group, call) = step {
+            step = join.answered(self.call_in(group, call, HOLD_MAX).await);
         }
-        self.write(mq::Op::Transaction(op.clone().into())).await
+        step
     }
 
-    /// Asks the coordinator whether the producer is fenced, or has only failed to join.
-    async fn explain(&self, op: Op) -> ErrorCode {
-        let check = mq::Query::Transaction(Query::Check(op.transactional_id, op.producer));
-        if let Answer::Failed(code) = transaction_answer(self.read(check).await) { code } else { NOT_JOINED }
+    async fn explain(&self, join: Join) -> ErrorCode {
+        let (group, call) = join.explain();
+        failure_of(self.call_in(group, call, HOLD_MAX).await)
     }
 
     async fn log(&self, op: Op) -> Answer {
         transaction_answer(self.write(mq::Op::Transaction(op.into())).await)
     }
+}
+
+fn code_of(failure: JoinStep) -> ErrorCode {
+    match failure {
+        JoinStep::Failed(code) => code,
+        JoinStep::Refused(refusal) => failure_of(Err(refusal)),
+        _ => NOT_JOINED,
+    }
+}
+
+fn failure_of(result: Result<mq::Answer, Refusal>) -> ErrorCode {
+    if let Answer::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }
 
 /// Producers do not expect a coordinator's errors in a Produce response.
@@ -109,4 +98,3 @@ const fn for_produce(code: ErrorCode) -> ErrorCode {
 }
 
 const UNKNOWN: ErrorCode = ErrorCode::UNKNOWN_TOPIC_OR_PARTITION;
-const NOT_JOINED: ErrorCode = ErrorCode::INVALID_TXN_STATE;

@@ -219,9 +219,11 @@ impl KafkaApi {
     fn broker(&self, topology: &Topology, member: &MemberRecord) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
-        let addr: HostPort = if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.kafka.parse().ok()? };
+        let addr: HostPort =
+            if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()? };
         let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
-        let rack = if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.kafka_rack.clone() };
+        let rack =
+            if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.get(RACK).map(str::to_owned) };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }
 }
@@ -236,3 +238,7 @@ const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
 const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
+
+/// The numbers of what a broker advertises in the member table.
+pub(super) const ADDRESS: u32 = 1;
+pub(super) const RACK: u32 = 8;

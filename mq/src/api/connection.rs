@@ -113,7 +113,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
         self.turn = None;
-        fence::before_response(self.kafka, || self.frames.is_quiet());
+        fence::update(|connection| connection.before_response(fence::now(self.kafka), || self.frames.is_quiet()));
         let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
         self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
@@ -326,7 +326,7 @@ async fn dispatch<'a>(
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {
                 // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
-                fence::rewind(moment);
+                fence::update(|connection| connection.rewind(moment));
             }
             out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
         }

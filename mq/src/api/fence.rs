@@ -1,15 +1,7 @@
-//! Gives each write of a connection its [`Fence`](crate::Fence).
-//!
-//! The fence needs the number of marks at a moment when the client had not given up on the request. There are two:
-//!
-//! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
-//!   delayed afterwards, but it also misses what the client has done through its other connections in the meantime.
-//! - **Now**, if the client is still connected and the request has arrived in the group's current term. A Kafka broker
-//!   relies on the same.
+//! Keeps the [fencing state](crate::store::fencing) of each connection in its task, and looks at its socket for it.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use parking_lot::Mutex;
 use triune_listener::login::random;
@@ -20,91 +12,48 @@ use triune_transport::GroupId;
 use triune_transport::tcp::Unread;
 
 use super::KafkaApi;
-use crate::store::{Event, MqStore, Op};
+use crate::store::Op;
+use crate::store::fencing::{Connection, Progress};
 
-/// How far this member has come in each group. A copy shares the memory until the next change.
+/// The member's progress, for all connections.
 #[derive(Debug, Default)]
-pub(super) struct Progress(Mutex<Snapshot>);
+pub(super) struct SharedProgress(Mutex<Progress>);
 
-type Snapshot = Arc<Vec<Position>>;
-
-/// What this member had applied at some time.
-pub(super) struct Moment(Snapshot);
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Position {
-    epoch: u64,
-    marks: u64,
-}
-
-/// What a connection's writes have in common.
-#[derive(Clone)]
-struct Sender {
-    connection: u64,
-    before: Snapshot,
-    /// `before` was taken while the client waited for a response, and not just when the connection was accepted.
-    is_answered: bool,
-    /// Taken when the next request had not arrived here, but may have been on its way.
-    idle: Snapshot,
-}
-
-tokio::task_local! {
-    static SENDER: RefCell<Sender>;
-}
-
-impl Observer for Progress {
-    /// Takes the member's outputs in order, so the marks of a new term never appear before that term.
+impl Observer for SharedProgress {
     fn observe(&self, output: Output) -> Option<Output> {
-        match &output {
-            Output::Role { group, epoch, .. } => self.update(*group, |position| position.epoch = *epoch),
-            Output::Store { group, event, .. } => {
-                if let Some(Event::Marked(marks)) = event.get::<MqStore>() {
-                    self.update(*group, |position| position.marks = *marks);
-                }
-            }
-            _ => {}
+        // Most outputs are replies, which need not take the lock.
+        if !matches!(output, Output::Reply { .. }) {
+            self.0.lock().observe(&output);
         }
         Some(output)
     }
 }
 
-impl Progress {
-    fn update(&self, group: GroupId, change: impl FnOnce(&mut Position)) {
-        let (mut snapshot, at) = (self.0.lock(), group.0 as usize);
-        let positions = Arc::make_mut(&mut snapshot);
-        positions.resize(positions.len().max(at + 1), Position::default());
-        positions.get_mut(at).map(change);
-    }
+tokio::task_local! {
+    static CONNECTION: RefCell<Connection>;
+}
 
-    fn snapshot(&self) -> Snapshot {
-        Arc::clone(&self.0.lock())
-    }
+pub(super) fn now(kafka: &KafkaApi) -> Progress {
+    kafka.progress.0.lock().clone()
 }
 
 /// Runs the task of one connection.
 pub(super) fn scope<F: Future>(kafka: &KafkaApi, serve: F) -> impl Future<Output = F::Output> + use<F> {
-    let (connection, before) = (u64::from_le_bytes(random()), kafka.progress.snapshot());
-    SENDER.scope(Sender { connection, idle: Arc::clone(&before), before, is_answered: false }.into(), serve)
+    CONNECTION.scope(Connection::new(u64::from_le_bytes(random()), now(kafka)).into(), serve)
 }
 
-/// Call it before a response is written. `is_quiet` tells whether no further request has arrived.
-pub(super) fn before_response(kafka: &KafkaApi, is_quiet: impl FnOnce() -> bool) {
-    let now = kafka.progress.snapshot();
-    _ = SENDER.try_with(|sender| {
-        let sender = &mut *sender.borrow_mut();
-        if !(sender.is_answered && Arc::ptr_eq(&now, &sender.before)) && is_quiet() {
-            (sender.idle, sender.before, sender.is_answered) = (Arc::clone(&now), now, true);
-        }
-    });
+/// Does nothing outside the task of a connection.
+pub(super) fn update(change: impl FnOnce(&mut Connection)) {
+    _ = CONNECTION.try_with(|connection| change(&mut connection.borrow_mut()));
 }
 
 /// Run it while the connection waits for a request, so that one which arrives after an election counts as prompt.
 pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     let mut topology = kafka.bridge.topology();
     while topology.changed().await.is_ok() {
-        let now = kafka.progress.snapshot();
+        let now = now(kafka);
         if Presence::current().unread() == Unread::Nothing {
-            _ = SENDER.try_with(|sender| sender.borrow_mut().idle = now);
+            update(|connection| connection.still_idle(now));
         }
     }
     std::future::pending().await
@@ -114,33 +63,12 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
 pub(super) fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Call {
     let Call::Write { ops: Ops::One(op), .. } = call else { return call };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
-    let Some(mut fence) = op.fence() else { return Call::write(op) };
-    let position = |snapshot: &Snapshot| snapshot.get(group.0 as usize).copied().unwrap_or_default();
-    let Sender { connection, before, is_answered, idle } = SENDER.with(|sender| sender.borrow().clone());
+    let Some(fence) = op.fence() else { return Call::write(op) };
     // The socket is looked at last: the client must still have been there when these marks were known.
-    let (before, now) = (position(&before), position(&kafka.progress.snapshot()));
-    fence.connection = connection;
-    fence.seen = match Presence::current().has_hung_up() {
-        // The connection may have waited in the listener's queue for any time.
-        true if !is_answered => 0,
-        false if now.epoch == position(&idle).epoch && !op.has_one_connection() => now.marks,
-        _ => before.marks,
-    };
-    Call::write(Op::Fenced((fence, op).into()))
+    let (now, has_hung_up) = (now(kafka), Presence::current().has_hung_up());
+    Call::write(CONNECTION.with(|connection| connection.borrow().fenced((fence, op), group, &now, has_hung_up)))
 }
 
-pub(super) fn now(kafka: &KafkaApi) -> Moment {
-    Moment(kafka.progress.snapshot())
-}
-
-/// Has the current EndTxn refused if its producer has used another connection since that moment.
-pub(super) fn rewind(Moment(then): Moment) {
-    _ = SENDER.try_with(|sender| sender.borrow_mut().before = then);
-}
-
-/// A write with an unknown outcome may still be on its way, and the client's next one must be able to overtake it.
 pub(super) fn after_failure(refusal: &Refusal) {
-    if matches!(refusal, Refusal::TimedOut | Refusal::Unknown) {
-        _ = SENDER.try_with(|sender| sender.borrow_mut().connection = u64::from_le_bytes(random()));
-    }
+    update(|connection| connection.after_failure(refusal, || u64::from_le_bytes(random())));
 }

@@ -59,7 +59,7 @@ use triune_member::{Bridge, Handle, Topology};
 use triune_transport::GroupId;
 
 use self::connection::Connection;
-use self::fence::Progress;
+use self::fence::SharedProgress;
 use self::metrics::KafkaMetrics;
 use self::queue_metrics::QueueMetrics;
 use self::throttle::Throttle;
@@ -110,8 +110,8 @@ pub async fn listen(
 /// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
 fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
     let (kafka, closing) = (Arc::new(kafka), host.closing());
-    host.client_addrs.kafka = kafka.advertise.to_string();
-    host.client_addrs.kafka_rack.clone_from(&kafka.settings.rack);
+    host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
+    kafka.settings.rack.iter().for_each(|rack| host.client_addrs.set(brokers::RACK, rack.clone()));
     listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
         let (server, stop) = (Arc::clone(&kafka), closing.clone());
@@ -127,7 +127,7 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
 pub(crate) struct KafkaApi {
     bridge: Arc<Bridge>,
     logins: Logins,
-    progress: Arc<Progress>,
+    progress: Arc<SharedProgress>,
     advertise: HostPort,
     settings: Settings,
     metrics: Arc<KafkaMetrics>,
@@ -147,7 +147,7 @@ pub(crate) struct KafkaApi {
 
 impl KafkaApi {
     fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
-        let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(Progress::default()));
+        let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(SharedProgress::default()));
         bridge.observe(progress.clone());
         let budget = |limit| Semaphore::new(permits(&bridge, limit));
         Self {

@@ -13,13 +13,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 use triune_member::api::{Call, FIRST_GROUP, Refusal};
-use triune_member::store::Ops;
 use triune_transport::GroupId;
 
 use super::errors::Results;
 use super::{BUSY_PAUSE, HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, MqStore, Op, Query};
-use crate::wire::TopicPartitions;
+use crate::store::routing::group_of;
+use crate::store::{Answer, MqStore, Query};
 use crate::{Shard, group, transaction};
 
 /// The items of a request that belong to one group.
@@ -59,7 +58,7 @@ impl KafkaApi {
 
     /// Like `call_in`, for any call that is not about partitions.
     pub(super) async fn call(&self, call: Call, hold: Duration) -> Result<Answer, Refusal> {
-        self.call_in(name_of(&call).map_or(FIRST_GROUP, |name| self.group_of_name(name)), call, hold).await
+        self.call_in(group_of(self.shard(), &call), call, hold).await
     }
 
     /// Makes one linearizable read in each group, and combines the lists that they return.
@@ -110,7 +109,7 @@ impl KafkaApi {
         parts
     }
 
-    fn shard(&self) -> Shard {
+    pub(super) fn shard(&self) -> Shard {
         self.shard.get().copied().unwrap_or_default()
     }
 }
@@ -122,31 +121,6 @@ pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> V
         *slots.get_mut(place).expect("each item has one place") = Some(result);
     }
     slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
-}
-
-/// Names each topic once for a run of its partitions.
-pub(super) fn by_topic<T>(items: &[T], partition_of: PartitionOf<T>) -> Vec<TopicPartitions> {
-    let topics = items.chunk_by(|a, b| partition_of(a).0 == partition_of(b).0).filter_map(|run| {
-        let partitions = run.iter().map(|item| partition_of(item).1).collect();
-        Some(TopicPartitions { name: partition_of(run.first()?).0.into(), partitions })
-    });
-    topics.collect()
-}
-
-fn name_of(call: &Call) -> Option<&str> {
-    match call {
-        Call::Write { ops: Ops::One(op), .. } => match op.get()? {
-            Op::Group(op) => Some(op.group_id()),
-            Op::Transaction(op) => Some(op.routing_name()),
-            _ => None,
-        },
-        Call::Read { query, .. } => match query.get::<MqStore>()? {
-            Query::Group(query) => query.group_id(),
-            Query::Transaction(transaction::Query::Check(id, _)) => Some(id),
-            _ => None,
-        },
-        _ => None,
-    }
 }
 
 fn combine(mut all: Answer, next: Answer) -> Answer {

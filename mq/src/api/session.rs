@@ -31,7 +31,7 @@ pub(super) struct Session<'a> {
     /// As the client says in ApiVersions.
     pub(super) is_librdkafka: bool,
     /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
-    pub(super) failed_to_add: Option<super::fence::Moment>,
+    pub(super) failed_to_add: Option<crate::store::fencing::Progress>,
     /// It has sent a TxnOffsetCommit.
     pub(super) has_sent_offsets: bool,
     logins: &'a Logins,

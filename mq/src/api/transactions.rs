@@ -8,11 +8,11 @@ use triune_transport::GroupId;
 use super::errors::{Kind, Results, all_refused, code_of};
 use super::patterns::select;
 use super::rights::{Need, Rights};
-use super::routing::by_topic;
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{HOLD_MAX, KafkaApi, unexpected};
 use crate::check_topic_name;
+use crate::store::routing::by_topic;
 use crate::store::{self as mq, MqStore};
 use crate::transaction::{Action, Answer, Op, Producer, Query};
 use crate::wire::{

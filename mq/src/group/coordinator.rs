@@ -38,9 +38,9 @@ impl Coordinator {
     /// [`Timers::applied`](super::Timers::applied).
     pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> Answer {
         let (id, stamp_ms) = (op.group_id(), entry.stamp_ms);
+        let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.standing(id));
         let answer = match op {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
-
             Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry)),
             Op::Heartbeat(request) => self.change(id, stamp_ms, |group, rows| group.heartbeat(rows, entry, request)),
             Op::Sync(request) => self.change(id, stamp_ms, |group, rows| group.sync(rows, request)),
@@ -62,8 +62,20 @@ impl Coordinator {
                 Ok(DONE)
             }),
         };
+        if let Some(before) = before
+            && let now @ Some((state, generation, members)) = &self.standing(id)
+            && *now != before
+        {
+            tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
+        }
         self.remove_one_unused(stamp_ms);
         answer.unwrap_or_else(Answer::Code)
+    }
+
+    /// The state, the generation and the number of members. Each step of a rebalance changes one of them.
+    fn standing(&self, id: &str) -> Option<(String, i32, usize)> {
+        let group = self.groups.get(id)?;
+        Some((group.state(), group.header.generation, group.members.len() + group.consumers.len()))
     }
 
     /// Removes all offsets for a deleted topic, so that a new topic of that name is read from its start.
@@ -249,3 +261,15 @@ const GROUP_ID_BYTES_MAX: usize = 1024;
 pub(super) const OFFSETS_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 /// Kafka removes a group without members and offsets at its next cleanup, which runs this often.
 const EMPTY_RETENTION_MS: u64 = 600_000;
+
+/// Explains in a log line why a group has changed.
+fn cause(op: &Op) -> String {
+    match op {
+        Op::Join(join) => format!("client {} joins as member {:?}", join.client_id, join.request.member_id),
+        Op::Sync(request) => format!("member {} brings the assignment", request.member_id),
+        Op::Heartbeat(it) => format!("member {} reports with epoch {}", it.request.member_id, it.request.member_epoch),
+        Op::Leave(_) => "members leave".into(),
+        Op::Expire(expire) => format!("a wait has ended; timed out: {:?}", expire.member_ids),
+        Op::Commit(_) | Op::DeleteOffsets(_) | Op::Delete(_) => "offsets were committed or deleted".into(),
+    }
+}

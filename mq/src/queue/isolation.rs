@@ -129,6 +129,18 @@ impl Isolation {
         Ok(all)
     }
 
+    pub(super) fn check_invariants(&self, end_offset: impl Fn(PartitionId) -> i64) {
+        let first_offsets: BTreeSet<_> = self.open.iter().map(|((id, _), first)| (*id, *first)).collect();
+        assert_eq!(first_offsets, self.first_offsets, "the last stable offsets miss a transaction, or wait for none");
+        assert!(
+            first_offsets.iter().all(|(id, first)| *first < end_offset(*id)),
+            "a transaction is open without a batch"
+        );
+        for ((id, marker), aborted) in &self.aborted {
+            assert!(aborted.first_offset < *marker && *marker < end_offset(*id), "an abort is outside its partition");
+        }
+    }
+
     /// Returns `None` unless the producer has an open transaction in the partition.
     pub(super) fn first_offset(&self, id: PartitionId, producer_id: i64) -> Option<i64> {
         self.open.get(&(id, producer_id)).copied()

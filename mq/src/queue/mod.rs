@@ -177,6 +177,19 @@ impl Queue {
         })
     }
 
+    /// Checks the partitions, transactions, producers and messages against each other. It is meant for tests, and visits
+    /// everything but the records.
+    ///
+    /// # Panics
+    /// If an invariant is broken, which is a bug in this crate.
+    pub fn check_invariants(&self) {
+        let topics: BTreeSet<_> = self.topics.iter().map(|topic| topic.number).collect();
+        self.partitions.check_invariants(&topics);
+        self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
+        self.producers.check_invariants(|id| self.partitions.get(id).end_offset());
+        self.outbox.check_invariants();
+    }
+
     /// Looks up one topic.
     pub fn topic(&self, name: &str) -> Option<TopicDescription> {
         self.topics.get(name).map(topics::Topic::describe)

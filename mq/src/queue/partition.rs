@@ -117,6 +117,16 @@ impl Partition {
         self.progress = Some(progress.into());
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert!(self.start_offset() <= self.end_offset(), "a partition starts after its end");
+        let sealed = self.sealed.iter().fold(self.evicted, |before, (after, chunk)| {
+            assert!(before.end_offset < after.end_offset, "the chunks in memory are out of order");
+            assert_eq!(before.bytes + chunk.len() as u64, after.bytes, "the chunks in memory have a gap");
+            *after
+        });
+        assert_eq!(sealed.bytes + self.open.len() as u64, self.end.bytes, "the open chunk does not end the partition");
+    }
+
     /// What must be read from the store. Its size and timestamp are upper bounds.
     pub(super) const fn evicted(&self) -> Prefix {
         let end_offset = self.end_at_compaction;

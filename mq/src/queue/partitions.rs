@@ -81,6 +81,18 @@ impl Partitions {
         self.by_id.get(&id).unwrap_or(const { &Partition::EMPTY })
     }
 
+    /// `topics` are the numbers of those that exist.
+    pub(super) fn check_invariants(&self, topics: &BTreeSet<u64>) {
+        for (id, partition) in &self.by_id {
+            assert!(topics.contains(&id.topic), "a partition has outlived its topic");
+            partition.check_invariants();
+        }
+        assert_eq!(self.by_id.values().map(Partition::bytes).sum::<u64>(), self.stored_bytes, "the size is miscounted");
+        let in_memory: usize = self.chunks.order.iter().map(|(_, cost)| cost).sum();
+        assert_eq!(in_memory, self.chunks.bytes, "the memory of the chunks is miscounted");
+        assert!(self.taken.chunks <= self.chunks.order.len(), "a chunk has left memory before it was committed");
+    }
+
     pub(super) const fn stored_bytes(&self) -> u64 {
         self.stored_bytes
     }

@@ -87,6 +87,17 @@ impl Span {
 }
 
 impl Producers {
+    pub(super) fn check_invariants(&self, end_offset: impl Fn(PartitionId) -> i64) {
+        let ages =
+            |all: &BTreeMap<Key, Producer>| BTreeSet::from_iter(all.iter().map(|(key, it)| (it.used_secs, *key)));
+        assert_eq!(ages(&self.by_key), self.by_age, "a producer would expire at the wrong time");
+        assert_eq!(ages(&self.awaited), self.awaited_by_age, "a refused batch would be forgotten at the wrong time");
+        for ((id, _), producer) in &self.by_key {
+            let offsets = producer.batches.iter().map(|span| span.base_offset).chain([end_offset(*id)]);
+            assert!(offsets.is_sorted_by(|a, b| a < b), "a repeated batch would get an offset that it never had");
+        }
+    }
+
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut all = Self::default();
         rows::load(view, tables::PRODUCERS, |key, producer: Producer| {

@@ -48,6 +48,12 @@ impl Queue {
         let assigned = crc32c::crc32c(&to_stored(&topics)).cast_signed();
         if *member_epoch == JOIN || assigned != member.assigned {
             (member.epoch, member.assigned) = (self.shares.next_epoch(group_id), assigned);
+            tracing::debug!(
+                group = group_id,
+                member = member_id,
+                epoch = member.epoch,
+                "a share consumer has a new assignment"
+            );
         }
         // An older epoch also means that a response was lost.
         if member.epoch != *member_epoch || heartbeat.request.subscribed_topic_names.is_some() {

@@ -6,12 +6,14 @@
 //! 2. While too many records wait for a flush, answers to producers are held back. An API has one produce operation
 //!    per connection in flight, so this stops the producers and nobody else.
 
+pub mod fencing;
 mod groups;
 pub mod limits;
 mod messages;
 mod op;
 mod participant;
 mod relay;
+pub mod routing;
 mod shards;
 mod shares;
 mod subjects;
@@ -349,6 +351,10 @@ impl Engine for MqStore {
             .digest()
             .wrapping_add(self.groups.coordinator.digest())
             .wrapping_add(self.transactions.coordinator.digest())
+    }
+
+    fn check_invariants(&self) {
+        self.queue.check_invariants();
     }
 
     fn report(&self, status: &mut Status) {

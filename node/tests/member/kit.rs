@@ -373,9 +373,15 @@ impl Cluster {
             Output::Offload { group, job } => {
                 inputs.push(MachineInput::Request(Request::Resume { group, input: job.run() }))
             }
+            Output::HandOver { group, epoch, candidates } => {
+                inputs.push(MachineInput::Request(Request::HandedOver {
+                    group,
+                    epoch,
+                    to: candidates.first().copied(),
+                }));
+            }
             Output::Clock(_)
             | Output::Lease { .. }
-            | Output::HandOver { .. }
             | Output::Role { .. }
             | Output::Members(_)
             | Output::Stuck(_)

@@ -87,6 +87,8 @@ pub struct Node {
     pub last_position: Position,
     /// The stream of this life's watch.
     pub stream: StreamId,
+    /// How many inputs it had taken when a snapshot last replaced the rows of a group other than 0, and how many now.
+    pub inputs: (Option<u64>, u64),
     /// When it answered an operation on keys last.
     pub answered_at: Option<Nanos>,
 }
@@ -130,6 +132,7 @@ impl Node {
             turn_planned: false,
             last_position: Position::ZERO,
             stream: StreamId(0),
+            inputs: (None, 0),
             answered_at: None,
         }
     }
@@ -212,6 +215,11 @@ impl Node {
         self.last_position = Position::ZERO;
         self.full = false;
         (self.blank, self.late) = (true, true);
+    }
+
+    /// A read that was planned before the member knew of the snapshot then fails, and its client repeats it.
+    pub fn has_just_replaced_rows(&self) -> bool {
+        self.inputs.0.is_some_and(|then| self.inputs.1 - then < 50)
     }
 
     pub fn is(&self, id: NodeId) -> bool {

@@ -96,7 +96,7 @@ impl QueueClients {
             && self.transactional.open.is_none()
             && self.rng.below(2) == 0
         {
-            return Some((member, self.transactional.call((id, member), shard, &mut self.rng)?));
+            return self.transactional.call((id, member), shard, &mut self.rng);
         }
         let mut client = self.idle.swap_remove(self.rng.index(self.idle.len())?);
         let call = match self.placement.map(|placement| GroupId(placement.shard_of(client.partition))) {
@@ -127,7 +127,7 @@ impl QueueClients {
     }
 
     pub fn member_stopped(&mut self, member: usize) {
-        self.transactional.open.take_if(|(_, at)| *at == member);
+        self.transactional.member_stopped(member);
         self.idle.extend(self.open.extract_if(.., |_, (at, _)| *at == member).map(|(_, (_, client))| client));
     }
 

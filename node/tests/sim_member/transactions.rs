@@ -1,23 +1,27 @@
 //! A Kafka producer that writes each number to two partitions and as a group's offset in one transaction, and the
 //! checker of the result. With several groups, each of these may be in another one than the coordinator.
 //!
-//! It repeats a request at random members until it gets an answer. Its timeout is short, so leaders abort some of its
+//! It repeats a request until it gets an answer, and often changes members. Its timeout is short, so leaders abort some of its
 //! transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
 //!
 //! Some requests get stuck, as in the socket of a paused member. The producer repeats them or aborts, and they arrive
 //! during a later transaction. In version 1 of the protocol, only their fences tell them from that transaction's own.
+//!
+//! The Kafka API's own cores route the requests, join the branches and make the fences.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use triune_member::api::{Call, Refusal, RequestId};
+use triune_member::api::{Call, Output, Refusal, RequestId};
 use triune_member::store::Ops;
+use triune_mq::store::fencing::{Connection, Progress};
+use triune_mq::store::routing::{self, Join, JoinStep};
 use triune_mq::store::{Answer, Op, Query};
 use triune_mq::transaction::{self, Action, Producer, Sender};
-use triune_mq::wire::{self, ErrorCode};
+use triune_mq::wire;
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fence, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, NewTopic, Placement, Plan, Queue, QueueError, Record,
     Sequence, Shard, group, tables,
 };
 use triune_sim::{Counters, Rng};
@@ -27,19 +31,20 @@ use triune_transport::GroupId;
 use crate::typed::{Reply, read_call};
 
 /// What many seeds together must have seen.
-pub const SOMETIMES: [&str; 5] = [
+pub const SOMETIMES: [&str; 6] = [
     "Kafka transaction committed",
     "Kafka transaction aborted",
     "Kafka transaction lost",
     "Kafka transaction over groups",
     "late Kafka request refused",
+    "Kafka branch joined by the member",
 ];
 
 /// The topic and the transactional id.
 const NAME: &str = "pairs";
 const GROUP: &str = "readers";
 
-const NOT_JOINED: QueueError = QueueError::Transaction(ErrorCode::INVALID_TXN_STATE);
+const NOT_JOINED: QueueError = QueueError::Transaction(routing::NOT_JOINED);
 
 #[derive(Default)]
 pub struct TransactionalClient {
@@ -56,12 +61,17 @@ pub struct TransactionalClient {
     sequences: [i32; 2],
     /// No copy of the current step's request has been made.
     is_first_try: bool,
-    /// Requests that no member has read yet, with the number of their transaction.
-    stuck: Vec<(i64, Call)>,
+    /// The member that it is connected to, and that member's state of the connection.
+    connection: Option<(usize, Connection)>,
+    /// The join that precedes the current step's write, and what it needs next.
+    join: Option<(Join, JoinStep)>,
+    /// Requests that their member has not read yet, with the number of their transaction.
+    stuck: Vec<(i64, (usize, Connection), Call)>,
     /// The calls that they have become. Nobody waits for these.
     pub late: BTreeSet<RequestId>,
-    /// What each member has reported about each group.
-    marks: BTreeMap<(usize, GroupId), u64>,
+    /// By member.
+    progress: BTreeMap<usize, Progress>,
+    pub is_unfenced: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -78,35 +88,61 @@ enum Step {
 }
 
 impl TransactionalClient {
-    pub fn marked(&mut self, member: usize, group: GroupId, marks: u64) {
-        self.marks.insert((member, group), marks);
+    pub fn observe(&mut self, member: usize, output: &Output) {
+        self.progress.entry(member).or_default().observe(output);
     }
 
-    /// Returns the producer's next call or a late one, or nothing if the request gets stuck.
-    pub fn call(&mut self, (id, member): (RequestId, usize), shard: Shard, rng: &mut Rng) -> Option<Call> {
-        if self.stuck.first().is_some_and(|(number, _)| *number < self.number) && rng.below(4) == 0 {
+    pub fn member_stopped(&mut self, member: usize) {
+        self.progress.remove(&member);
+        self.stuck.retain(|(_, (at, _), _)| *at != member);
+        self.open.take_if(|(_, at)| *at == member);
+        if self.connection.take_if(|(at, _)| *at == member).is_some() {
+            self.join = None;
+        }
+    }
+
+    /// Returns the producer's next call or a late one, each with its member, or nothing if the request gets stuck.
+    pub fn call(&mut self, (id, member): (RequestId, usize), shard: Shard, rng: &mut Rng) -> Option<(usize, Call)> {
+        if self.stuck.first().is_some_and(|(number, ..)| *number < self.number) && rng.below(4) == 0 {
+            let (_, connection, call) = self.stuck.remove(0);
             self.late.insert(id);
-            return Some(self.stuck.remove(0).1);
+            // Behind a partition, the member may not know that the client has gone. A broker is then no safer, except
+            // for the requests to the coordinator.
+            let has_hung_up = rng.coin() || !op_of(&call).is_some_and(Op::has_one_connection);
+            return Some((connection.0, self.fenced(&connection, call, has_hung_up)));
         }
-        let mut call = self.request(shard);
-        if let Call::Write { group, ops: Ops::One(op) } = &mut call
-            && let Some(op) = op.get_mut::<Op>()
-            && let Some(fence) = op.fence()
-        {
-            let seen = self.marks.get(&(member, *group)).copied().unwrap_or(0);
-            *op = Op::Fenced((Fence { seen, connection: id.0, ..fence }, op.clone()).into());
+        if self.connection.is_none() || (self.join.is_none() && rng.below(6) == 0) {
+            self.connection = Some((member, Connection::new(id.0, self.progress_of(member))));
         }
-        let is_first_try = std::mem::take(&mut self.is_first_try);
+        let (connection, write) = (self.connection.clone()?, self.request(shard));
+        if self.join.is_none() {
+            self.join = join_before(&write, shard).map(|join| (join.clone(), join.start()));
+        }
+        let (call, is_first_try) = match &self.join {
+            Some((_, JoinStep::Ask(group, call))) => (call.clone().in_group(*group), false),
+            _ => (write, std::mem::take(&mut self.is_first_try)),
+        };
         if matches!(self.step, Step::Create | Step::Locate) || rng.below(12) > 0 {
-            self.open = Some((id, member));
-            return Some(call);
+            self.open = Some((id, connection.0));
+            return Some((connection.0, self.fenced(&connection, call, false)));
         }
-        self.stuck.push((self.number, call));
+        self.stuck.push((self.number, connection, call));
+        (self.connection, self.join) = (None, None);
         // Like librdkafka, it then uses the sequence number of an unacknowledged batch again.
         if is_first_try && !matches!(self.step, Step::Init | Step::End(_)) && rng.coin() {
             self.step = Step::End(false);
         }
         None
+    }
+
+    fn progress_of(&self, member: usize) -> Progress {
+        self.progress.get(&member).cloned().unwrap_or_default()
+    }
+
+    fn fenced(&self, (member, connection): &(usize, Connection), call: Call, has_hung_up: bool) -> Call {
+        let needed = op_of(&call).filter(|_| !self.is_unfenced).and_then(|op| Some((op.fence()?, op.clone())));
+        let (Some(op), &Call::Write { group, .. }) = (needed, &call) else { return call };
+        Call::write(connection.fenced(op, group, &self.progress_of(*member), has_hung_up)).in_group(group)
     }
 
     fn request(&self, shard: Shard) -> Call {
@@ -133,8 +169,9 @@ impl TransactionalClient {
             Step::End(commit) => (self.producer, Action::End { commit }),
         };
         let op = transaction::Op { transactional_id, producer, v2: self.v2, action };
-        let group = GroupId(shard.of_name(op.routing_name()));
-        Call::write(Op::Transaction(op.into())).in_group(group)
+        let call = Call::write(Op::Transaction(op.into()));
+        let group = routing::group_of(shard, &call);
+        call.in_group(group)
     }
 
     pub fn answered(
@@ -145,7 +182,28 @@ impl TransactionalClient {
     ) -> Result<(), String> {
         use transaction::Answer::{Failed, Partitions, Producer};
         let is_spread = self.placement != Placement::default();
-        let Ok(Reply::Mq(answer)) = result else { return Ok(()) };
+        let result = result.map(|reply| if let Reply::Mq(answer) = reply { answer } else { panic!("{reply:?}") });
+        if let Some((member, connection)) = &mut self.connection {
+            result.as_ref().err().inspect(|refusal| connection.after_failure(refusal, || rng.below(u64::MAX)));
+            connection.before_response(self.progress.get(member).cloned().unwrap_or_default(), || true);
+        }
+        if let Some((mut join, JoinStep::Ask(_, call))) = self.join.take() {
+            match join.answered(result) {
+                JoinStep::Failed(_) => {
+                    counters.hit(SOMETIMES[2]);
+                    self.step = Step::Init;
+                }
+                JoinStep::Unknown(_) | JoinStep::Refused(_) => {}
+                next => {
+                    if matches!(call, Call::Write { .. }) {
+                        counters.hit(SOMETIMES[5]);
+                    }
+                    self.join = Some((join, next));
+                }
+            }
+            return Ok(());
+        }
+        let Ok(answer) = result else { return Ok(()) };
         if let (Step::Send(partition), Answer::Produce(results)) = (self.step, &answer) {
             self.sequences[partition as usize] += i32::from(results[0].is_ok());
         }
@@ -164,6 +222,7 @@ impl TransactionalClient {
                 Step::Init
             }
             (Step::Send(0), Answer::Produce(results)) if results[0].is_ok() => Step::Send(1),
+            (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() && self.v2 => Step::SendOffset,
             (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() => Step::AddGroup,
             (Step::Send(_), Answer::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => {
                 counters.hit(SOMETIMES[2]);
@@ -188,7 +247,7 @@ impl TransactionalClient {
                     (self.sequences, self.v2) = ([0; 2], rng.below(3) == 0);
                 }
                 (self.producer, self.number) = (producer, self.number + 1);
-                if is_spread || !self.v2 { Step::AddPartitions } else { Step::Send(0) }
+                if self.v2 { Step::Send(0) } else { Step::AddPartitions }
             }
             other => return Err(format!("Kafka transaction: unexpected {other:?}")),
         };
@@ -207,6 +266,20 @@ impl TransactionalClient {
             return Ok(());
         }
         Err(format!("Kafka transactions: {:?} were committed, but {first:?} and {second:?} are read", self.committed))
+    }
+}
+
+fn op_of(call: &Call) -> Option<&Op> {
+    if let Call::Write { ops: Ops::One(op), .. } = call { op.get() } else { None }
+}
+
+fn join_before(write: &Call, shard: Shard) -> Option<Join> {
+    match (op_of(write)?, write) {
+        (Op::ProduceAs(sender, appends), Call::Write { group, .. }) if group.0 != shard.of_name(NAME) => {
+            Join::of_appends(shard, *group, sender, appends)
+        }
+        (Op::Transaction(op), _) => Join::of_op(shard, op),
+        _ => None,
     }
 }
 

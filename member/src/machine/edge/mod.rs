@@ -285,6 +285,16 @@ impl Edge {
         });
     }
 
+    pub(super) fn check_invariants(&self) {
+        for (group, lane) in (0..).map(GroupId).zip(&self.lanes) {
+            lane.window.check_invariants();
+            assert!(
+                lane.waiting() == 0 || self.busy.contains(&group),
+                "calls wait in group {group}, which is not visited"
+            );
+        }
+    }
+
     fn waiting(&self) -> usize {
         self.busy_lanes().map(Lane::waiting).sum()
     }

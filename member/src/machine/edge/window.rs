@@ -146,6 +146,13 @@ impl Window {
         self.slots.len()
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert!(!matches!(self.slots.front(), Some(None)), "an answered command is not acknowledged");
+        assert_eq!(self.slots.iter().flatten().count(), self.live, "the commands are miscounted");
+        let bytes: usize = self.slots.iter().flatten().map(|pending| pending.command.bytes()).sum();
+        assert_eq!(bytes, self.bytes(), "their bytes are miscounted");
+    }
+
     fn slot(&mut self, seq: u64) -> Option<&mut Option<Pending>> {
         let at = usize::try_from(seq.checked_sub(self.base)?).ok()?;
         self.slots.get_mut(at)

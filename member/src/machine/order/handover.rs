@@ -59,7 +59,7 @@ impl Order {
 
     /// The members that may lead after `op`, best first. `None` if it needs no handover.
     fn successors(&mut self, group: GroupId, op: &AdminOp) -> Option<Vec<NodeId>> {
-        let is_leased = self.factory.hands_over && group.0 < self.factory.leased_groups;
+        let is_leased = group.0 < self.factory.leased_groups;
         let slot = self.slots.get(&group).filter(|slot| is_leased && slot.role.leads())?;
         let wanted = match op {
             AdminOp::Transfer { to } => *to,

@@ -31,8 +31,6 @@ pub(crate) struct Factory {
     /// Including group 0.
     pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
-    /// See `MemberLimits::hands_over`.
-    pub(crate) hands_over: bool,
     pub(crate) leased_groups: u32,
     /// See `MemberLimits::free_bytes_min`.
     pub(crate) free_bytes_min: u64,

@@ -297,6 +297,13 @@ impl State {
         }
     }
 
+    pub(super) fn check_invariants(&self) {
+        for group in &self.groups {
+            assert_eq!(group.is_mid_entry(), self.paused == Some(group.id), "a half-applied entry is not resumed");
+            group.check_invariants();
+        }
+    }
+
     const fn flusher(&mut self, file: StoreFile) -> &mut Flusher {
         match file {
             StoreFile::First => &mut self.first_file,

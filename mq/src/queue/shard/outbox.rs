@@ -164,6 +164,14 @@ impl Outbox {
             .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|(key, row)| (tables::OUTBOX, key, row)));
     }
 
+    pub(crate) fn check_invariants(&self) {
+        let messages = self.streams.values().flat_map(|stream| stream.kept.values());
+        let bytes: usize = messages.map(|message| message.len() + MESSAGE_OVERHEAD_BYTES).sum();
+        assert_eq!(bytes, self.bytes, "the outbox is miscounted");
+        let is_behind_end = |stream: &Stream| stream.kept.keys().all(|position| *position < stream.end);
+        assert!(self.streams.values().all(is_behind_end), "the next message would replace one that is kept");
+    }
+
     /// Counts a message and returns true, unless it was received before.
     pub(super) fn receive(&mut self, number: u32, position: u64) -> bool {
         if position < self.received(number) {

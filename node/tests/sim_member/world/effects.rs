@@ -8,7 +8,6 @@ use triune_consensus::{MachineEffect, MachineInput, Role};
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, WatchRequest};
 use triune_member::api::{Fatal, Header, Output, Refusal, Request, RequestId};
-use triune_mq::store as mq;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
@@ -100,6 +99,7 @@ impl World {
                 self.cleanup.answered(id, result, &mut self.counters)?;
             }
             result if self.queue.waits_for(id) => {
+                self.queue.expects_damage = self.damage.has_begun() || self.nodes[n].has_just_replaced_rows();
                 self.queue.answered(id, result, &mut self.counters)?;
             }
             result if self.shares.waits_for(id) || self.delays.waits_for(id) => {
@@ -149,6 +149,8 @@ impl World {
     }
 
     fn output(&mut self, n: usize, output: Output) -> Result<(), String> {
+        self.queue.transactional.observe(n, &output);
+        let Some(output) = self.observe(n, output) else { return Ok(()) };
         match output {
             Output::Reply { id, header, result } => self.reply(n, id, header, result.map(Reply::from))?,
             Output::Store { event, .. } if event.get::<kv::KvStore>().is_some() => match event.take::<kv::KvStore>() {
@@ -174,11 +176,6 @@ impl World {
                 let at = self.now.after(Nanos::from_micros(self.rng.range(1, 200)));
                 let input = MachineInput::Request(Request::Resend(resend));
                 self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
-            }
-            Output::Store { group, event, .. } => {
-                if let Some(mq::Event::Marked(count)) = event.take::<mq::MqStore>() {
-                    self.queue.transactional.marked(n, group, count);
-                }
             }
             Output::Flush(flush) => {
                 self.nodes[n].jobs.push_back(Job::Flush(flush));
@@ -221,7 +218,7 @@ impl World {
             }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
-            Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}
+            Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}
             _ => return Err("an output this world does not know".into()),
         }
         Ok(())

@@ -14,8 +14,13 @@ impl World {
             node.held.push(input);
             return Ok(());
         }
+        if self.divert(n, &input) {
+            return Ok(());
+        }
+        let node = &mut self.nodes[n];
         let Some(member) = node.member.as_mut() else { return Ok(()) };
         self.steps += 1;
+        node.inputs.1 += 1;
         self.trace.event(self.now, node.id, "input", &format_args_hash(&input));
         let mut out = Vec::new();
         member.push(node.clock.now_at(self.now), input, &mut out);
@@ -83,6 +88,10 @@ impl World {
     fn check(&mut self, n: usize) -> Result<(), String> {
         let node = &mut self.nodes[n];
         let Some(member) = node.member.as_ref() else { return Ok(()) };
+        // It visits everything, and what is broken stays broken.
+        if self.steps.is_multiple_of(16) {
+            member.check_invariants();
+        }
         for (group, position, digest) in member.groups().filter(|_| !member.is_mid_entry()) {
             if *self.other_digests.entry((group, position)).or_insert(digest) != digest {
                 return Err(format!("{} differs in group {group} at {position:?}", node.name));

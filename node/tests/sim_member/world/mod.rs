@@ -14,6 +14,7 @@ mod effects;
 mod faults;
 mod machines;
 mod operators;
+mod servers;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::servers::{CacheThread, ServerCall};
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
 use crate::clients::{Clients, Histories, Open};
@@ -35,6 +37,7 @@ use crate::delays::DelayClients;
 use crate::node::{Job, Node, protocols};
 use crate::operator::{AllowedTasks, Operator};
 use crate::queue::QueueClients;
+use crate::redis::RedisClients;
 use crate::shares::ShareClients;
 
 /// Events that must occur over many seeds.
@@ -114,8 +117,10 @@ const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 #[derive(Clone, Copy, PartialEq)]
 pub enum Workload {
     All,
-    /// Without the clients of share groups and delay topics.
+    /// Without the Redis servers, and the clients of share groups and delay topics.
     WithoutPipelines,
+    /// All, but Kafka's requests carry no fences. Some seeds must fail.
+    Unfenced,
 }
 
 enum Ev {
@@ -128,6 +133,8 @@ enum Ev {
     Input { n: usize, life: u64, input: MachineInput<Request> },
     Client(u64),
     CacheClient,
+    RedisClient,
+    Server(usize),
     QueueClient,
     PipelineClient,
     Operator(usize),
@@ -151,6 +158,11 @@ struct World {
     sync_mean: Nanos,
     clients: Clients,
     cache: CacheClients,
+    workload: Workload,
+    /// By member.
+    servers: BTreeMap<usize, CacheThread>,
+    server_calls: BTreeMap<RequestId, ServerCall>,
+    redis: RedisClients,
     queue: QueueClients,
     cleanup: CleanupClients,
     shares: ShareClients,
@@ -218,6 +230,10 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         damage: Damage::new(&rng, !allowed_tasks.removes),
         clients: Clients::new(&rng),
         cache: CacheClients::new(&rng, groups),
+        workload,
+        servers: BTreeMap::new(),
+        server_calls: BTreeMap::new(),
+        redis: RedisClients::default(),
         queue: QueueClients::new(&rng),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
         shares: ShareClients::new(&rng),
@@ -245,7 +261,8 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         stopped: false,
         phase_at: Nanos::ZERO,
     };
-    let result = world.live(steps_max, workload);
+    world.queue.transactional.is_unfenced = workload == Workload::Unfenced;
+    let result = world.live(steps_max);
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
         format!("{message}\n{about}\n{}", lines.join("\n"))
@@ -257,7 +274,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
 }
 
 impl World {
-    fn live(&mut self, steps_max: u64, workload: Workload) -> Result<(), String> {
+    fn live(&mut self, steps_max: u64) -> Result<(), String> {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
@@ -271,7 +288,8 @@ impl World {
         }
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
-        if workload == Workload::All {
+        if self.workload != Workload::WithoutPipelines {
+            self.events.push(Nanos::ZERO, Ev::RedisClient);
             self.events.push(Nanos::ZERO, Ev::PipelineClient);
         }
         self.events.push(Nanos::from_secs(1), Ev::Wall);
@@ -322,6 +340,7 @@ impl World {
                     if let Some(request) = request {
                         match &request {
                             Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
+                                self.nodes[n].inputs.0 = Some(self.nodes[n].inputs.1);
                                 self.counters.hit("snapshot of another group")
                             }
                             Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
@@ -347,6 +366,8 @@ impl World {
             }
             Ev::Client(client) => self.ask(client)?,
             Ev::CacheClient => self.ask_cache()?,
+            Ev::RedisClient => self.ask_redis(),
+            Ev::Server(n) => self.run_server(n)?,
             Ev::QueueClient => self.ask_queue()?,
             Ev::PipelineClient => self.ask_pipeline()?,
             Ev::Operator(o) => self.operate(o)?,
@@ -361,7 +382,6 @@ impl World {
             }
             Ev::Damage => {
                 self.damage.step(self.now, &self.nodes, self.quiet, &mut self.counters);
-                self.queue.expects_damage = self.damage.has_begun();
                 self.events.push(self.now.after(Damage::STEP), Ev::Damage);
             }
             Ev::Wall => {

@@ -167,6 +167,16 @@ impl Group {
         self.paused.is_some()
     }
 
+    pub(super) fn check_invariants(&self) {
+        assert!(!self.established || self.role.leads(), "a follower acts as the leader");
+        assert!(self.established || self.preparations.is_empty(), "a preparation has outlived its term");
+        self.rows.check_invariants(self.mark.position.index);
+        // A half-applied entry may have lent its store's data to another thread.
+        if !self.is_mid_entry() {
+            self.stores.check_invariants();
+        }
+    }
+
     /// Equal on all members at equal index.
     pub(crate) fn digest(&self) -> u64 {
         mix(self.stores.digest() ^ mix(self.mark.chain))

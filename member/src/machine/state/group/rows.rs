@@ -40,6 +40,11 @@ impl Rows {
         Self { durable, ..Self::default() }
     }
 
+    pub(super) fn check_invariants(&self, applied: Index) {
+        let flushing = self.in_flight.unwrap_or(self.durable);
+        assert!(self.durable.max(flushing) <= applied, "rows are ahead of the entries that were applied");
+    }
+
     pub(crate) fn request(&mut self, urgency: Urgency) {
         self.requested = self.requested.max(Some(if self.snapshot_wanted.is_some() { Urgency::Now } else { urgency }));
     }

@@ -1,0 +1,107 @@
+//! Gives each write of a connection its [`Fence`](crate::Fence).
+//!
+//! The fence needs the number of marks at a moment when the client had not given up on the request. There are two:
+//!
+//! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
+//!   delayed afterwards, but it also misses what the client has done through its other connections in the meantime.
+//! - **Now**, if the client is still connected and the request has arrived in the group's current term. A Kafka broker
+//!   relies on the same.
+
+use std::sync::Arc;
+
+use triune_member::api::{Output, Refusal};
+use triune_transport::GroupId;
+
+use super::{Event, MqStore, Op};
+use crate::Fence;
+
+/// How far a member has come in each group. A copy shares the memory until the next change.
+#[derive(Clone, Debug, Default)]
+pub struct Progress(Arc<Vec<Position>>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Position {
+    epoch: u64,
+    marks: u64,
+}
+
+impl Progress {
+    /// Takes the member's outputs in order, so the marks of a new term never appear before that term.
+    pub fn observe(&mut self, output: &Output) {
+        match output {
+            Output::Role { group, epoch, .. } => self.update(*group, |position| position.epoch = *epoch),
+            Output::Store { group, event, .. } => {
+                if let Some(Event::Marked(marks)) = event.get::<MqStore>() {
+                    self.update(*group, |position| position.marks = *marks);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn update(&mut self, group: GroupId, change: impl FnOnce(&mut Position)) {
+        let (positions, at) = (Arc::make_mut(&mut self.0), group.0 as usize);
+        positions.resize(positions.len().max(at + 1), Position::default());
+        positions.get_mut(at).map(change);
+    }
+
+    fn of(&self, group: GroupId) -> Position {
+        self.0.get(group.0 as usize).copied().unwrap_or_default()
+    }
+}
+
+/// What the writes of one client connection have in common.
+#[derive(Clone, Debug)]
+pub struct Connection {
+    id: u64,
+    before: Progress,
+    /// `before` was taken while the client waited for a response, and not just when the connection was accepted.
+    is_answered: bool,
+    /// Taken when the next request had not arrived here, but may have been on its way.
+    idle: Progress,
+}
+
+impl Connection {
+    /// Call it when the connection is accepted. `id` is a random number.
+    pub fn new(id: u64, now: Progress) -> Self {
+        Self { id, idle: now.clone(), before: now, is_answered: false }
+    }
+
+    /// Call it before a response is written. `is_quiet` tells whether no further request has arrived.
+    pub fn before_response(&mut self, now: Progress, is_quiet: impl FnOnce() -> bool) {
+        // Asking the socket costs a system call, which is needless if nothing has changed.
+        if !(self.is_answered && Arc::ptr_eq(&now.0, &self.before.0)) && is_quiet() {
+            (self.idle, self.before, self.is_answered) = (now.clone(), now, true);
+        }
+    }
+
+    /// No request had arrived after `now` was taken.
+    pub fn still_idle(&mut self, now: Progress) {
+        self.idle = now;
+    }
+
+    /// Has the current EndTxn refused if its producer has used another connection since `then`.
+    pub fn rewind(&mut self, then: Progress) {
+        self.before = then;
+    }
+
+    /// A write with an unknown outcome may still be on its way, and the client's next one must be able to overtake it.
+    pub fn after_failure(&mut self, refusal: &Refusal, random: impl FnOnce() -> u64) {
+        if matches!(refusal, Refusal::TimedOut | Refusal::Unknown) {
+            self.id = random();
+        }
+    }
+
+    /// Completes the [fence of an operation](Op::fence) for `group`. Find out `has_hung_up` after taking `now`.
+    pub fn fenced(&self, (mut fence, op): (Fence, Op), group: GroupId, now: &Progress, has_hung_up: bool) -> Op {
+        let now = now.of(group);
+        fence.connection = self.id;
+        fence.seen = match has_hung_up {
+            // The connection may have waited in the listener's queue for any time.
+            true if !self.is_answered => 0,
+            false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.marks,
+            _ => self.before.of(group).marks,
+        };
+        Op::Fenced((fence, op).into())
+    }
+}

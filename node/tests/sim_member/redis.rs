@@ -1,0 +1,162 @@
+//! Redis clients of the memory class and the durable class, and the checker of what they saw.
+//!
+//! A write appends a unique token to a string and reads it back, in one transaction. A read is a plain `GET`, which a
+//! member may answer from a near copy. The memory class may lose the string, and its first token tells which
+//! *generation* a client has seen. The checker requires:
+//!
+//! 1. Of two values of one generation, one begins with the other. No token appears twice, and no refused one at all.
+//! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner answers.
+//! 3. The durable class has only one generation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_cache::server::ConnectionId;
+use triune_sim::{Counters, Rng};
+use triune_transport::Nanos;
+
+/// Events that must occur over many seeds.
+pub const SOMETIMES: [&str; 7] = [
+    "Redis write in memory",
+    "Redis write through the log",
+    "Redis command forwarded",
+    "Redis command refused",
+    "Redis outcome unknown",
+    "memory class lost",
+    "memory class handed over",
+];
+
+/// A member and a connection of its server.
+pub type Socket = (usize, ConnectionId);
+
+#[derive(Default)]
+pub struct RedisClients {
+    idle: Vec<Socket>,
+    open: BTreeMap<Socket, Call>,
+    last_token: u64,
+    /// The durable class, then the memory class.
+    keys: [History; 2],
+}
+
+struct Call {
+    in_memory: bool,
+    token: Option<u64>,
+    sent_at: Nanos,
+    /// What the key's history had when the call began.
+    lengths_min: BTreeMap<u64, usize>,
+    received: String,
+}
+
+#[derive(Default)]
+struct History {
+    /// By first token. A missing key is a generation of its own each time that it is seen.
+    generations: BTreeMap<u64, Generation>,
+    refused: BTreeSet<u64>,
+}
+
+struct Generation {
+    tokens: Vec<u64>,
+    first_answered_at: Nanos,
+    last_sent_at: Nanos,
+}
+
+impl RedisClients {
+    pub const CALLS_MAX: usize = 3;
+
+    pub fn calls(&self) -> usize {
+        self.open.len()
+    }
+
+    /// Takes a connection that has no call.
+    pub fn take_idle(&mut self, rng: &mut Rng) -> Option<Socket> {
+        Some(self.idle.swap_remove(rng.index(self.idle.len())?))
+    }
+
+    /// Returns the bytes to send. The `PING` marks the end of the replies.
+    pub fn call(&mut self, socket: Socket, now: Nanos, rng: &mut Rng) -> String {
+        self.last_token += 1;
+        let (in_memory, token) = (rng.below(4) > 0, rng.coin().then_some(self.last_token));
+        let generations = &self.keys[usize::from(in_memory)].generations;
+        let lengths_min = generations.iter().map(|(first, it)| (*first, it.tokens.len())).collect();
+        self.open.insert(socket, Call { in_memory, token, sent_at: now, lengths_min, received: String::new() });
+        let db = if in_memory { 8 } else { 1 };
+        let get = format!("GET tokens{db}\r\n");
+        let commands = token.map_or(get.clone(), |it| format!("MULTI\r\nAPPEND tokens{db} {it},\r\n{get}EXEC\r\n"));
+        format!("SELECT {db}\r\n{commands}PING\r\n")
+    }
+
+    pub fn receive(&mut self, socket: Socket, bytes: &[u8], now: Nanos, counters: &mut Counters) -> Result<(), String> {
+        let Some(call) = self.open.get_mut(&socket) else { return Ok(()) };
+        call.received += str::from_utf8(bytes).unwrap();
+        if !call.received.ends_with("+PONG\r\n") {
+            return Ok(());
+        }
+        let call = self.open.remove(&socket).unwrap();
+        self.idle.push(socket);
+        self.last_token += 1;
+        let (history, lines) = (&mut self.keys[usize::from(call.in_memory)], Vec::from_iter(call.received.lines()));
+        let checked = match lines[..] {
+            ["+OK", .., error, _] if error.starts_with('-') => {
+                counters.hit("Redis command refused");
+                history.refused.extend(call.token);
+                history.check_refused()
+            }
+            ["+OK", "$-1", _] => history.saw(&call, (self.last_token, Vec::new()), now, counters),
+            ["+OK", .., value, _] if value.ends_with(',') => {
+                let tokens: Vec<u64> = value.split_terminator(',').map(|token| token.parse().unwrap()).collect();
+                history.saw(&call, (tokens[0], tokens), now, counters)
+            }
+            _ => Err("unexpected replies".into()),
+        };
+        checked.map_err(|what| format!("Redis: {what}: sent at {:?}, answered with {lines:?}", call.sent_at))
+    }
+
+    /// These connections are gone, and the outcome of their calls is unknown.
+    pub fn closed(&mut self, is_closed: impl Fn(&Socket) -> bool, counters: &mut Counters) {
+        self.idle.retain(|socket| !is_closed(socket));
+        self.open.extract_if(.., |socket, _| is_closed(socket)).for_each(|_| counters.hit("Redis outcome unknown"));
+    }
+}
+
+impl History {
+    fn saw(&mut self, call: &Call, seen: (u64, Vec<u64>), now: Nanos, counters: &mut Counters) -> Result<(), String> {
+        let (first, tokens) = seen;
+        if call.token.is_some() {
+            counters.hit(SOMETIMES[usize::from(!call.in_memory)]);
+        }
+        if call.token.is_some_and(|token| tokens.last() != Some(&token)) {
+            return Err("a transaction does not see its own write".into());
+        }
+        if call.lengths_min.get(&first).is_some_and(|length| tokens.len() < *length) {
+            return Err("a stale value".into());
+        }
+        if call.lengths_min.iter().any(|(other, length)| *other != first && *length > 0) {
+            if !call.in_memory {
+                return Err("the durable class has lost its value".into());
+            }
+            counters.hit("memory class lost");
+        }
+        let blank = Generation { tokens: Vec::new(), first_answered_at: now, last_sent_at: call.sent_at };
+        let own = self.generations.entry(first).or_insert(blank);
+        own.last_sent_at = own.last_sent_at.max(call.sent_at);
+        if !own.tokens.iter().zip(&tokens).all(|(known, token)| known == token) {
+            return Err(format!("the value differs from {:?}", own.tokens));
+        }
+        if tokens.len() > own.tokens.len() {
+            own.tokens = tokens;
+        }
+        let own = &self.generations[&first];
+        let precedes = |a: &Generation, b: &Generation| a.first_answered_at < b.last_sent_at;
+        if let Some((other, _)) =
+            self.generations.iter().find(|(id, other)| **id != first && precedes(own, other) && precedes(other, own))
+        {
+            return Err(format!("generation {first} is seen both before and after generation {other}"));
+        }
+        self.check_refused()
+    }
+
+    fn check_refused(&self) -> Result<(), String> {
+        let mut seen = self.refused.clone();
+        let twice = self.generations.values().flat_map(|it| &it.tokens).find(|token| !seen.insert(**token));
+        twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was refused")))
+    }
+}

@@ -1,0 +1,263 @@
+//! Runs the cache's Redis server on each member, as the cache's thread does: a little after the member, and never while
+//! the process is paused.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow::{Break, Continue};
+
+use triune_cache::hosting::{self, DurableCall, SERVICE};
+use triune_cache::server::{
+    Client, Clock, ConnectionId, DurableRequest, Effect, Flow, Input, Lease, Reading, Server, Settings,
+};
+use triune_consensus::{MachineEffect, MachineInput};
+use triune_member::api::{Call, Output, Refusal, Reply, Request, RequestId};
+use triune_transport::{GroupId, Nanos};
+
+use super::{Ev, World};
+use crate::redis::RedisClients;
+
+/// One member's server, and what waits for it.
+pub(super) struct CacheThread {
+    server: Server,
+    inbox: VecDeque<Message>,
+    runs_at: Option<Nanos>,
+}
+
+enum Message {
+    Input(Input),
+    Bytes(ConnectionId, String),
+}
+
+/// A durable request that a member works on: the member, the server's number for it, and its state.
+pub(super) type ServerCall = (usize, u64, DurableCall);
+
+struct Now(Reading);
+
+impl Clock for Now {
+    fn read(&self) -> Reading {
+        self.0
+    }
+}
+
+impl World {
+    pub(super) fn start_server(&mut self, n: usize) {
+        let settings = Settings {
+            node: self.nodes[n].id,
+            seed: self.boots,
+            groups: self.groups,
+            keeps_values: true,
+            classes: Some("8-15".parse().unwrap()),
+            copy_life: Nanos::from_millis(50),
+            drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,
+            ..Settings::default()
+        };
+        let server = Server::new(settings, &self.reading(n));
+        self.servers.insert(n, CacheThread { server, inbox: VecDeque::new(), runs_at: None });
+    }
+
+    pub(super) fn stop_server(&mut self, n: usize) {
+        self.servers.remove(&n);
+        self.server_calls.retain(|_, (member, ..)| *member != n);
+        self.redis.closed(|(member, _)| *member == n, &mut self.counters);
+    }
+
+    /// Takes the frames of other servers, and returns whether `input` was one.
+    pub(super) fn divert(&mut self, n: usize, input: &MachineInput<Request>) -> bool {
+        match input {
+            MachineInput::Frame { from, channel, frame, .. } => {
+                SERVICE.body(*channel, frame).map(|body| self.tell_server(n, Input::Frame(*from, body))).is_some()
+            }
+            MachineInput::Link { peer, lane, up: false, .. } if *lane == SERVICE.channel.lane() => {
+                self.tell_server(n, Input::PeerDown(*peer));
+                false
+            }
+            _ => false,
+        }
+    }
+
+    /// Takes what concerns only the server, and returns any other output.
+    pub(super) fn observe(&mut self, n: usize, output: Output) -> Option<Output> {
+        match output {
+            Output::Reply { id, result, .. } if self.server_calls.contains_key(&id) => {
+                self.durable_answered(id, result)
+            }
+            Output::HandOver { group, epoch, candidates } if !self.servers.contains_key(&n) => {
+                self.tell_member(n, Request::HandedOver { group, epoch, to: candidates.first().copied() });
+            }
+            Output::Lease { .. } => {
+                self.tell_server(n, Input::Wake);
+                return Some(output);
+            }
+            output => {
+                let (input, rest) = hosting::input_of(output);
+                input.into_iter().for_each(|input| self.tell_server(n, input));
+                return rest;
+            }
+        }
+        None
+    }
+
+    pub(super) fn ask_redis(&mut self) {
+        if self.stopped {
+            return;
+        }
+        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(20))), Ev::RedisClient);
+        if self.redis.calls() == RedisClients::CALLS_MAX {
+            return;
+        }
+        let mut socket = self.redis.take_idle(&mut self.rng);
+        if let Some((n, id)) = socket.take_if(|_| self.rng.below(4) == 0) {
+            self.tell_server(n, Input::Closed(id));
+        }
+        let Some((n, id)) = socket.or_else(|| {
+            let n = *self.rng.pick(&Vec::from_iter(self.servers.keys().copied()))?;
+            Some((n, self.servers.get_mut(&n)?.server.connect(Client::default())))
+        }) else {
+            return;
+        };
+        let bytes = self.redis.call((n, id), self.now, &mut self.rng);
+        self.post(n, Message::Bytes(id, bytes));
+    }
+
+    pub(super) fn run_server(&mut self, n: usize) -> Result<(), String> {
+        let (now, clock) = (self.now, self.reading(n));
+        let Some(thread) = self.servers.get_mut(&n).filter(|thread| thread.runs_at == Some(now)) else { return Ok(()) };
+        thread.runs_at = None;
+        if self.nodes[n].paused {
+            self.plan_server(n, now.after(Nanos::from_millis(20)));
+            return Ok(());
+        }
+        let (server, mut woken, mut effects) = (&mut thread.server, BTreeSet::new(), Vec::new());
+        let forwarded = server.counters().forwarded;
+        for message in thread.inbox.drain(..) {
+            match message {
+                Message::Input(input) => server.step(&clock, input),
+                Message::Bytes(id, bytes) => {
+                    server.receive(&clock, id, bytes.as_bytes());
+                    woken.insert(id);
+                }
+            }
+        }
+        if server.next_deadline() <= clock.0.now {
+            server.step(&clock, Input::Wake);
+        }
+        server.take_effects(&mut effects);
+        server.check_invariants();
+        if server.counters().forwarded > forwarded {
+            self.counters.hit("Redis command forwarded");
+        }
+        let deadline = self.nodes[n].clock.true_time_of(server.next_deadline());
+        self.plan_server(n, deadline.max(now.after(Nanos::from_micros(1))));
+        for effect in effects {
+            match effect {
+                Effect::Wake(id) => _ = woken.insert(id),
+                effect => self.serve(n, effect)?,
+            }
+        }
+        woken.into_iter().try_for_each(|id| self.write_to_client(n, id))
+    }
+
+    fn serve(&mut self, n: usize, effect: Effect) -> Result<(), String> {
+        match effect {
+            Effect::Send(to, body) => {
+                let (channel, frame) = (SERVICE.channel, SERVICE.frame(&body));
+                return self.execute(n, vec![MachineEffect::Send { to, channel, frame }]);
+            }
+            Effect::Durable(number, group, request) => {
+                let (durable, call) = self.durable_call(n, group, request);
+                let id = self.call_member(n, call);
+                self.server_calls.insert(id, (n, number, durable));
+            }
+            Effect::KeepAwake(group) => _ = self.call_member(n, self.durable_call(n, group, DurableRequest::CatchUp).1),
+            Effect::Cancel(number) => {
+                let cancelled = self.server_calls.extract_if(.., |_, call| (call.0, call.1) == (n, number)).next();
+                cancelled.into_iter().for_each(|(id, _)| self.tell_member(n, Request::Cancel(id)));
+            }
+            Effect::Prepared(id, txn) => self.tell_member(n, hosting::prepared(id, txn)),
+            Effect::HandedOver(group, epoch, to) => {
+                if to.is_some() {
+                    self.counters.hit("memory class handed over");
+                }
+                self.tell_member(n, Request::HandedOver { group, epoch, to });
+            }
+            Effect::Resign(group) => self.tell_member(n, Request::Resign(group)),
+            Effect::Warn(_) => {}
+            other => return Err(format!("no client asks for {other:?}")),
+        }
+        Ok(())
+    }
+
+    fn write_to_client(&mut self, n: usize, id: ConnectionId) -> Result<(), String> {
+        let (Some(thread), mut bytes) = (self.servers.get_mut(&n), Vec::new()) else { return Ok(()) };
+        let flow = thread.server.take_output(id, &mut bytes);
+        thread.server.output_sent(id);
+        self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
+        match flow {
+            Flow::Open | Flow::Pause => {}
+            Flow::Resume => self.post(n, Message::Bytes(id, String::new())),
+            Flow::Finish | Flow::Abort => {
+                self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
+                self.tell_server(n, Input::Closed(id));
+            }
+        }
+        Ok(())
+    }
+
+    fn durable_call(&self, n: usize, group: GroupId, request: DurableRequest) -> (DurableCall, Call) {
+        DurableCall::new(group, request, self.reading(n).0.unix_ms, self.nodes[n].cluster_clock.is_some())
+    }
+
+    fn durable_answered(&mut self, id: RequestId, result: Result<Reply, Refusal>) {
+        let (n, number, durable) = self.server_calls.remove(&id).expect("the caller checked");
+        match durable.answered(result) {
+            Break(result) => self.tell_server(n, Input::Durable(number, result)),
+            Continue(call) => {
+                let id = self.call_member(n, call);
+                self.server_calls.insert(id, (n, number, durable));
+            }
+        }
+    }
+
+    fn call_member(&mut self, n: usize, call: Call) -> RequestId {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        self.tell_member(n, Request::Call { id, within: None, needs_leader: false, call });
+        id
+    }
+
+    /// The delay is fixed, because the member takes its requests in order.
+    fn tell_member(&mut self, n: usize, request: Request) {
+        let (life, input) = (self.nodes[n].life, MachineInput::Request(request));
+        self.events.push(self.now.after(Nanos::from_micros(20)), Ev::Input { n, life, input });
+    }
+
+    fn tell_server(&mut self, n: usize, input: Input) {
+        self.post(n, Message::Input(input));
+    }
+
+    fn post(&mut self, n: usize, message: Message) {
+        let Some(thread) = self.servers.get_mut(&n) else { return };
+        thread.inbox.push_back(message);
+        let at = self.now.after(Nanos::from_micros(self.rng.range(1, 300)));
+        self.plan_server(n, at);
+    }
+
+    fn plan_server(&mut self, n: usize, at: Nanos) {
+        if let Some(thread) = self.servers.get_mut(&n).filter(|thread| thread.runs_at.is_none_or(|old| at < old)) {
+            thread.runs_at = Some(at);
+            self.events.push(at, Ev::Server(n));
+        }
+    }
+
+    /// A member that does not know the cluster's time must not own keys.
+    fn reading(&self, n: usize) -> Now {
+        let node = &self.nodes[n];
+        let mut reading = Reading { now: node.local(self.now), ..Reading::default() };
+        let Some(time) = node.time(self.now) else {
+            return Now(Reading { unix_ms: u64::try_from(node.clock.wall_ms_at(self.now)).unwrap_or(0), ..reading });
+        };
+        for (group, lease) in &node.leases {
+            reading.leases[group.0 as usize] = lease.map(|(epoch, until)| Lease { epoch, until });
+        }
+        Now(Reading { unix_ms: time.log_ms, day_offset_ms: time.day_offset_ms, ..reading })
+    }
+}

@@ -11,7 +11,7 @@ use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
 use crate::partition::StepResult;
 use crate::server::{DurableRequest, DurableResult, Input, Member, TxnId};
-use crate::store::{self as cache, Answer, CacheStore, Op, Query};
+use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
 use crate::txn::Txn;
 
 /// Marks the frames between two servers.
@@ -73,12 +73,14 @@ impl DurableCall {
     /// If `result` answers another call.
     pub fn answered(&self, result: Result<Reply, Refusal>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
-            Ok(Some(Answer::NeedsLog(batch))) => return Continue(Call::write(Op::Batch(batch)).in_group(self.group)),
-            Ok(Some(Answer::Replies(replies))) => DurableResult::Replies(replies),
-            Ok(Some(Answer::Versions(versions))) => DurableResult::Versions(versions),
-            Ok(Some(Answer::Stats(stats))) => DurableResult::Stats(stats),
-            Ok(Some(Answer::Step(result))) => DurableResult::Step(result),
-            Ok(Some(Answer::Ownership(_))) => DurableResult::Step(StepResult::Done),
+            Ok(Some(CacheReply::NeedsLog(batch))) => {
+                return Continue(Call::write(Op::Batch(batch)).in_group(self.group));
+            }
+            Ok(Some(CacheReply::Replies(replies))) => DurableResult::Replies(replies),
+            Ok(Some(CacheReply::Versions(versions))) => DurableResult::Versions(versions),
+            Ok(Some(CacheReply::Stats(stats))) => DurableResult::Stats(stats),
+            Ok(Some(CacheReply::Step(result))) => DurableResult::Step(result),
+            Ok(Some(CacheReply::Ownership(_))) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("the cache answered {other:?}"),
             Err(refusal) => error_text(&refusal, self.writes).map_or(DurableResult::Unknown, DurableResult::Refused),
         })

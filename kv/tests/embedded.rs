@@ -8,7 +8,7 @@ use triune_kv::member::api::Refusal;
 use triune_kv::member::host::{Host, LocalCluster, Settings};
 use triune_kv::member::transport::mem::MemNetwork;
 use triune_kv::mvcc::{PutOp, RangeOp};
-use triune_kv::store::{Answer, KvStore, Limits, Op, Query, Request};
+use triune_kv::store::{KvReply, KvStore, Limits, Op, Query, Request};
 
 #[tokio::test]
 async fn a_put_survives_its_leader() {
@@ -17,7 +17,7 @@ async fn a_put_survives_its_leader() {
     kv.write(Op::Put(PutOp { key: "k".into(), value: "v".into(), ..PutOp::default() })).await.unwrap();
     leader.stop().await;
     let answer = cluster.members[0].1.read(Query::Range(RangeOp { key: "k".into(), ..RangeOp::default() })).await;
-    assert!(matches!(&answer, Ok(Answer::Range(range)) if range.kvs[0].value == "v"), "{answer:?}");
+    assert!(matches!(&answer, Ok(KvReply::Range(range)) if range.kvs[0].value == "v"), "{answer:?}");
     cluster.stop().await;
 }
 

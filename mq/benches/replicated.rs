@@ -7,7 +7,7 @@
 use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::runtime::Runtime;
 use triune_mq::member::host::LocalCluster;
-use triune_mq::store::{Answer, Op};
+use triune_mq::store::{Op, QueueReply};
 use triune_mq::{Append, Batch, NewTopic, Record, tasks};
 
 fn replicated(c: &mut Criterion) {
@@ -22,7 +22,7 @@ fn replicated(c: &mut Criterion) {
         c.bench_function(&format!("produce {count} x 256 B"), |b| {
             b.iter(|| {
                 let answer = runtime.block_on(queue.write(produce.clone())).unwrap();
-                assert!(matches!(answer, Answer::Produce(results) if results[0].is_ok()));
+                assert!(matches!(answer, QueueReply::Produce(results) if results[0].is_ok()));
             });
         });
     }

@@ -14,7 +14,7 @@ use triune_storage::{OrderedStore, StoreBatch};
 
 use super::job::Task;
 use super::long_read::{LongRead, Reading};
-use super::{Answer, CacheStore, Job, TABLE};
+use super::{CacheReply, CacheStore, Job, TABLE};
 use crate::{Checkpoint, DeadRows, Durable, Replies};
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Background {
 
     pub(super) fn on_read(&mut self, cx: &mut Context<CacheStore>, ticket: Ticket, replies: Option<Replies>) {
         self.running -= 1;
-        cx.answer(ticket, replies.map(Answer::Replies).ok_or(Refusal::Busy));
+        cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(Refusal::Busy));
         self.request_flush(cx);
     }
 

@@ -9,7 +9,7 @@
 use triune_member::api::CommandId;
 use triune_transport::Nanos;
 
-use super::{Answer, Op};
+use super::{CacheReply, Op};
 use crate::End;
 
 #[derive(Debug, Default)]
@@ -27,10 +27,10 @@ impl Gate {
             if let Op::Batch(batch) = op { batch.speculation.as_ref().and_then(|basis| basis.hold_ms) } else { None };
     }
 
-    pub(super) fn applied(&mut self, now: Nanos, answer: &Answer) {
+    pub(super) fn applied(&mut self, now: Nanos, answer: &CacheReply) {
         match (self.hold_ms.take(), answer) {
             // A second failure does not extend the wait.
-            (Some(hold_ms), Answer::Replies(replies)) if replies.end == End::WatchFailed => {
+            (Some(hold_ms), CacheReply::Replies(replies)) if replies.end == End::WatchFailed => {
                 self.opens_at.get_or_insert(now.after(Nanos::from_millis(hold_ms.min(HOLD_MS_MAX))));
             }
             (Some(_), _) => self.opens_at = self.opens_at.and(Some(now)),

@@ -12,7 +12,7 @@ use triune_member::store::{Context, Ticket};
 use triune_storage::StoreBatch;
 
 use super::long_read::Reading;
-use super::{Answer, CacheStore, Input, TABLE};
+use super::{CacheReply, CacheStore, Input, TABLE};
 use crate::partition::Step;
 use crate::txn::Txn;
 use crate::{Budget, DeadRows, Durable, Eviction, Garbage, Replies, Run, Stamp};
@@ -62,7 +62,7 @@ pub(super) struct Loan {
 #[derive(Debug)]
 pub(super) enum Applied {
     Batch(Run),
-    Other(Answer),
+    Other(CacheReply),
 }
 
 impl Job {
@@ -102,13 +102,15 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
         Work::Batch(run) => return Some(Applied::Batch(run)),
         Work::Evict(eviction, stamp) => {
             durable.evict(&eviction, stamp);
-            Answer::Done
+            CacheReply::Done
         }
-        Work::Step(step, stamp, is_own) => Answer::Step(durable.step(step, stamp, is_own)),
-        Work::Txn(txn, held, stamp) => Answer::Txn(durable.commit(&txn, held, stamp).expect("the branch was checked")),
+        Work::Step(step, stamp, is_own) => CacheReply::Step(durable.step(step, stamp, is_own)),
+        Work::Txn(txn, held, stamp) => {
+            CacheReply::Txn(durable.commit(&txn, held, stamp).expect("the branch was checked"))
+        }
         Work::Expire(keys_max, stamp) => {
             durable.expire(stamp, keys_max);
-            Answer::Done
+            CacheReply::Done
         }
     }))
 }

@@ -24,7 +24,7 @@ pub enum Query {
 
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum CacheReply {
     /// The batch ran. Errors of single commands are among the replies.
     Replies(Replies),
     /// The batch cannot be served as a read. Send it as an operation.
@@ -98,7 +98,7 @@ impl Default for Limits {
 /// The cache asks its leader nothing through the member.
 pub type Request = ();
 
-impl From<()> for Answer {
+impl From<()> for CacheReply {
     fn from((): ()) -> Self {
         Self::Done
     }

@@ -39,7 +39,7 @@ pub use job::Finished;
 use job::{Applied, Job, Loan, Task, TaskResult, Work};
 use leader::Preparations;
 use long_read::LongRead;
-pub use messages::{Answer, Event, Input, Limits, Query, Request};
+pub use messages::{CacheReply, Event, Input, Limits, Query, Request};
 pub use op::Op;
 pub use rights::rules_of;
 use sweeper::Sweeper;
@@ -80,7 +80,7 @@ pub struct CacheStore {
 impl Engine for CacheStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = CacheReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -159,10 +159,10 @@ impl Engine for CacheStore {
         Ok(())
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<CacheReply> {
         // Only a transaction has a failure branch.
         if !held && !matches!(op, Op::Txn(_)) {
-            return Ok(Step::Done(Answer::Done));
+            return Ok(Step::Done(CacheReply::Done));
         }
         self.preparations.executed(origin.command, held);
         self.sweeper.applied(cx.now, &op);
@@ -183,7 +183,7 @@ impl Engine for CacheStore {
         Ok(self.advance(cx))
     }
 
-    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         self.budget = self.turn_budget;
         let step = self.advance(cx);
         if let Some(work) = self.work.take() {
@@ -198,7 +198,7 @@ impl Engine for CacheStore {
         self.has_job
     }
 
-    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<CacheReply> {
         let durable = &self.durable;
         Ok(Some(match query {
             Query::Batch { batch, now_ms } if self.budget == Budget(0) => {
@@ -208,11 +208,11 @@ impl Engine for CacheStore {
             Query::Batch { batch, now_ms } => self.read_batch(batch, now_ms),
             Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
-                Some(versions) => Answer::Versions(versions),
-                None => Answer::Replies(Replies { end: End::Moved, ..Replies::default() }),
+                Some(versions) => CacheReply::Versions(versions),
+                None => CacheReply::Replies(Replies { end: End::Moved, ..Replies::default() }),
             },
-            Query::Ownership => Answer::Ownership(Box::new(durable.ownership().clone())),
-            Query::Stats => Answer::Stats(Box::new(durable.keyspace().stats())),
+            Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
+            Query::Stats => CacheReply::Stats(Box::new(durable.keyspace().stats())),
         }))
     }
 
@@ -297,7 +297,7 @@ impl Engine for CacheStore {
 }
 
 impl CacheStore {
-    fn advance(&mut self, cx: &mut Context<Self>) -> Step<Answer> {
+    fn advance(&mut self, cx: &mut Context<Self>) -> Step<CacheReply> {
         let applied = self.applied.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
         let answer = match applied {
             None => return Step::Paused,
@@ -307,8 +307,8 @@ impl CacheStore {
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
-        self.gate.applied(cx.now, answer.as_ref().unwrap_or(&Answer::Done));
-        if let Some(Answer::Step(_) | Answer::Txn(_)) = answer {
+        self.gate.applied(cx.now, answer.as_ref().unwrap_or(&CacheReply::Done));
+        if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
             self.announce(cx);
         }
         let ready = self.durable.take_ready();
@@ -319,12 +319,12 @@ impl CacheStore {
     }
 
     /// Returns `None` for a long read, which is answered later.
-    fn finish(&mut self, cx: &mut Context<Self>, run: Run) -> Option<Answer> {
+    fn finish(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
         if run.work() >= self.peak_work.0 {
             self.peak_work = (run.work(), cx.now.after(PEAK_KEPT));
         }
         match (run.finish(), self.origin) {
-            (Ok(replies), _) => return Some(Answer::Replies(replies)),
+            (Ok(replies), _) => return Some(CacheReply::Replies(replies)),
             (Err(batch), (Some(ticket), seed)) => self.background.add_read(cx, LongRead { ticket, batch, seed }),
             (Err(_), (None, _)) => {}
         }
@@ -339,11 +339,11 @@ impl CacheStore {
     }
 
     /// A read may use a whole budget. A longer one goes through the log, and from there to the saved rows.
-    fn read_batch(&mut self, batch: Batch, now_ms: u64) -> Answer {
+    fn read_batch(&mut self, batch: Batch, now_ms: u64) -> CacheReply {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
         self.budget.0 = self.budget.0.saturating_sub(self.turn_budget.0 - left.0);
-        replies.map_or(Answer::NeedsLog(batch), Answer::Replies)
+        replies.map_or(CacheReply::NeedsLog(batch), CacheReply::Replies)
     }
 }
 

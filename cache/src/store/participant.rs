@@ -3,7 +3,7 @@
 use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};
 
-use super::{Answer, Op};
+use super::{CacheReply, Op};
 use crate::txn::{Step, StepResult, Txn};
 
 impl Participant for Txn {
@@ -22,6 +22,6 @@ impl Participant for Txn {
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
-        if let Answer::Txn(results) = reply.answer()? { Some(results) } else { None }
+        if let CacheReply::Txn(results) = reply.answer()? { Some(results) } else { None }
     }
 }

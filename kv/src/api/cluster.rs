@@ -20,7 +20,8 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
-        let (h, system::Answer::MemberAdd { member: added, members }) = self.ask_store(&options, call).await? else {
+        let (h, system::MembershipReply::MemberAdd { member: added, members }) = self.ask_store(&options, call).await?
+        else {
             return Err(mismatch());
         };
         let mut response = Response::new(pb::MemberAddResponse {
@@ -84,7 +85,7 @@ impl EtcdApi {
         call: Call,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         match self.ask_store(options, call).await? {
-            (h, system::Answer::MemberList(members)) => Ok((bare(h), list(members, self.config.peer_scheme))),
+            (h, system::MembershipReply::MemberList(members)) => Ok((bare(h), list(members, self.config.peer_scheme))),
             _ => Err(mismatch()),
         }
     }

@@ -94,7 +94,7 @@ impl pb::kv_server::Kv for EtcdApi {
             };
         }
         match self.ask_store(&options, Call::write(kv::Op::Put(request.into_inner()))).await? {
-            (h, kv::Answer::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
+            (h, kv::KvReply::Put(result)) => Ok(Response::new(convert::put(Some(h), result))),
             _ => Err(mismatch()),
         }
     }
@@ -111,7 +111,7 @@ impl pb::kv_server::Kv for EtcdApi {
             };
         }
         match self.ask_store(&options, Call::write(kv::Op::DeleteRange(request.into_inner()))).await? {
-            (h, kv::Answer::DeleteRange(result)) => {
+            (h, kv::KvReply::DeleteRange(result)) => {
                 let bytes = weight(&result.prev_kvs);
                 self.encoder.respond(convert::delete(Some(h), result), bytes).await
             }
@@ -127,7 +127,7 @@ impl pb::kv_server::Kv for EtcdApi {
         } else {
             let linearizable = !convert::all_serializable(&op);
             match self.ask_store(&options, kv::txn(op, linearizable)).await? {
-                (h, kv::Answer::Txn(result)) => (h, result),
+                (h, kv::KvReply::Txn(result)) => (h, result),
                 _ => return Err(mismatch()),
             }
         };
@@ -143,7 +143,7 @@ impl pb::kv_server::Kv for EtcdApi {
         let pb::CompactionRequest { revision, physical } = request.into_inner();
         let op = mvcc::CompactOp { revision, physical };
         match self.ask_store(&options, Call::write(kv::Op::Compact(op))).await? {
-            (h, kv::Answer::Compact) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
+            (h, kv::KvReply::Compact) => Ok(Response::new(pb::CompactionResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
@@ -173,8 +173,8 @@ impl EtcdApi {
             tokio::task::yield_now().await;
         }
         match self.ask_store(options, call).await? {
-            (h, kv::Answer::Range(result)) => Ok((convert::range(Some(h), result), None)),
-            (_, kv::Answer::RangeChunk { kvs, rest }) => {
+            (h, kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
+            (_, kv::KvReply::RangeChunk { kvs, rest }) => {
                 Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))
             }
             _ => Err(mismatch()),

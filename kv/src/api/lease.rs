@@ -21,7 +21,7 @@ impl pb::lease_server::Lease for EtcdApi {
         let options = CallOptions::of(&request);
         let pb::LeaseGrantRequest { ttl, id } = request.into_inner();
         match self.ask_store(&options, Call::write(kv::Op::LeaseGrant(LeaseGrantOp { ttl_s: ttl, id }))).await? {
-            (h, kv::Answer::LeaseGrant { id, ttl }) => {
+            (h, kv::KvReply::LeaseGrant { id, ttl }) => {
                 Ok(Response::new(pb::LeaseGrantResponse { header: header(h), id, ttl, error: String::new() }))
             }
             _ => Err(mismatch()),
@@ -35,7 +35,7 @@ impl pb::lease_server::Lease for EtcdApi {
         let options = CallOptions::of(&request);
         let id = request.into_inner().id;
         match self.ask_store(&options, Call::write(kv::Op::LeaseRevoke(LeaseRevokeOp { id, granted: 0 }))).await? {
-            (h, kv::Answer::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
+            (h, kv::KvReply::LeaseRevoke) => Ok(Response::new(pb::LeaseRevokeResponse { header: header(h) })),
             _ => Err(mismatch()),
         }
     }
@@ -57,7 +57,7 @@ impl pb::lease_server::Lease for EtcdApi {
         let options = CallOptions::of(&request);
         let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         match self.ask_store(&options, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(id, keys))).await? {
-            (h, kv::Answer::LeaseTimeToLive { id, ttl, granted, keys }) => {
+            (h, kv::KvReply::LeaseTimeToLive { id, ttl, granted, keys }) => {
                 let may_read =
                     |account: &Account| keys.iter().all(|key| account.allows(Access::Read, Resource::Keys(key, &[])));
                 self.logins.accounts().authorize(&options.principal, may_read).map_err(status)?;
@@ -78,7 +78,7 @@ impl pb::lease_server::Lease for EtcdApi {
         request: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         match self.ask_store(&CallOptions::of(&request), Call::read::<kv::KvStore>(kv::Query::Leases, true)).await? {
-            (h, kv::Answer::Leases(ids)) => {
+            (h, kv::KvReply::Leases(ids)) => {
                 let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
                 Ok(Response::new(pb::LeaseLeasesResponse { header: header(h), leases }))
             }
@@ -129,7 +129,7 @@ impl EtcdApi {
         };
         let (h, reply) = retry_busy(attempt).await?;
         match reply.answer() {
-            Some(kv::Answer::LeaseKeepAlive { id, ttl }) => {
+            Some(kv::KvReply::LeaseKeepAlive { id, ttl }) => {
                 Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl })
             }
             _ => Err(mismatch()),

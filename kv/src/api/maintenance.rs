@@ -33,7 +33,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
             Err(_) => return Err(Status::invalid_argument("etcdserver: unknown alarm")),
         };
         match self.ask_store(&options, Call::Alarm { action, member: member_id, alarm }).await? {
-            (h, system::Answer::Alarms(alarms)) => Ok(Response::new(pb::AlarmResponse {
+            (h, system::MembershipReply::Alarms(alarms)) => Ok(Response::new(pb::AlarmResponse {
                 header: header(h),
                 alarms: alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect(),
             })),
@@ -98,7 +98,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
             .ask_store(&options, Call::read::<kv::KvStore>(kv::Query::HashKv(request.into_inner().revision), false))
             .await?
         {
-            (h, kv::Answer::Hash { hash, compact_revision, hash_revision }) => {
+            (h, kv::KvReply::Hash { hash, compact_revision, hash_revision }) => {
                 Ok(Response::new(pb::HashKvResponse { header: header(h), hash, compact_revision, hash_revision }))
             }
             _ => Err(mismatch()),

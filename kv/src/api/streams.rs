@@ -126,7 +126,7 @@ mod tests {
             if let Request::Call { id, call, .. } = request {
                 let lease =
                     if let Call::Ask { request, .. } = call { request.get::<kv::KvStore>().unwrap().id } else { 0 };
-                let result = Ok(Reply::of(kv::Answer::LeaseKeepAlive { id: lease, ttl: 1 }));
+                let result = Ok(Reply::of(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 1 }));
                 etcd.bridge.deliver(Output::Reply { id: *id, header: Header::default(), result });
             }
         }

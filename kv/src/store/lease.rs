@@ -9,7 +9,7 @@ use triune_storage::Epoch;
 use triune_transport::Nanos;
 
 use super::KvStore;
-use super::messages::{Answer, Op};
+use super::messages::{KvReply, Op};
 use crate::mvcc::{self, LeaseId, Renewal};
 
 /// A question about a lease.
@@ -24,12 +24,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Renews a lease. The answer is [`Answer::LeaseKeepAlive`].
+    /// Renews a lease. The answer is [`KvReply::LeaseKeepAlive`].
     pub const fn keep_alive(id: LeaseId) -> Self {
         Self { id, renew: true, keys: false }
     }
 
-    /// Asks how long a lease has left, and optionally for its keys. The answer is [`Answer::LeaseTimeToLive`].
+    /// Asks how long a lease has left, and optionally for its keys. The answer is [`KvReply::LeaseTimeToLive`].
     pub const fn time_to_live(id: LeaseId, keys: bool) -> Self {
         Self { id, renew: false, keys }
     }
@@ -50,7 +50,7 @@ pub struct Response {
     keys: Vec<Bytes>,
 }
 
-impl From<Response> for Answer {
+impl From<Response> for KvReply {
     fn from(Response { id, renew, ttl, granted, keys }: Response) -> Self {
         if renew { Self::LeaseKeepAlive { id, ttl } } else { Self::LeaseTimeToLive { id, ttl, granted, keys } }
     }

@@ -38,7 +38,7 @@ pub enum Op {
 pub enum Query {
     /// A large range is answered in chunks.
     Range(mvcc::RangeOp),
-    /// Continues a range after an [`Answer::RangeChunk`] from this member.
+    /// Continues a range after an [`KvReply::RangeChunk`] from this member.
     RangeRest(Box<RangeRest>),
     /// Refused if any branch writes.
     Txn(mvcc::TxnOp),
@@ -53,7 +53,7 @@ pub enum Query {
 /// The result of the operation, query or request of the same name. Times are in seconds.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "the names and fields of etcd's responses")]
-pub enum Answer {
+pub enum KvReply {
     /// A whole range, or the last chunk of a large one.
     Range(mvcc::RangeResult),
     /// Pass `rest` to [`Query::RangeRest`] for more, or drop it.

@@ -30,7 +30,7 @@ use triune_transport::Nanos;
 use crate::mvcc::{self, Budget};
 pub use error::KvError;
 pub use lease::{Request, Response};
-pub use messages::{Answer, CACHE_PREFIX, Limits, Op, QUEUE_PREFIX, Query, RangeRest};
+pub use messages::{CACHE_PREFIX, KvReply, Limits, Op, QUEUE_PREFIX, Query, RangeRest};
 use reads::Reads;
 use watch::Watches;
 pub use watch::{Event, Input, StreamId, WATCH_CREDIT_BYTES, WatchRequest};
@@ -89,7 +89,7 @@ pub struct KvStore {
 impl Engine for KvStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = KvReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -163,7 +163,7 @@ impl Engine for KvStore {
         rights::Checker { account, store: &self.store }.may_read(query)
     }
 
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {
         self.check_work(&op)?;
         let (index, store) = (origin.index, &mut self.store);
         self.watches.on_write(cx.now);
@@ -175,16 +175,16 @@ impl Engine for KvStore {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
                 self.watches.hub.notify(store, &events)?;
                 self.report_followed_changes(cx);
-                return Ok(Step::Done(Answer::Put(result)));
+                return Ok(Step::Done(KvReply::Put(result)));
             }
             Op::LeaseGrant(op) => {
                 let lease = store.apply_lease_grant(index, &op)?.result;
                 self.lease_clock.granted(cx.now, op.id, op.ttl_s);
-                return Ok(Step::Done(Answer::LeaseGrant { id: lease.id, ttl: lease.ttl_s }));
+                return Ok(Step::Done(KvReply::LeaseGrant { id: lease.id, ttl: lease.ttl_s }));
             }
             Op::LeaseCheckpoint(op) => {
                 store.apply_lease_checkpoint(index, &op)?;
-                return Ok(Step::Done(Answer::LeaseCheckpoint));
+                return Ok(Step::Done(KvReply::LeaseCheckpoint));
             }
             Op::Compact(op) => return self.compact(origin, op),
         };
@@ -201,20 +201,20 @@ impl Engine for KvStore {
         Ok(self.store.check_branch(if held { &txn.success } else { &txn.failure })?)
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<KvReply> {
         let (Op::Txn(txn) | Op::UnlimitedTxn(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
         self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
     }
 
-    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Answer> {
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
         self.write_budget = write_budget(self.slice_work);
         self.watches.on_write(cx.now);
         let write = self.paused.take().expect("only a paused write is resumed");
         self.write_slice(cx, write)
     }
 
-    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+    fn read(&mut self, _: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
         self.reads.read(&self.store, ticket, query)
     }
 
@@ -264,7 +264,7 @@ impl Engine for KvStore {
             None => {}
         }
         if self.store.compaction_done() {
-            self.removals.drain(..).for_each(|ticket| cx.answer(ticket, Ok(Answer::Compact)));
+            self.removals.drain(..).for_each(|ticket| cx.answer(ticket, Ok(KvReply::Compact)));
         } else {
             // Each flush removes a slice of the compacted rows.
             cx.request_flush(!self.removals.is_empty());
@@ -308,7 +308,7 @@ impl KvStore {
         if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
     }
 
-    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<Answer> {
+    fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<KvReply> {
         match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
             Sliced::Done(result) => {
                 self.report_followed_changes(cx);
@@ -321,11 +321,11 @@ impl KvStore {
         }
     }
 
-    fn compact(&mut self, origin: &Origin, op: mvcc::CompactOp) -> Outcome<Answer> {
+    fn compact(&mut self, origin: &Origin, op: mvcc::CompactOp) -> Outcome<KvReply> {
         self.reads.before_compaction(&self.store, op.revision);
         self.store.apply_compact(origin.index, &op)?;
         if !op.physical || self.store.compaction_done() {
-            return Ok(Step::Done(Answer::Compact));
+            return Ok(Step::Done(KvReply::Compact));
         }
         self.removals.extend(origin.ticket);
         Ok(Step::Deferred)

@@ -3,7 +3,7 @@
 use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};
 
-use super::{Answer, Op};
+use super::{KvReply, Op};
 use crate::mvcc::{RequestOp, TxnOp, TxnResult};
 
 impl Participant for TxnOp {
@@ -22,6 +22,6 @@ impl Participant for TxnOp {
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
-        if let Answer::Txn(results) = reply.answer()? { Some(results) } else { None }
+        if let KvReply::Txn(results) = reply.answer()? { Some(results) } else { None }
     }
 }

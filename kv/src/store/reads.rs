@@ -19,7 +19,7 @@ use triune_member::store::{Deferrable, Failure, Ticket};
 use triune_storage::StoreError;
 
 use super::KvError;
-use super::messages::{Answer, Limits, Query, RangeRest};
+use super::messages::{KvReply, Limits, Query, RangeRest};
 use crate::mvcc::{self, Budget, HistoryPin, Store};
 
 /// The reads in progress.
@@ -50,7 +50,7 @@ impl Reads {
         Self { limits, queue: VecDeque::new(), compactions: VecDeque::new() }
     }
 
-    pub(super) fn read(&mut self, store: &Store, id: Ticket, query: Query) -> Deferrable<Answer> {
+    pub(super) fn read(&mut self, store: &Store, id: Ticket, query: Query) -> Deferrable<KvReply> {
         let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
         let (scan, pin) = match query {
             Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
@@ -60,8 +60,8 @@ impl Reads {
                     mvcc::TxnScan::new(store, op).ok_or_else(|| Refusal::Invalid("a read cannot write".into()))?;
                 (Scan::Txn(scan), Some(store.pin()))
             }
-            Query::Leases => return Ok(Some(Answer::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
-            Query::CheckLease(..) => return Ok(Some(Answer::CheckLease)),
+            Query::Leases => return Ok(Some(KvReply::Leases(store.leases().iter().map(|lease| lease.id).collect()))),
+            Query::CheckLease(..) => return Ok(Some(KvReply::CheckLease)),
             Query::HashKv(revision) => match self.compactions.iter().find(|(at, _)| *at == revision) {
                 Some((_, CompactionHash::Done(hash))) => return Ok(Some(hash_reply(*hash))),
                 Some((_, CompactionHash::Running(walk, pin))) => (Scan::Hash(walk.clone()), Some(pin.clone())),
@@ -81,7 +81,7 @@ impl Reads {
     pub(super) fn turn(
         &mut self,
         store: &Store,
-        mut answer: impl FnMut(Ticket, Result<Answer, Refusal>),
+        mut answer: impl FnMut(Ticket, Result<KvReply, Refusal>),
     ) -> Result<(), StoreError> {
         let mut budget = Budget::new(self.limits.slice_work);
         while !budget.is_spent()
@@ -128,7 +128,7 @@ impl Reads {
         store: &Store,
         read: (Ticket, Scan, Option<HistoryPin>),
         budget: &mut Budget,
-    ) -> Deferrable<Answer> {
+    ) -> Deferrable<KvReply> {
         let (id, mut scan, pin) = read;
         if let Scan::Range(scan) = &mut scan {
             let share = READ_AHEAD_BYTES / (self.queue.len() + 1);
@@ -140,14 +140,14 @@ impl Reads {
         }
         let paused = match scan {
             Scan::Range(mut scan) => match scan.step(store, budget)? {
-                mvcc::RangeStep::Done(result) => return Ok(Some(Answer::Range(result))),
+                mvcc::RangeStep::Done(result) => return Ok(Some(KvReply::Range(result))),
                 mvcc::RangeStep::Chunk(kvs) => {
-                    return Ok(Some(Answer::RangeChunk { kvs, rest: Box::new(RangeRest { scan, pin }) }));
+                    return Ok(Some(KvReply::RangeChunk { kvs, rest: Box::new(RangeRest { scan, pin }) }));
                 }
                 mvcc::RangeStep::Paused => Scan::Range(scan),
             },
             Scan::Txn(mut scan) => match scan.step(store, budget)? {
-                Some(result) => return Ok(Some(Answer::Txn(result))),
+                Some(result) => return Ok(Some(KvReply::Txn(result))),
                 None => Scan::Txn(scan),
             },
             Scan::Hash(mut walk) => match store.hash_on(&mut walk, budget)? {
@@ -185,8 +185,8 @@ impl From<mvcc::RangeError> for Failure {
     }
 }
 
-const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: mvcc::HashKv) -> Answer {
-    Answer::Hash { hash, compact_revision, hash_revision }
+const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: mvcc::HashKv) -> KvReply {
+    KvReply::Hash { hash, compact_revision, hash_revision }
 }
 
 /// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.

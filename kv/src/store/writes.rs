@@ -11,7 +11,7 @@ use triune_member::api::Refusal;
 use triune_storage::StoreError;
 
 use super::KvError;
-use super::messages::Answer;
+use super::messages::KvReply;
 use crate::mvcc::{self, Budget, Store, WatcherHub};
 
 #[derive(Debug)]
@@ -21,13 +21,13 @@ pub(super) enum SlicedWrite {
     Txn(mvcc::TxnWrite),
     Revoke(mvcc::RevokeWrite, mvcc::LeaseId),
     /// The store is up to date and the watches are not.
-    Publishing(Result<Answer, Refusal>),
+    Publishing(Result<KvReply, Refusal>),
 }
 
 /// The outcome of one slice.
 #[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
 pub(super) enum Sliced {
-    Done(Result<Answer, Refusal>),
+    Done(Result<KvReply, Refusal>),
     Paused(SlicedWrite),
 }
 
@@ -40,11 +40,11 @@ impl SlicedWrite {
         budget: &mut Budget,
     ) -> Result<Sliced, StoreError> {
         let result = match self {
-            Self::Delete(ref mut write) => result_of(write.step(store, budget), Answer::DeleteRange)?,
-            Self::Txn(ref mut write) => result_of(write.step(store, budget), Answer::Txn)?,
+            Self::Delete(ref mut write) => result_of(write.step(store, budget), KvReply::DeleteRange)?,
+            Self::Txn(ref mut write) => result_of(write.step(store, budget), KvReply::Txn)?,
             Self::Revoke(ref mut write, id) => result_of(write.step(store, budget), |_| {
                 leases.revoked(id);
-                Answer::LeaseRevoke
+                KvReply::LeaseRevoke
             })?,
             Self::Publishing(result) => {
                 let done = hub.publish(store, budget)?;
@@ -60,8 +60,8 @@ impl SlicedWrite {
 
 fn result_of<T, E: std::error::Error + Into<KvError>>(
     step: mvcc::WriteStep<T, E>,
-    answer: impl FnOnce(T) -> Answer,
-) -> Result<Option<Result<Answer, Refusal>>, StoreError> {
+    answer: impl FnOnce(T) -> KvReply,
+) -> Result<Option<Result<KvReply, Refusal>>, StoreError> {
     match step {
         Ok(result) => Ok(result.map(answer).map(Ok)),
         Err(mvcc::ApplyError::Refused(error)) => Ok(Some(Err(Refusal::own(Into::<KvError>::into(error))))),

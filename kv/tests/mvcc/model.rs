@@ -14,7 +14,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use common::{Answer, Model, Op, Rng};
+use common::{Model, Op, Outcome, Rng};
 use triune_kv::mvcc::{
     Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteWrite, Event, FlushBatch, HistoryPin, KeyValue,
     OpenError, PutOp, RangeError, RangeResult, RangeScan, RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits,
@@ -32,39 +32,39 @@ fn open(disk: &Arc<MemStore>, limits: StoreLimits) -> Store {
 
 fn settle<T, E: std::error::Error>(
     outcome: ApplyResult<T, E>,
-    answer: impl FnOnce(T) -> Answer,
-) -> (Answer, Vec<Event>) {
+    answer: impl FnOnce(T) -> Outcome,
+) -> (Outcome, Vec<Event>) {
     match outcome {
         Ok(Applied { result, events }) => (answer(result), events.to_vec()),
         Err(ApplyError::Refused(refusal)) => {
             let name = format!("{refusal:?}");
             let known = ["LeaseNotFound", "LeaseExists", "KeyNotFound", "Compacted", "FutureRev"];
             let known = known.into_iter().find(|known| name.starts_with(known));
-            (Answer::Refused(known.expect("a known refusal")), Vec::new())
+            (Outcome::Refused(known.expect("a known refusal")), Vec::new())
         }
         Err(ApplyError::Store(error)) => panic!("{error}"),
     }
 }
 
-fn apply(store: &mut Store, index: u64, op: &Op) -> (Answer, Vec<Event>) {
+fn apply(store: &mut Store, index: u64, op: &Op) -> (Outcome, Vec<Event>) {
     let index = Index(index);
     match op {
-        Op::Put(op) => settle(store.apply_put(index, op), Answer::Put),
-        Op::Delete(op) => settle(store.apply_delete_range(index, op), Answer::Delete),
-        Op::Txn(op) => settle(store.apply_txn(index, op), Answer::Txn),
-        Op::Compact(op) => settle(store.apply_compact(index, op), |result| Answer::Other(result.revision)),
-        Op::Grant(op) => settle(store.apply_lease_grant(index, op), |result| Answer::Other(result.ttl_s)),
-        Op::Revoke(op) => settle(store.apply_lease_revoke(index, op), |result| Answer::Other(result.deleted)),
-        Op::Checkpoint(op) => settle(store.apply_lease_checkpoint(index, op), |_| Answer::Other(0)),
+        Op::Put(op) => settle(store.apply_put(index, op), Outcome::Put),
+        Op::Delete(op) => settle(store.apply_delete_range(index, op), Outcome::Delete),
+        Op::Txn(op) => settle(store.apply_txn(index, op), Outcome::Txn),
+        Op::Compact(op) => settle(store.apply_compact(index, op), |result| Outcome::Other(result.revision)),
+        Op::Grant(op) => settle(store.apply_lease_grant(index, op), |result| Outcome::Other(result.ttl_s)),
+        Op::Revoke(op) => settle(store.apply_lease_revoke(index, op), |result| Outcome::Other(result.deleted)),
+        Op::Checkpoint(op) => settle(store.apply_lease_checkpoint(index, op), |_| Outcome::Other(0)),
         Op::Skip => {
             store.skip(index);
-            (Answer::Other(0), Vec::new())
+            (Outcome::Other(0), Vec::new())
         }
     }
 }
 
 /// Applies an entry in the smallest slices. The digest shows whether the events are the same.
-fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Answer {
+fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Outcome {
     fn finish<T, E: std::error::Error>(mut step: impl FnMut(&mut Budget) -> WriteStep<T, E>) -> ApplyResult<T, E> {
         loop {
             if let Some(result) = step(&mut Budget::new(1))? {
@@ -75,18 +75,18 @@ fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Answer {
     match op.clone() {
         Op::Delete(op) => {
             let mut write = DeleteWrite::new(store, Index(index), op);
-            settle(finish(|budget| write.step(store, budget)), Answer::Delete).0
+            settle(finish(|budget| write.step(store, budget)), Outcome::Delete).0
         }
         Op::Txn(op) => {
             let read = TxnScan::new(store, op.clone()).map(|mut scan| finish(|budget| scan.step(store, budget)));
             let mut write = TxnWrite::new(store, Index(index), op);
-            let answer = settle(finish(|budget| write.step(store, budget)), Answer::Txn).0;
-            assert!(read.is_none_or(|read| settle(read, Answer::Txn).0 == answer));
+            let answer = settle(finish(|budget| write.step(store, budget)), Outcome::Txn).0;
+            assert!(read.is_none_or(|read| settle(read, Outcome::Txn).0 == answer));
             answer
         }
         Op::Revoke(op) => {
             let mut write = RevokeWrite::new(store, Index(index), op);
-            settle(finish(|budget| write.step(store, budget)), |result| Answer::Other(result.deleted)).0
+            settle(finish(|budget| write.step(store, budget)), |result| Outcome::Other(result.deleted)).0
         }
         _ => apply(store, index, op).0,
     }
@@ -217,7 +217,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         let expected = model.apply(&op);
         assert_eq!(apply(&mut store, index, &op), expected, "seed {seed} step {step} {op:?}");
         assert_eq!(apply_in_slices(&mut twin, index, &op), expected.0, "seed {seed} step {step} twin {op:?}");
-        if matches!(expected.0, Answer::Refused(_)) {
+        if matches!(expected.0, Outcome::Refused(_)) {
             seen.refused += 1
         } else {
             seen.applied += 1

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore, watch};
 use triune_member::api::{AuthError, Call, Header, Output, Refusal, Reply};
 use triune_member::clock::boot_time;
-use triune_member::users::{Accounts, Answer, Event, Op, Password, Principal, Query, ROOT, Token, User, UserStore};
+use triune_member::users::{Accounts, Event, Op, Password, Principal, Query, ROOT, Token, User, UserReply, UserStore};
 use triune_member::{Bridge, Observer};
 use triune_transport::Nanos;
 
@@ -296,7 +296,7 @@ impl Logins {
     /// The refusals of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), Refusal> {
         let (header, reply) = self.call(Call::read::<UserStore>(Query::Accounts, true)).await?;
-        let Some(Answer::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
+        let Some(UserReply::Accounts(accounts)) = reply.answer() else { return Err(Refusal::Unknown) };
         Ok((header, accounts))
     }
 

@@ -114,7 +114,7 @@ impl Responder {
         }
         let call = Call::Replace { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
         match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
-            Ok(Some(system::Answer::MemberList(members))) => Response::Members(Members { members, cluster }),
+            Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
                 permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
@@ -133,7 +133,7 @@ impl Responder {
         }
         let call = Call::Join { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
         match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
-            Ok(Some(system::Answer::MemberList(members))) => Response::Members(Members { members, cluster }),
+            Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
                 permanent @ (Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberExists | Refusal::BadPeerUrl) => {

@@ -43,7 +43,7 @@ pub enum Query {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
-pub enum Answer {
+pub enum MembershipReply {
     /// For operations that a member proposes by itself.
     Done,
     /// All members, by ordinal.
@@ -69,7 +69,7 @@ pub struct SystemStore {
 impl Engine for SystemStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = MembershipReply;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -99,7 +99,7 @@ impl Engine for SystemStore {
         matches!(query, Query::MemberList | Query::Alarms { .. })
     }
 
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
         let (kind, result) = match op {
             Op::MemberJoin(op) => (CHAIN_JOIN, self.tables.join(&op)),
             Op::MemberAddress(op) => (CHAIN_ADDRESS, self.tables.set_address(&op)),
@@ -109,7 +109,10 @@ impl Engine for SystemStore {
             Op::MemberAdd(op) => {
                 let added = self.tables.add(&op, origin.seed);
                 self.record(cx, CHAIN_ADD, added.as_ref().map_or(0, |record| record.member_id));
-                return Ok(Step::Done(Answer::MemberAdd { member: Box::new(added?), members: self.members() }));
+                return Ok(Step::Done(MembershipReply::MemberAdd {
+                    member: Box::new(added?),
+                    members: self.members(),
+                }));
             }
             Op::FormCluster(op) => {
                 let formed = self.tables.form(op.members);
@@ -117,39 +120,39 @@ impl Engine for SystemStore {
                     self.tables.form_groups(op.groups, op.protocols);
                 }
                 self.record(cx, CHAIN_FORM, formed.into());
-                return Ok(Step::Done(Answer::Done));
+                return Ok(Step::Done(MembershipReply::Done));
             }
             Op::MemberUpdate(op) => {
                 let changed = self.tables.update(&op);
                 self.record(cx, CHAIN_UPDATE, changed.into());
-                return Ok(Step::Done(Answer::Done));
+                return Ok(Step::Done(MembershipReply::Done));
             }
             Op::Alarm(op) => {
                 let alarms = self.tables.alarm(op);
                 cx.chain(CHAIN_ALARM + alarms.len() as u64);
-                return Ok(Step::Done(Answer::Alarms(alarms)));
+                return Ok(Step::Done(MembershipReply::Alarms(alarms)));
             }
         };
         self.record(cx, kind, result.is_ok().into());
         result?;
-        Ok(Step::Done(Answer::MemberList(self.members())))
+        Ok(Step::Done(MembershipReply::MemberList(self.members())))
     }
 
     fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
         Err(Refusal::Invalid("the system tables cannot commit together with other stores".into()).into())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<Answer> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<MembershipReply> {
         unreachable!("`check` refuses every operation")
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<MembershipReply> {
         match query {
             // The first leader has not written the table yet.
             Query::MemberList if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
-            Query::MemberList => Ok(Some(Answer::MemberList(self.members()))),
-            Query::RemovedOrdinals => Ok(Some(Answer::Ordinals(self.tables.removed_ordinals()))),
-            Query::Alarms { member, alarm } => Ok(Some(Answer::Alarms(self.tables.alarms_of(member, alarm)))),
+            Query::MemberList => Ok(Some(MembershipReply::MemberList(self.members()))),
+            Query::RemovedOrdinals => Ok(Some(MembershipReply::Ordinals(self.tables.removed_ordinals()))),
+            Query::Alarms { member, alarm } => Ok(Some(MembershipReply::Alarms(self.tables.alarms_of(member, alarm)))),
         }
     }
 
@@ -177,7 +180,7 @@ impl LeaderState for SystemStore {
     type Response = ();
 }
 
-impl From<()> for Answer {
+impl From<()> for MembershipReply {
     fn from((): ()) -> Self {
         Self::Done
     }
@@ -201,7 +204,12 @@ impl SystemStore {
         self.tables.members.values().cloned().collect()
     }
 
-    fn request_change(&mut self, cx: &mut Context<Self>, origin: &Origin, op: MemberChange) -> Outcome<Answer> {
+    fn request_change(
+        &mut self,
+        cx: &mut Context<Self>,
+        origin: &Origin,
+        op: MemberChange,
+    ) -> Outcome<MembershipReply> {
         let result = self.tables.request_change(op, origin.index);
         self.record(cx, CHAIN_CHANGE, result.is_ok().into());
         result?;
@@ -210,14 +218,14 @@ impl SystemStore {
         Ok(Step::Deferred)
     }
 
-    fn withdraw_change(&mut self, cx: &mut Context<Self>, op: MemberChange) -> Answer {
+    fn withdraw_change(&mut self, cx: &mut Context<Self>, op: MemberChange) -> MembershipReply {
         let withdrawn = self.tables.withdraw(op);
         self.record(cx, CHAIN_WITHDRAW, withdrawn.into());
         let refusal = if op.intent() == Intent::Promote { Refusal::LearnerNotReady } else { Refusal::Unhealthy };
         for (ticket, _) in self.changes.extract_if(.., |(_, change)| withdrawn && *change == op) {
             cx.answer(ticket, Err(refusal.clone()));
         }
-        Answer::Done
+        MembershipReply::Done
     }
 
     /// Answers the requested changes that have taken effect.
@@ -228,7 +236,7 @@ impl SystemStore {
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
                     self.changes.push((ticket, change));
                 }
-                _ => cx.answer(ticket, Ok(Answer::MemberList(self.members()))),
+                _ => cx.answer(ticket, Ok(MembershipReply::MemberList(self.members()))),
             }
         }
     }

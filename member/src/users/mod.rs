@@ -38,7 +38,7 @@ pub enum Query {
 
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum UserReply {
     /// Answers [`Query::Accounts`].
     Accounts(Arc<Accounts>),
     /// Answers everything else.
@@ -65,7 +65,7 @@ pub struct UserStore {
 impl Engine for UserStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = UserReply;
     type Input = Infallible;
     type Event = Event;
     type Settings = ();
@@ -98,7 +98,7 @@ impl Engine for UserStore {
         Ok(())
     }
 
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<Answer> {
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<UserReply> {
         if let Op::IssueToken(token) = op {
             cx.emit(Event::Token(token, origin.stamp_ms));
         } else {
@@ -109,19 +109,19 @@ impl Engine for UserStore {
             // A member that restarts without a quorum enforces the table on its disk.
             cx.request_flush(true);
         }
-        Ok(Step::Done(Answer::Done))
+        Ok(Step::Done(UserReply::Done))
     }
 
     fn check(&self, _: &Origin, _: &Op, _: bool) -> Result<(), Failure> {
         Err(Refusal::Invalid("a change of users or roles cannot be part of a transaction".into()).into())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<Answer> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: bool) -> Outcome<UserReply> {
         unreachable!("`check` accepts nothing")
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query::Accounts: Query) -> Deferrable<Answer> {
-        Ok(Some(Answer::Accounts(Arc::clone(&self.accounts))))
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query::Accounts: Query) -> Deferrable<UserReply> {
+        Ok(Some(UserReply::Accounts(Arc::clone(&self.accounts))))
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -150,7 +150,7 @@ impl LeaderState for UserStore {
     type Response = ();
 }
 
-impl From<()> for Answer {
+impl From<()> for UserReply {
     fn from((): ()) -> Self {
         Self::Done
     }

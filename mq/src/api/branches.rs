@@ -8,7 +8,7 @@ use super::transactions::transaction_answer;
 use super::{HOLD_MAX, KafkaApi};
 use crate::store as mq;
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
-use crate::transaction::{Answer, Op, Sender};
+use crate::transaction::{Op, Sender, TransactionReply};
 use crate::wire::ErrorCode;
 use crate::{Append, Appended};
 
@@ -45,14 +45,14 @@ impl KafkaApi {
         results
     }
 
-    pub(super) async fn write_transaction(&self, op: Op) -> Answer {
+    pub(super) async fn write_transaction(&self, op: Op) -> TransactionReply {
         let Some(mut join) = Join::of_op(self.shard(), &op) else { return self.log(op).await };
         match self.join(&mut join).await {
             JoinStep::Joined => match self.log(op).await {
-                Answer::Failed(NOT_JOINED) => Answer::Failed(self.explain(join).await),
+                TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain(join).await),
                 answer => answer,
             },
-            failure => Answer::Failed(code_of(failure)),
+            failure => TransactionReply::Failed(code_of(failure)),
         }
     }
 
@@ -70,7 +70,7 @@ impl KafkaApi {
         failure_of(self.call_in(group, call, HOLD_MAX).await)
     }
 
-    async fn log(&self, op: Op) -> Answer {
+    async fn log(&self, op: Op) -> TransactionReply {
         transaction_answer(self.write(mq::Op::Transaction(op.into())).await)
     }
 }
@@ -83,8 +83,8 @@ fn code_of(failure: JoinStep) -> ErrorCode {
     }
 }
 
-fn failure_of(result: Result<mq::Answer, Refusal>) -> ErrorCode {
-    if let Answer::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
+fn failure_of(result: Result<mq::QueueReply, Refusal>) -> ErrorCode {
+    if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }
 
 /// Producers do not expect a coordinator's errors in a Produce response.

@@ -102,7 +102,7 @@ impl KafkaApi {
             .await
             .map(Reply::answer)
         {
-            Ok(Some(system::Answer::Ordinals(ordinals))) => ordinals.into_iter().map(u32::cast_signed),
+            Ok(Some(system::MembershipReply::Ordinals(ordinals))) => ordinals.into_iter().map(u32::cast_signed),
             _ => return Vec::new(),
         };
         let mut removed = self.removed.lock();

@@ -11,7 +11,7 @@ use super::frames::Closed;
 use super::rights::Rights;
 use super::topics::describe;
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, MqStore, Query};
+use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
     ConfigResource, DescribeAclsResponse, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
     DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse,
@@ -216,7 +216,7 @@ impl KafkaApi {
                 .call_in(group, Call::read::<MqStore>(Query::Sizes(names.to_vec()), false), HOLD_MAX)
                 .await
                 .map_err(Closed::Refused)?;
-            let Answer::Sizes(topics) = answer else { unexpected(&answer) };
+            let QueueReply::Sizes(topics) = answer else { unexpected(&answer) };
             for (sums, sizes) in all.iter_mut().zip(topics) {
                 sums.resize(sums.len().max(sizes.len()), 0);
                 sums.iter_mut().zip(sizes).for_each(|(sum, size)| *sum += size);

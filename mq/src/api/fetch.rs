@@ -19,7 +19,7 @@ use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, me
 use super::rights::{Need, Rights};
 use super::routing::{Part, in_request_order};
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, MqStore, Query, limits};
+use crate::store::{MqStore, Query, QueueReply, limits};
 use crate::tasks::reads::{finish, finish_fetch};
 use crate::wire::{
     AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
@@ -139,7 +139,7 @@ impl KafkaApi {
         }
         let mut found = match self.call_in(group, Call::read::<MqStore>(Query::Offsets(queries), true), HOLD_MAX).await
         {
-            Ok(Answer::Offsets(plan)) => each(finish(plan).await),
+            Ok(QueueReply::Offsets(plan)) => each(finish(plan).await),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(count, &refusal, Kind::Read),
         };
@@ -189,7 +189,7 @@ impl KafkaApi {
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
         let mut answer = self.plan(group, fetch).await;
-        if let Ok(Answer::Fetch(plan)) = &answer
+        if let Ok(QueueReply::Fetch(plan)) = &answer
             && !self.reserve(plan.bytes_max(), room)
         {
             drop(answer);
@@ -217,7 +217,7 @@ impl KafkaApi {
             let rest =
                 |bytes_max: usize| Fetch { bytes_max: bytes_max.saturating_sub(used), wait: Nanos::ZERO, ..of(part) };
             let mut answer = self.plan(part.group, rest(bytes_max)).await;
-            if let Ok(Answer::Fetch(plan)) = &answer
+            if let Ok(QueueReply::Fetch(plan)) = &answer
                 && !self.reserve(used + plan.bytes_max(), room)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
@@ -239,7 +239,7 @@ impl KafkaApi {
         in_request_order(parts.into_iter().flat_map(|part| part.places).collect(), all)
     }
 
-    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<Answer, Refusal> {
+    pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {
         self.call_in(group, Call::read::<MqStore>(Query::Fetch(fetch), false), HOLD_MAX).await
     }
 
@@ -361,9 +361,9 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
     }
 }
 
-async fn finished(count: usize, answer: Result<Answer, Refusal>) -> Results<Fetched> {
+async fn finished(count: usize, answer: Result<QueueReply, Refusal>) -> Results<Fetched> {
     match answer {
-        Ok(Answer::Fetch(plan)) => each(finish_fetch(plan).await),
+        Ok(QueueReply::Fetch(plan)) => each(finish_fetch(plan).await),
         Ok(other) => unexpected(&other),
         Err(refusal) => all_refused(count, &refusal, Kind::Read),
     }

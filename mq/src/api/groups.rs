@@ -13,7 +13,7 @@ use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::group::{Answer, Heartbeat, Join, Op, Query};
+use crate::group::{GroupReply, Heartbeat, Join, Op, Query};
 use crate::store::{self as mq, MqStore};
 use crate::wire::{
     Added, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
@@ -45,14 +45,14 @@ impl KafkaApi {
             can_skip_assignment: Added(Some(header.version >= 9)),
         };
         match self.change_group(rights, Op::Join(join)).await {
-            Answer::Joined(response) => response,
+            GroupReply::Joined(response) => response,
             other => JoinGroupResponse { error_code: self.code(&other), member_id, ..Default::default() },
         }
     }
 
     pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
         match self.change_group(rights, Op::Sync(request)).await {
-            Answer::Synced(response) => response,
+            GroupReply::Synced(response) => response,
             other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
         }
     }
@@ -91,7 +91,7 @@ impl KafkaApi {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches: Added(Some(matches)) };
                 match self.change_group(rights, Op::Heartbeat(heartbeat)).await {
-                    Answer::Heartbeat(response) => return response,
+                    GroupReply::Heartbeat(response) => return response,
                     other => self.code(&other),
                 }
             }
@@ -117,7 +117,7 @@ impl KafkaApi {
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
             let error_code = match answer {
-                Answer::Consumers(mut group) => {
+                GroupReply::Consumers(mut group) => {
                     if request.include_authorized_operations {
                         group.authorized_operations = rights.group_operations(&group_id);
                     }
@@ -150,7 +150,7 @@ impl KafkaApi {
         let reason = request.members.first().and_then(|member| member.reason.as_deref());
         log_reason("a consumer asks to leave its group", &request.group_id, reason);
         match self.change_group(rights, Op::Leave(request)).await {
-            Answer::Left(members) => {
+            GroupReply::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
                 LeaveGroupResponse { throttle_time_ms: 0, error_code, members }
             }
@@ -166,7 +166,7 @@ impl KafkaApi {
         let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
         let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
-            Answer::Committed(topics) => topics,
+            GroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.code(&other)),
         };
         topics.extend(denied);
@@ -240,10 +240,10 @@ impl KafkaApi {
     async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let answer = match rights.group(Need::Describe, &request.group_id) {
             Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
-            Err(code) => Answer::Code(code),
+            Err(code) => GroupReply::Code(code),
         };
         let (mut topics, error_code) = match answer {
-            Answer::Offsets(topics) => (topics, ErrorCode::NONE),
+            GroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.code(&other)),
         };
         topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok());
@@ -273,9 +273,9 @@ impl KafkaApi {
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let answer = match rights.group(Need::Write, &request.group_id) {
             Ok(()) => group_answer(self.write(Op::DeleteOffsets(request).into()).await),
-            Err(code) => Answer::Code(code),
+            Err(code) => GroupReply::Code(code),
         };
-        let Answer::Committed(mut topics) = answer else {
+        let GroupReply::Committed(mut topics) = answer else {
             return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
         };
         topics.extend(TopicPartitions::results(&denied, |_, _| {
@@ -286,7 +286,7 @@ impl KafkaApi {
 
     pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
         let mut groups = match group_answer(self.read_all(|_| mq::Query::Group(Query::List.into())).await) {
-            Answer::Listed(groups) => groups,
+            GroupReply::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
         };
         match self.list_shares().await {
@@ -315,14 +315,14 @@ impl KafkaApi {
             Ok(Call::read::<MqStore>(mq::Query::Group(Query::Describe(id).into()), true))
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
-            Answer::Described(group) if version >= 6 && group.group_state == "Dead" => {
+            GroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
                 let error_message = Some(format!("Group {group_id} not found."));
                 DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
             }
-            Answer::Described(group) if request.include_authorized_operations => {
+            GroupReply::Described(group) if request.include_authorized_operations => {
                 DescribedGroup { authorized_operations: rights.group_operations(&group_id), ..group }
             }
-            Answer::Described(group) => group,
+            GroupReply::Described(group) => group,
             other => DescribedGroup { group_id, error_code: self.code(&other), ..Default::default() },
         });
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
@@ -338,13 +338,13 @@ impl KafkaApi {
     }
 
     /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
-    async fn change_group(&self, rights: &Rights, op: Op) -> Answer {
+    async fn change_group(&self, rights: &Rights, op: Op) -> GroupReply {
         if let Err(code) = rights.group(Need::Read, op.group_id()) {
-            return Answer::Code(code);
+            return GroupReply::Code(code);
         }
         let group = self.group_of_name(op.group_id());
         let wait = match group_answer(self.write(op.into()).await) {
-            Answer::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
+            GroupReply::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
             answer => return answer,
         };
         let mut outcome = std::pin::pin!(self.read_local(wait));
@@ -353,10 +353,10 @@ impl KafkaApi {
                 return group_answer(answer);
             }
         }
-        Answer::Code(UNAVAILABLE)
+        GroupReply::Code(UNAVAILABLE)
     }
 
-    async fn read_group(&self, query: Query) -> Answer {
+    async fn read_group(&self, query: Query) -> GroupReply {
         group_answer(self.read(mq::Query::Group(query.into())).await)
     }
 
@@ -365,14 +365,14 @@ impl KafkaApi {
         &self,
         ids: Vec<String>,
         call: impl Fn(String) -> Result<Call, ErrorCode>,
-    ) -> Vec<(String, Answer)> {
+    ) -> Vec<(String, GroupReply)> {
         let mut answers = Vec::new();
         for id in distinct(ids) {
             let answer = match answers.last() {
-                Some((_, Answer::Code(UNAVAILABLE))) => Answer::Code(UNAVAILABLE),
+                Some((_, GroupReply::Code(UNAVAILABLE))) => GroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
                     Ok(call) => group_answer(self.call(call, HOLD_MAX).await),
-                    Err(code) => Answer::Code(code),
+                    Err(code) => GroupReply::Code(code),
                 },
             };
             answers.push((id, answer));
@@ -380,9 +380,9 @@ impl KafkaApi {
         answers
     }
 
-    fn code(&self, answer: &Answer) -> ErrorCode {
+    fn code(&self, answer: &GroupReply) -> ErrorCode {
         match answer {
-            Answer::Code(code) => self.metrics.count(*code),
+            GroupReply::Code(code) => self.metrics.count(*code),
             other => unexpected(other),
         }
     }
@@ -395,11 +395,11 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn group_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+pub(super) fn group_answer(answer: Result<mq::QueueReply, Refusal>) -> GroupReply {
     match answer {
-        Ok(mq::Answer::Group(answer)) => *answer,
+        Ok(mq::QueueReply::Group(answer)) => *answer,
         Ok(other) => unexpected(&other),
-        Err(refusal) => Answer::Code(code_of(&refusal, Kind::Group)),
+        Err(refusal) => GroupReply::Code(code_of(&refusal, Kind::Group)),
     }
 }
 

@@ -64,7 +64,7 @@ use self::metrics::KafkaMetrics;
 use self::queue_metrics::QueueMetrics;
 use self::throttle::Throttle;
 use crate::config::Settings;
-use crate::store::{Answer, MqStore, Op, Query, limits};
+use crate::store::{MqStore, Op, Query, QueueReply, limits};
 use crate::{Shard, tasks};
 
 /// Adds the queue to `host`, and serves it on `addr`. Clients are sent to the same address.
@@ -224,22 +224,22 @@ impl KafkaApi {
         self.cut_off.load(Ordering::Relaxed)
     }
 
-    async fn write(&self, op: Op) -> Result<Answer, Refusal> {
+    async fn write(&self, op: Op) -> Result<QueueReply, Refusal> {
         self.call(Call::write(op), HOLD_MAX).await
     }
 
     /// Sees every write that was acknowledged before.
-    async fn read(&self, query: Query) -> Result<Answer, Refusal> {
+    async fn read(&self, query: Query) -> Result<QueueReply, Refusal> {
         self.call(Call::read::<MqStore>(query, true), HOLD_MAX).await
     }
 
     /// Needs no leader and may see old state. It waits as long as the query asks for.
-    async fn read_local(&self, query: Query) -> Result<Answer, Refusal> {
+    async fn read_local(&self, query: Query) -> Result<QueueReply, Refusal> {
         self.call(Call::read::<MqStore>(query, false), HOLD_MAX).await
     }
 
     /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
-    async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+    async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
         let deadline = Instant::now() + hold;
         let is_local = matches!(call, Call::Read { linearizable: false, .. });
         let call = fence::add(self, group, call);

@@ -6,7 +6,7 @@ use triune_member::api::Call;
 use super::errors::{Kind, Rejection};
 use super::rights::{Need, Rights};
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, MqStore, Query};
+use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::wire::{ErrorCode, FetchOrderPartition, FetchOrderRequest, FetchOrderResponse, FetchOrderRun};
 use crate::{OrderQuery, Run};
@@ -36,7 +36,7 @@ impl KafkaApi {
         // A replica that lags would take the consumer's offsets for out of range.
         let answer = self.call_in(part.group, Call::read::<MqStore>(Query::Order(part.items), true), HOLD_MAX).await;
         let plan = match answer.map_err(|refusal| Rejection::refused(&refusal, Kind::Read))? {
-            Answer::Order(plan) => plan?,
+            QueueReply::Order(plan) => plan?,
             other => unexpected(&other),
         };
         Ok(blocking(&READERS, || plan.finish()).await?)

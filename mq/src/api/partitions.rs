@@ -9,7 +9,7 @@ use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, me
 use super::rights::{Need, Rights};
 use super::topics::topics_of;
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, Op, Query};
+use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopicResult, DeleteRecordsPartitionResult,
     DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult, EpochEndOffset, ErrorCode,
@@ -126,7 +126,7 @@ impl KafkaApi {
     async fn log_deletions(&self, group: GroupId, deletions: Vec<DeleteRecords>) -> Results<i64> {
         let count = deletions.len();
         match self.call_in(group, Call::write(Op::DeleteRecords(deletions)), HOLD_MAX).await {
-            Ok(Answer::StartOffsets(offsets)) => each(offsets),
+            Ok(QueueReply::StartOffsets(offsets)) => each(offsets),
             Ok(other) => unexpected(&other),
             // Clients send this request to the partition's leader, and retry the same errors as for Produce.
             Err(refusal) => all_refused(count, &refusal, Kind::Produce),

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::KafkaApi;
 use super::groups::group_answer;
 use super::rights::{Need, Rights};
-use crate::group::{Answer, Matches, Query};
+use crate::group::{GroupReply, Matches, Query};
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 use crate::{Pattern, store as mq};
@@ -28,7 +28,7 @@ impl KafkaApi {
             return self.match_topics(rights, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
-        let Answer::Matches(known) = group_answer(self.read_local(mq::Query::Group(query.into())).await) else {
+        let GroupReply::Matches(known) = group_answer(self.read_local(mq::Query::Group(query.into())).await) else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };
         Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)

@@ -13,7 +13,7 @@ use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topic_ids::unnamed;
 use super::{HOLD_MAX, KafkaApi, unexpected};
-use crate::store::{Answer, Op};
+use crate::store::{Op, QueueReply};
 use crate::tasks::reads::blocking;
 use crate::transaction::Sender;
 use crate::wire::{
@@ -79,7 +79,7 @@ impl KafkaApi {
             code
         } else {
             match self.write(Op::InitProducer).await {
-                Ok(Answer::Producer(producer_id)) => {
+                Ok(QueueReply::Producer(producer_id)) => {
                     return InitProducerIdResponse { producer_id, ..Default::default() };
                 }
                 Ok(other) => unexpected(&other),
@@ -152,7 +152,7 @@ impl KafkaApi {
                 None => Op::Produce(entry),
             };
             match self.call_in(group, Call::write(op), HOLD_MAX).await {
-                Ok(Answer::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
+                Ok(QueueReply::Produce(appended)) => results.extend(appended.into_iter().map(|result| Ok(result?))),
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {
                     results.extend(all_refused(count, &refusal, Kind::Produce));

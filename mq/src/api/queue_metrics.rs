@@ -13,7 +13,7 @@ use triune_member::api::{Call, Header, Role, Status};
 use triune_transport::GroupId;
 
 use crate::group::{LagReport, PartitionLag};
-use crate::store::{Answer, MqStore, Query};
+use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::Repair;
 use crate::{QueueStats, RepairStats};
 
@@ -60,16 +60,16 @@ fn export_repair(page: &mut Page, stats: RepairStats) {
 }
 
 async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
-    let Answer::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
+    let QueueReply::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
     let mut reports = Vec::new();
     for group in 0..shard?.count {
-        let Answer::Lag(report) = ask(bridge, group, Query::Lag).await? else { return None };
+        let QueueReply::Lag(report) = ask(bridge, group, Query::Lag).await? else { return None };
         reports.push(*report);
     }
     Some(reports)
 }
 
-async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<Answer> {
+async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
     let call =
         bridge.call(Call::read::<MqStore>(query, false).in_group(GroupId(group)), Some(READ_TIMEOUT.into()), false);
     tokio::time::timeout(READ_TIMEOUT, call).await.ok()?.ok()?.1.answer()

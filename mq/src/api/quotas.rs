@@ -6,7 +6,7 @@ use super::errors::{Rejection, Results};
 use super::rights::Rights;
 use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
 use super::{KafkaApi, unexpected};
-use crate::store::{Answer, Op, Query};
+use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, DescribeClientQuotasRequest,
     DescribeClientQuotasResponse, ErrorCode, QuotaAlteration, QuotaEntity, QuotaEntry, QuotaFilter, QuotaOp,
@@ -26,7 +26,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn refresh_quotas(&self) {
-        if let Ok(Answer::Quotas(Some(quotas))) = self.read_local(Query::Quotas).await {
+        if let Ok(QueueReply::Quotas(Some(quotas))) = self.read_local(Query::Quotas).await {
             self.throttle.set_quotas(quotas);
         }
     }
@@ -99,9 +99,9 @@ impl KafkaApi {
     }
 }
 
-fn quotas_of(answer: Answer) -> Result<Quotas, Rejection> {
+fn quotas_of(answer: QueueReply) -> Result<Quotas, Rejection> {
     match answer {
-        Answer::Quotas(quotas) => quotas.ok_or_else(too_many),
+        QueueReply::Quotas(quotas) => quotas.ok_or_else(too_many),
         other => unexpected(&other),
     }
 }

@@ -18,7 +18,7 @@ use triune_transport::GroupId;
 use super::errors::Results;
 use super::{BUSY_PAUSE, HOLD_MAX, KafkaApi, unexpected};
 use crate::store::routing::group_of;
-use crate::store::{Answer, MqStore, Query};
+use crate::store::{MqStore, Query, QueueReply};
 use crate::{Shard, group, transaction};
 
 /// The items of a request that belong to one group.
@@ -37,7 +37,7 @@ impl KafkaApi {
     pub(super) async fn learn_shards(&self) {
         while self.shard.get().is_none() {
             match self.call_in(FIRST_GROUP, Call::read::<MqStore>(Query::Shard, false), HOLD_MAX).await {
-                Ok(Answer::Shard(Some(shard))) => _ = self.shard.set(shard),
+                Ok(QueueReply::Shard(Some(shard))) => _ = self.shard.set(shard),
                 _ => sleep(BUSY_PAUSE).await,
             }
         }
@@ -57,12 +57,12 @@ impl KafkaApi {
     }
 
     /// Like `call_in`, for any call that is not about partitions.
-    pub(super) async fn call(&self, call: Call, hold: Duration) -> Result<Answer, Refusal> {
+    pub(super) async fn call(&self, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
         self.call_in(group_of(self.shard(), &call), call, hold).await
     }
 
     /// Makes one linearizable read in each group, and combines the lists that they return.
-    pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<Answer, Refusal> {
+    pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<QueueReply, Refusal> {
         let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), HOLD_MAX);
         let mut answers = join_all(self.groups().map(read)).await.into_iter();
         let first = answers.next().expect("group 0 exists")?;
@@ -91,7 +91,7 @@ impl KafkaApi {
         names.dedup();
         let query = Query::Topics(Some(names.into_iter().map(str::to_owned).collect()));
         let placements: BTreeMap<_, _> = match self.read_local(query).await {
-            Ok(Answer::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
+            Ok(QueueReply::Topics(topics)) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
             _ => BTreeMap::new(),
         };
         let mut parts = Vec::<Part<T>>::new();
@@ -123,13 +123,13 @@ pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> V
     slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
 }
 
-fn combine(mut all: Answer, next: Answer) -> Answer {
-    use transaction::Answer::{Described, Listed};
+fn combine(mut all: QueueReply, next: QueueReply) -> QueueReply {
+    use transaction::TransactionReply::{Described, Listed};
     match (&mut all, next) {
-        (Answer::Transaction(Listed(all)), Answer::Transaction(Listed(next))) => all.extend(next),
-        (Answer::Transaction(Described(all)), Answer::Transaction(Described(next))) => all.extend(next),
-        (Answer::Group(all), Answer::Group(next)) => match (&mut **all, *next) {
-            (group::Answer::Listed(all), group::Answer::Listed(next)) => all.extend(next),
+        (QueueReply::Transaction(Listed(all)), QueueReply::Transaction(Listed(next))) => all.extend(next),
+        (QueueReply::Transaction(Described(all)), QueueReply::Transaction(Described(next))) => all.extend(next),
+        (QueueReply::Group(all), QueueReply::Group(next)) => match (&mut **all, *next) {
+            (group::GroupReply::Listed(all), group::GroupReply::Listed(next)) => all.extend(next),
             other => unexpected(&other),
         },
         other => unexpected(&other),

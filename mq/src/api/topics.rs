@@ -10,7 +10,7 @@ use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, me
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::{KafkaApi, configs, unexpected};
-use crate::store::{Answer, Op, Query};
+use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
     MetadataRequest, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
@@ -180,7 +180,7 @@ impl KafkaApi {
     /// The response has no place for an error here, and an empty list would tell clients that their topics are gone.
     pub(super) async fn all_topics(&self, rights: &Rights) -> Result<Vec<TopicDescription>, Closed> {
         match self.read_local(Query::Topics(None)).await.map_err(Closed::Refused)? {
-            Answer::Topics(topics) => Ok(topics
+            QueueReply::Topics(topics) => Ok(topics
                 .into_iter()
                 .flatten()
                 .filter(|topic| rights.topic(Need::Describe, &topic.name).is_ok())
@@ -196,9 +196,9 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
 }
 
-pub(super) fn topics_of(answer: Result<Answer, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
     match answer {
-        Ok(Answer::Topics(topics)) => each(topics),
+        Ok(QueueReply::Topics(topics)) => each(topics),
         Ok(other) => unexpected(&other),
         Err(refusal) => all_refused(count, &refusal, kind),
     }

@@ -14,7 +14,7 @@ use super::{HOLD_MAX, KafkaApi, unexpected};
 use crate::check_topic_name;
 use crate::store::routing::by_topic;
 use crate::store::{self as mq, MqStore};
-use crate::transaction::{Action, Answer, Op, Producer, Query};
+use crate::transaction::{Action, Op, Producer, Query, TransactionReply};
 use crate::wire::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnRequest, DescribeProducersRequest,
     DescribeProducersResponse, DescribeTransactionsRequest, DescribeTransactionsResponse, DescribedTransaction,
@@ -51,7 +51,7 @@ impl KafkaApi {
             ErrorCode::OPERATION_NOT_ATTEMPTED
         } else {
             match self.change_transaction(rights, op).await {
-                Answer::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
+                TransactionReply::Partitions(topics) => return TxnPartitionsResponse { throttle_time_ms: 0, topics },
                 other => self.code_and_producer(&other, version >= 2).0,
             }
         };
@@ -89,12 +89,12 @@ impl KafkaApi {
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let answer = if redirects {
-            Answer::Failed(ErrorCode::NOT_COORDINATOR)
+            TransactionReply::Failed(ErrorCode::NOT_COORDINATOR)
         } else {
             self.change_transaction(rights, Op { v2: version >= 5, ..op }).await
         };
         let mut topics = match answer {
-            Answer::Partitions(topics) => topics,
+            TransactionReply::Partitions(topics) => topics,
             other => commit.results(|_, _| self.code_and_producer(&other, false).0),
         };
         // Version 6 added this error (KIP-1319).
@@ -140,7 +140,7 @@ impl KafkaApi {
         let ids = distinct(request.transactional_ids);
         let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
         let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
-            Answer::Described(states) => states,
+            TransactionReply::Described(states) => states,
             other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
         };
         let day_offset_ms = self.bridge.clock.now().day_offset_ms;
@@ -164,8 +164,8 @@ impl KafkaApi {
         let now_ms = self.bridge.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
-            Answer::Listed(states) if self.answers_lists().await => states,
-            Answer::Listed(_) => Vec::new(),
+            TransactionReply::Listed(states) if self.answers_lists().await => states,
+            TransactionReply::Listed(_) => Vec::new(),
             other => {
                 return ListTransactionsResponse {
                     error_code: self.code_and_producer(&other, true).0,
@@ -225,13 +225,13 @@ impl KafkaApi {
     async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
         match self.call_in(group, Call::read::<MqStore>(query, true), HOLD_MAX).await {
-            Ok(mq::Answer::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
+            Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
         }
     }
 
-    async fn change_transaction(&self, rights: &Rights, op: Op) -> Answer {
+    async fn change_transaction(&self, rights: &Rights, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
                 rights.group(Need::Read, group_id)
@@ -240,20 +240,20 @@ impl KafkaApi {
         };
         match rights.transactional_id(Need::Write, &op.transactional_id).and(group) {
             Ok(()) => self.write_transaction(op).await,
-            Err(code) => Answer::Failed(code),
+            Err(code) => TransactionReply::Failed(code),
         }
     }
 
-    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> Answer {
+    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
         transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
     }
 
     /// Versions from before KIP-588 do not know PRODUCER_FENCED.
-    fn code_and_producer(&self, answer: &Answer, knows_fenced: bool) -> (ErrorCode, Producer) {
+    fn code_and_producer(&self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
         let code = match answer {
-            Answer::Producer(producer) => return (ErrorCode::NONE, *producer),
-            Answer::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
-            Answer::Failed(code) => *code,
+            TransactionReply::Producer(producer) => return (ErrorCode::NONE, *producer),
+            TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
+            TransactionReply::Failed(code) => *code,
             other => unexpected(other),
         };
         (self.metrics.count(code), Producer::default())
@@ -279,13 +279,13 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-pub(super) fn transaction_answer(answer: Result<mq::Answer, Refusal>) -> Answer {
+pub(super) fn transaction_answer(answer: Result<mq::QueueReply, Refusal>) -> TransactionReply {
     match answer {
-        Ok(mq::Answer::Transaction(answer)) => answer,
+        Ok(mq::QueueReply::Transaction(answer)) => answer,
         Ok(other) => unexpected(&other),
         // Only adding partitions needs space. With a coordinator's error, the producer would retry without a hint.
-        Err(Refusal::NoSpace) => Answer::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
-        Err(refusal) => Answer::Failed(code_of(&refusal, Kind::Group)),
+        Err(Refusal::NoSpace) => TransactionReply::Failed(ErrorCode::KAFKA_STORAGE_ERROR),
+        Err(refusal) => TransactionReply::Failed(code_of(&refusal, Kind::Group)),
     }
 }
 

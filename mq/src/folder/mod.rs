@@ -21,7 +21,7 @@ use triune_storage::{
     Disk, DiskError, FileDisk, LockError, OrderedStore, RedbConfig, RedbStore, StoreBatch, StoreError,
 };
 
-use crate::group::{self, Answer, Coordinator, Entry, Op, Query};
+use crate::group::{self, Coordinator, Entry, GroupReply, Op, Query};
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestTopic,
@@ -201,8 +201,8 @@ impl Folder {
             };
             // The coordinator's time stands still, so that offsets do not expire.
             let code = match groups.apply(Entry { stamp_ms: 0, unique: 0, topic }, &op) {
-                Answer::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
-                Answer::Code(code) => code,
+                GroupReply::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
+                GroupReply::Code(code) => code,
                 other => unreachable!("a commit is not answered with {other:?}"),
             };
             code.into_result().map_err(FolderError::Offset)
@@ -217,7 +217,9 @@ impl Folder {
             ..Default::default()
         }];
         let request = OffsetFetchRequest { group_id: group.into(), topics: Some(topics), ..Default::default() };
-        let Answer::Offsets(topics) = self.state.as_ref()?.groups.read(Query::Offsets(request)) else { return None };
+        let GroupReply::Offsets(topics) = self.state.as_ref()?.groups.read(Query::Offsets(request)) else {
+            return None;
+        };
         Some(topics.first()?.partitions.first()?.committed_offset).filter(|offset| *offset >= 0)
     }
 

@@ -17,7 +17,7 @@ use super::assignor::Topic;
 use super::consumer::Consumer;
 use super::coordinator::Entry;
 use super::offsets::Offsets;
-use super::op::{Answer, Expire, Join, Phase, Wait};
+use super::op::{Expire, GroupReply, Join, Phase, Wait};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol,
@@ -101,7 +101,7 @@ impl Group {
         }
     }
 
-    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, entry: Entry<'_>) -> Result<Answer, ErrorCode> {
+    pub(super) fn join(&mut self, rows: &mut Rows, join: &Join, entry: Entry<'_>) -> Result<GroupReply, ErrorCode> {
         let request = &join.request;
         if !SESSION_TIMEOUT_MS.contains(&request.session_timeout_ms) {
             return Err(ErrorCode::INVALID_SESSION_TIMEOUT);
@@ -119,7 +119,7 @@ impl Group {
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             self.insert(rows, &id, member);
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
-            return Ok(Answer::Joined(JoinGroupResponse { error_code, member_id: id, ..Default::default() }));
+            return Ok(GroupReply::Joined(JoinGroupResponse { error_code, member_id: id, ..Default::default() }));
         }
 
         let leads = previous_id.as_ref() == Some(&self.header.leader);
@@ -152,27 +152,27 @@ impl Group {
             if leads {
                 self.header.leader = id;
             }
-            return Ok(Answer::Joined(response));
+            return Ok(GroupReply::Joined(response));
         }
         Ok(self.await_generation(&id, request))
     }
 
     /// Answers a member that has asked to join the next generation.
-    pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> Answer {
+    pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> GroupReply {
         self.header.protocol_type.clone_from(&request.protocol_type);
         let wait = self.wait(id, request.group_instance_id.clone(), Phase::PreparingRebalance);
         self.rebalance();
-        self.outcome(&wait).unwrap_or(Answer::Wait(wait))
+        self.outcome(&wait).unwrap_or(GroupReply::Wait(wait))
     }
 
-    pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<Answer, ErrorCode> {
+    pub(super) fn sync(&mut self, rows: &mut Rows, request: &SyncGroupRequest) -> Result<GroupReply, ErrorCode> {
         if !self.consumers.is_empty() {
             return self.sync_with_consumers(request);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
         if self.header.phase == Phase::PreparingRebalance {
             // After a downgrade the group has no protocol yet, and clients do not retry the error below.
-            return Ok(Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS));
+            return Ok(GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS));
         } else if request.protocol_type.as_ref().is_some_and(|kind| *kind != self.header.protocol_type)
             || request.protocol_name.as_ref().is_some_and(|name| *name != self.header.protocol)
         {
@@ -187,10 +187,10 @@ impl Group {
             }
         }
         let wait = self.wait(&request.member_id, request.group_instance_id.clone(), Phase::CompletingRebalance);
-        Ok(self.outcome(&wait).unwrap_or(Answer::Wait(wait)))
+        Ok(self.outcome(&wait).unwrap_or(GroupReply::Wait(wait)))
     }
 
-    pub(super) fn leave(&mut self, rows: &mut Rows, leaving: &[MemberIdentity]) -> Result<Answer, ErrorCode> {
+    pub(super) fn leave(&mut self, rows: &mut Rows, leaving: &[MemberIdentity]) -> Result<GroupReply, ErrorCode> {
         if leaving.len() > MEMBERS_MAX {
             return Err(ErrorCode::INVALID_REQUEST);
         }
@@ -208,7 +208,7 @@ impl Group {
             results.push(MemberResponse { member_id, group_instance_id, error_code });
         }
         self.evict(rows, &ids);
-        Ok(Answer::Left(results))
+        Ok(GroupReply::Left(results))
     }
 
     pub(super) fn expire(&mut self, rows: &mut Rows, expire: &Expire) {
@@ -233,21 +233,23 @@ impl Group {
     }
 
     /// Returns the response to a join or sync, unless it must wait longer.
-    pub(super) fn outcome(&self, wait: &Wait) -> Option<Answer> {
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<GroupReply> {
         let member = match self.member(&wait.member_id, wait.instance_id.as_deref()) {
             Ok(member) => member,
-            Err(code) => return Some(Answer::Code(code)),
+            Err(code) => return Some(GroupReply::Code(code)),
         };
         match wait.stage {
             stage if stage == self.stage() => None,
-            (_, Phase::PreparingRebalance) => Some(Answer::Joined(self.joined(&wait.member_id))),
-            (generation, _) if self.stage() == (generation, Phase::Stable) => Some(Answer::Synced(SyncGroupResponse {
-                protocol_type: Some(self.header.protocol_type.clone()),
-                protocol_name: Some(self.header.protocol.clone()),
-                assignment: member.assignment.clone(),
-                ..Default::default()
-            })),
-            _ => Some(Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
+            (_, Phase::PreparingRebalance) => Some(GroupReply::Joined(self.joined(&wait.member_id))),
+            (generation, _) if self.stage() == (generation, Phase::Stable) => {
+                Some(GroupReply::Synced(SyncGroupResponse {
+                    protocol_type: Some(self.header.protocol_type.clone()),
+                    protocol_name: Some(self.header.protocol.clone()),
+                    assignment: member.assignment.clone(),
+                    ..Default::default()
+                }))
+            }
+            _ => Some(GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS)),
         }
     }
 

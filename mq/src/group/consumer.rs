@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
 use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id, shortened};
 use super::coordinator::Entry;
-use super::op::{Answer, Heartbeat, Matches, Phase};
+use super::op::{GroupReply, Heartbeat, Matches, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request,
@@ -61,14 +61,14 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<GroupReply, ErrorCode> {
         validate(heartbeat)?;
         if self.members.is_empty() {
             return self.serve_consumer(rows, entry, heartbeat);
         }
         self.upgrade(rows, entry, heartbeat)?;
         // The group has changed, so the caller must store its header even if the consumer is refused.
-        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(Answer::Code);
+        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(GroupReply::Code);
         self.downgrade(rows);
         Ok(answer)
     }
@@ -78,7 +78,7 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         heartbeat: &Heartbeat,
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<GroupReply, ErrorCode> {
         let request = &heartbeat.request;
         let known_id = self.identify(request)?;
         let id =
@@ -99,7 +99,7 @@ impl Group {
         };
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
         let heartbeat_interval_ms = if is_settled { INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
-        Ok(Answer::Heartbeat(Response {
+        Ok(GroupReply::Heartbeat(Response {
             member_id: Some(id),
             member_epoch,
             heartbeat_interval_ms,

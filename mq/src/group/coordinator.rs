@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::assignor::Topic;
 use super::classic::Group;
-use super::op::{Answer, Op, Query, Wait};
+use super::op::{GroupReply, Op, Query, Wait};
 use super::rows::{Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -36,7 +36,7 @@ pub struct Entry<'a> {
 impl Coordinator {
     /// Applies a logged operation. Then call [`Waiters::wake`](super::Waiters::wake) and, at the leader,
     /// [`Timers::applied`](super::Timers::applied).
-    pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> Answer {
+    pub fn apply(&mut self, entry: Entry<'_>, op: &Op) -> GroupReply {
         let (id, stamp_ms) = (op.group_id(), entry.stamp_ms);
         let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.standing(id));
         let answer = match op {
@@ -51,7 +51,7 @@ impl Coordinator {
                 group.header.retention_ms.0 = group.header.retention_ms.0.max(asked_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
-                Ok(Answer::Committed(group.offsets.commit(rows, request, None, &exists)))
+                Ok(GroupReply::Committed(group.offsets.commit(rows, request, None, &exists)))
             }),
             Op::DeleteOffsets(_) if !self.groups.contains_key(id) => Err(ErrorCode::GROUP_ID_NOT_FOUND),
             Op::DeleteOffsets(request) => {
@@ -69,7 +69,7 @@ impl Coordinator {
             tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
         }
         self.remove_one_unused(stamp_ms);
-        answer.unwrap_or_else(Answer::Code)
+        answer.unwrap_or_else(GroupReply::Code)
     }
 
     /// The state, the generation and the number of members. Each step of a rebalance changes one of them.
@@ -85,8 +85,8 @@ impl Coordinator {
         }
     }
 
-    /// Answers a query. If the answer is [`Answer::Wait`], pass it to [`Waiters::hold`](super::Waiters::hold).
-    pub fn read(&self, query: Query) -> Answer {
+    /// Answers a query. If the answer is [`GroupReply::Wait`], pass it to [`Waiters::hold`](super::Waiters::hold).
+    pub fn read(&self, query: Query) -> GroupReply {
         match query {
             Query::Offsets(request) => {
                 let unknown = Group::default();
@@ -96,9 +96,9 @@ impl Coordinator {
                     && let Some(id) = &asker.member_id
                     && let Err(code) = group.check_consumer_epoch(id, asker.member_epoch)
                 {
-                    return Answer::Code(code);
+                    return GroupReply::Code(code);
                 }
-                Answer::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
+                GroupReply::Offsets(group.offsets.fetch(request.topics.as_deref(), request.require_stable))
             }
             Query::List => {
                 let listed = self.groups.values().map(|group| ListedGroup {
@@ -107,21 +107,21 @@ impl Coordinator {
                     group_state: group.state(),
                     group_type: if group.topics.is_some() { "consumer" } else { "classic" }.into(),
                 });
-                Answer::Listed(listed.collect())
+                GroupReply::Listed(listed.collect())
             }
-            Query::Describe(group_id) => Answer::Described(match self.groups.get(&group_id) {
+            Query::Describe(group_id) => GroupReply::Described(match self.groups.get(&group_id) {
                 Some(group) => group.describe(),
                 None => DescribedGroup { group_id, group_state: "Dead".into(), ..Default::default() },
             }),
             Query::DescribeConsumers(id) => {
                 let described = self.groups.get(&id).and_then(Group::describe_consumers);
-                described.map_or(Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND), Answer::Consumers)
+                described.map_or(GroupReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), GroupReply::Consumers)
             }
             Query::Matches(group_id, id) => {
                 let consumer = self.groups.get(&group_id).and_then(|group| group.consumers.get(&id));
-                Answer::Matches(consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default())
+                GroupReply::Matches(consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default())
             }
-            Query::Wait(wait) => self.outcome(&wait).unwrap_or(Answer::Wait(wait)),
+            Query::Wait(wait) => self.outcome(&wait).unwrap_or(GroupReply::Wait(wait)),
         }
     }
 
@@ -190,8 +190,8 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn outcome(&self, wait: &Wait) -> Option<Answer> {
-        let gone = Some(Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+    pub(super) fn outcome(&self, wait: &Wait) -> Option<GroupReply> {
+        let gone = Some(GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
         self.groups.get(&wait.group_id).map_or(gone, |group| group.outcome(wait))
     }
 
@@ -254,7 +254,7 @@ pub(crate) fn check_id(id: &str) -> Result<(), ErrorCode> {
     if (1..=GROUP_ID_BYTES_MAX).contains(&id.len()) { Ok(()) } else { Err(ErrorCode::INVALID_GROUP_ID) }
 }
 
-const DONE: Answer = Answer::Code(ErrorCode::NONE);
+const DONE: GroupReply = GroupReply::Code(ErrorCode::NONE);
 /// The id is part of the key of each of the group's rows.
 const GROUP_ID_BYTES_MAX: usize = 1024;
 /// Kafka's default for `offsets.retention.minutes`.

@@ -35,6 +35,6 @@ pub use assignor::Topic;
 pub(crate) use coordinator::check_id;
 pub use coordinator::{Coordinator, Entry};
 pub use lag::{GroupLag, LagReport, PartitionLag};
-pub use op::{Answer, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
+pub use op::{Expire, GroupReply, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
 pub use timers::Timers;
 pub use waiters::Waiters;

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use super::classic::Group;
 use super::coordinator::Entry;
-use super::op::Answer;
+use super::op::GroupReply;
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
@@ -61,7 +61,7 @@ impl Group {
         rows: &mut Rows,
         entry: Entry<'_>,
         topics: &[TopicPartitions],
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<GroupReply, ErrorCode> {
         let subscribed = self.subscribed_topics().ok_or(ErrorCode::NON_EMPTY_GROUP)?;
         let results = TopicPartitions::results(topics, |name, index| match (entry.topic)(name) {
             Some(_) if subscribed.contains(name) => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
@@ -73,7 +73,7 @@ impl Group {
                 self.offsets.remove(rows, &self.id, &topic.name, result.partition_index);
             }
         }
-        Ok(Answer::Committed(results))
+        Ok(GroupReply::Committed(results))
     }
 }
 

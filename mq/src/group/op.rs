@@ -12,9 +12,9 @@ use crate::wire::{
 /// A change of one group. It goes through the log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Answered with [`Answer::Joined`] or [`Answer::Wait`].
+    /// Answered with [`GroupReply::Joined`] or [`GroupReply::Wait`].
     Join(Join),
-    /// Answered with [`Answer::Synced`] or [`Answer::Wait`].
+    /// Answered with [`GroupReply::Synced`] or [`GroupReply::Wait`].
     Sync(SyncGroupRequest),
     /// Removes the request's `members`. Its `member_id`, which old versions use instead, is not logged.
     Leave(LeaveGroupRequest),
@@ -26,7 +26,7 @@ pub enum Op {
     Expire(Expire),
     /// Joins, leaves or continues under the protocol of KIP-848.
     Heartbeat(Heartbeat),
-    /// Removes offsets of topics that no member subscribes to. Answered with [`Answer::Committed`].
+    /// Removes offsets of topics that no member subscribes to. Answered with [`GroupReply::Committed`].
     DeleteOffsets(OffsetDeleteRequest),
 }
 
@@ -102,7 +102,7 @@ pub struct Wait {
 
 /// The result of an [`Op`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum GroupReply {
     /// The whole request failed, or it has no result but this code.
     Code(ErrorCode),
     /// Continue with [`Query::Wait`].

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use super::op::{Answer, Heartbeat};
+use super::op::{Heartbeat, ShareReply};
 use super::settings::GroupSetting;
 use super::state::{Group, Shares};
 use crate::group::check_id;
@@ -35,12 +35,12 @@ pub fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
 }
 
 impl Queue {
-    pub(super) fn share_heartbeat(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Result<Answer, ErrorCode> {
+    pub(super) fn share_heartbeat(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Result<ShareReply, ErrorCode> {
         let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, .. } = &heartbeat.request;
         let mut response = ConsumerGroupHeartbeatResponse { member_id: Some(member_id.clone()), ..Default::default() };
         if *member_epoch == LEAVE {
             self.shares.remove_member(group_id, member_id);
-            return Ok(Answer::Heartbeat(ConsumerGroupHeartbeatResponse { member_epoch: LEAVE, ..response }));
+            return Ok(ShareReply::Heartbeat(ConsumerGroupHeartbeatResponse { member_epoch: LEAVE, ..response }));
         }
         let mut member = self.shares.admit(heartbeat)?;
         let topics = member.topics.iter().filter_map(|name| self.topic(name));
@@ -65,7 +65,7 @@ impl Queue {
         response.heartbeat_interval_ms = settings.number(GroupSetting::HeartbeatMs);
         response.member_epoch = member.epoch;
         self.shares.put_member(group_id, member_id, member);
-        Ok(Answer::Heartbeat(response))
+        Ok(ShareReply::Heartbeat(response))
     }
 
     pub(super) fn describe_share(&self, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {

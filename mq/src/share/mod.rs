@@ -34,8 +34,8 @@ mod window;
 pub use members::are_valid_ids;
 pub use offer::{Copies, CopyPlan, Offer, OfferPlan, Outlook, Poll};
 pub use op::{
-    Ack, Acquire, Answer, Claim, Configure, Heartbeat, Holder, Op, Partition, Piece, Query, Reset, Rest, Settle,
-    Settlement, Start, Verdict,
+    Ack, Acquire, Claim, Configure, Heartbeat, Holder, Op, Partition, Piece, Query, Reset, Rest, Settle, Settlement,
+    ShareReply, Start, Verdict,
 };
 pub use settings::{GroupSetting, GroupSettings, Rules};
 pub(crate) use state::Shares;

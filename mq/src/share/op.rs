@@ -153,7 +153,7 @@ pub enum Query {
 
 /// The result of an [`Op`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum ShareReply {
     /// The whole request failed, or it has no result but this code.
     Code(ErrorCode),
     /// The member's epoch and assignment. The message has the same form as for a consumer group.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
 use super::members::Member;
-use super::op::{Answer, Configure, Op, Partition, Query, Reset, Start};
+use super::op::{Configure, Op, Partition, Query, Reset, ShareReply, Start};
 use super::settings::{GroupSetting, GroupSettings};
 use super::window::Window;
 use crate::group::check_id;
@@ -45,32 +45,32 @@ pub(super) struct Place {
 
 impl Queue {
     /// Applies a logged operation. `now_ms` is the log time, which never decreases.
-    pub fn apply_share(&mut self, op: &Op, now_ms: u64) -> Answer {
+    pub fn apply_share(&mut self, op: &Op, now_ms: u64) -> ShareReply {
         if let Err(code) = check_id(op.group_id()) {
-            return Answer::Code(code);
+            return ShareReply::Code(code);
         }
         self.shares.expire_members(now_ms);
         match op {
-            Op::Heartbeat(heartbeat) => self.share_heartbeat(heartbeat, now_ms).unwrap_or_else(Answer::Code),
-            Op::Configure(configure) => Answer::Code(self.shares.configure(configure).into()),
-            Op::Reset(reset) => Answer::Code(self.reset_share(reset).into()),
-            Op::Delete(id) => Answer::Code(self.delete_share(id).into()),
-            Op::Start(start) => Answer::Code(self.start_share(start).into()),
-            Op::Acquire(acquire) => Answer::Acquired(self.acquire(acquire, now_ms)),
-            Op::Settle(settle) => Answer::Settled(self.settle(settle, now_ms)),
+            Op::Heartbeat(heartbeat) => self.share_heartbeat(heartbeat, now_ms).unwrap_or_else(ShareReply::Code),
+            Op::Configure(configure) => ShareReply::Code(self.shares.configure(configure).into()),
+            Op::Reset(reset) => ShareReply::Code(self.reset_share(reset).into()),
+            Op::Delete(id) => ShareReply::Code(self.delete_share(id).into()),
+            Op::Start(start) => ShareReply::Code(self.start_share(start).into()),
+            Op::Acquire(acquire) => ShareReply::Acquired(self.acquire(acquire, now_ms)),
+            Op::Settle(settle) => ShareReply::Settled(self.settle(settle, now_ms)),
         }
     }
 
     /// Answers a query about share groups.
-    pub fn read_share(&self, query: &Query) -> Answer {
+    pub fn read_share(&self, query: &Query) -> ShareReply {
         let Shares { groups, settings, .. } = &self.shares;
         match query {
             Query::Settings(id) => {
-                Answer::Settings(settings.get(id).cloned().unwrap_or_default(), groups.contains_key(id))
+                ShareReply::Settings(settings.get(id).cloned().unwrap_or_default(), groups.contains_key(id))
             }
-            Query::Describe(id, now_ms) => {
-                self.describe_share(id, *now_ms).map_or(Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND), Answer::Described)
-            }
+            Query::Describe(id, now_ms) => self
+                .describe_share(id, *now_ms)
+                .map_or(ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ShareReply::Described),
             Query::List(now_ms) => {
                 let listed = groups.iter().map(|(id, group)| ListedGroup {
                     group_id: id.clone(),
@@ -78,13 +78,13 @@ impl Queue {
                     group_state: group.state(*now_ms).into(),
                     group_type: "share".into(),
                 });
-                Answer::Listed(listed.collect())
+                ShareReply::Listed(listed.collect())
             }
             Query::Names => {
                 let names: BTreeSet<_> = groups.keys().chain(settings.keys()).cloned().collect();
-                Answer::Names(names.into_iter().collect())
+                ShareReply::Names(names.into_iter().collect())
             }
-            Query::Offsets(id) => Answer::Offsets(self.share_offsets(id)),
+            Query::Offsets(id) => ShareReply::Offsets(self.share_offsets(id)),
         }
     }
 

@@ -7,7 +7,7 @@ use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
 use triune_storage::{Epoch, StoreBatch};
 use triune_transport::Nanos;
 
-use super::{Answer, MqStore, Op};
+use super::{MqStore, Op, QueueReply};
 use crate::group::{self, Coordinator, Entry, Timers, Waiters};
 pub(super) use crate::tables::load;
 use crate::wire::{ErrorCode, HeartbeatRequest};
@@ -60,7 +60,7 @@ impl ConsumerGroups {
         origin: &Origin,
         op: &group::Op,
         queue: &Queue,
-    ) -> Answer {
+    ) -> QueueReply {
         let entry = Entry {
             stamp_ms: origin.stamp_ms,
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
@@ -76,9 +76,9 @@ impl ConsumerGroups {
         answer.into()
     }
 
-    pub(super) fn read(&mut self, ticket: Ticket, query: group::Query) -> Option<Answer> {
+    pub(super) fn read(&mut self, ticket: Ticket, query: group::Query) -> Option<QueueReply> {
         match self.coordinator.read(query) {
-            group::Answer::Wait(wait) => {
+            group::GroupReply::Wait(wait) => {
                 self.waiters.hold(ticket, wait);
                 None
             }
@@ -144,14 +144,14 @@ impl From<HeartbeatRequest> for Request {
     }
 }
 
-impl From<Response> for Answer {
+impl From<Response> for QueueReply {
     fn from(Response(code): Response) -> Self {
-        group::Answer::Code(code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode)).into()
+        group::GroupReply::Code(code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode)).into()
     }
 }
 
-impl From<group::Answer> for Answer {
-    fn from(answer: group::Answer) -> Self {
+impl From<group::GroupReply> for QueueReply {
+    fn from(answer: group::GroupReply) -> Self {
         Self::Group(Box::new(answer))
     }
 }

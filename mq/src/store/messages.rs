@@ -60,7 +60,7 @@ pub enum Query {
 
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum QueueReply {
     /// `None` until this group knows of the others. It never changes afterwards.
     Shard(Option<Shard>),
     /// Whether the hold began, or had lasted until it was ended.
@@ -96,15 +96,15 @@ pub enum Answer {
     /// The API finishes this plan too.
     Offsets(OffsetsPlan),
     /// Also the answer to a heartbeat.
-    Group(Box<group::Answer>),
+    Group(Box<group::GroupReply>),
     /// For an operation on a share group, or [`ShareQuery::State`].
-    Share(Box<share::Answer>),
+    Share(Box<share::ShareReply>),
     /// For [`ShareQuery::Outlook`].
     Outlook(Box<share::Outlook>),
     /// For [`ShareQuery::Copies`].
     Copies(share::CopyPlan),
     /// From the coordinator of Kafka transactions.
-    Transaction(transaction::Answer),
+    Transaction(transaction::TransactionReply),
     /// For [`Query::Producers`].
     Producers(Vec<TopicProducers>),
 }

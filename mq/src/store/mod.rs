@@ -33,7 +33,7 @@ use triune_transport::{GroupId, Nanos};
 
 use self::groups::ConsumerGroups;
 pub use self::groups::{Request, Response};
-pub use self::messages::{Answer, Event, Input, Limits, Query};
+pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::relay::Relay;
 use self::shards::Shards;
@@ -58,7 +58,7 @@ pub struct MqStore {
     shared_limits: SharedLimits,
     polls: Polls<Ticket>,
     /// Answers to producers that wait for a flush.
-    throttled: BTreeMap<Ticket, Answer>,
+    throttled: BTreeMap<Ticket, QueueReply>,
     /// They are released at this time at the latest. A timeout would make producers repeat records that are stored.
     release_at: Option<Nanos>,
     /// `take_rows` cannot fail, so the next turn reports this.
@@ -70,7 +70,7 @@ pub struct MqStore {
 impl Engine for MqStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = QueueReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -187,7 +187,7 @@ impl Engine for MqStore {
         Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
     }
 
-    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+    fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<QueueReply> {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
         let awaits_delivery = op.awaits_delivery();
         let answer = match op {
@@ -203,18 +203,18 @@ impl Engine for MqStore {
             Op::Spread(count) => self.spread(count, seed),
             Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
             Op::Trim(receipts) => self.trim(&receipts),
-            Op::Hold { id, ms } => Answer::Held(queue.hold(id, ms, stamp_ms)),
+            Op::Hold { id, ms } => QueueReply::Held(queue.hold(id, ms, stamp_ms)),
             Op::Produce(appends) => {
-                let answer = Answer::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
+                let answer = QueueReply::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
                 return Ok(self.throttle(cx, origin, answer));
             }
             Op::CreateTopics(topics) => {
-                Answer::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
+                QueueReply::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
             }
             Op::DeleteTopics(names) => {
                 let deleted: Vec<_> = names.iter().map(|name| queue.delete_topic(name)).collect();
                 deleted.iter().flatten().for_each(|topic| self.topic_deleted(topic));
-                Answer::Topics(deleted)
+                QueueReply::Topics(deleted)
             }
             Op::Share(op) => return Ok(self.apply_share(cx, origin, &op)),
             Op::Group(op)
@@ -224,16 +224,18 @@ impl Engine for MqStore {
             }
             Op::Group(op) => self.groups.apply(cx, origin, &op, queue),
             Op::AlterTopics(changes) => {
-                Answer::Topics(changes.iter().map(|change| queue.alter_topic(change)).collect())
+                QueueReply::Topics(changes.iter().map(|change| queue.alter_topic(change)).collect())
             }
-            Op::DeleteRecords(all) => Answer::StartOffsets(all.iter().map(|one| queue.delete_records(one)).collect()),
+            Op::DeleteRecords(all) => {
+                QueueReply::StartOffsets(all.iter().map(|one| queue.delete_records(one)).collect())
+            }
             Op::Clean(cleanups) => {
-                let answer = Answer::Cleaned(queue.clean(&cleanups));
+                let answer = QueueReply::Cleaned(queue.clean(&cleanups));
                 return Ok(self.throttle(cx, origin, answer));
             }
             Op::Release(releases) => {
                 queue.release(&releases);
-                return Ok(self.throttle(cx, origin, Answer::Released));
+                return Ok(self.throttle(cx, origin, QueueReply::Released));
             }
             Op::ProduceAs(sender, appends) => {
                 let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
@@ -244,45 +246,47 @@ impl Engine for MqStore {
                 let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
                 self.transactions.apply(cx.now, all, &op)
             }
-            Op::AlterQuotas(changes) => Answer::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
-            Op::InitProducer => Answer::Producer(queue.init_producer()),
-            Op::Txn(txn) => Answer::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
+            Op::AlterQuotas(changes) => QueueReply::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
+            Op::InitProducer => QueueReply::Producer(queue.init_producer()),
+            Op::Txn(txn) => QueueReply::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
         };
         Ok(if awaits_delivery { self.after_delivery(origin, answer) } else { Step::Done(answer) })
     }
 
-    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<Answer> {
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<QueueReply> {
         let queue = &mut self.queue;
         Ok(Some(match query {
-            Query::Shard => Answer::Shard(self.shard()),
-            Query::Topics(None) => Answer::Topics(queue.topics().map(Ok).collect()),
+            Query::Shard => QueueReply::Shard(self.shard()),
+            Query::Topics(None) => QueueReply::Topics(queue.topics().map(Ok).collect()),
             Query::Topics(Some(names)) => {
                 let found = names.iter().map(|name| queue.topic(name).ok_or(QueueError::UnknownTopicOrPartition));
-                Answer::Topics(found.collect())
+                QueueReply::Topics(found.collect())
             }
             Query::TopicsById(ids) => {
                 let found = ids.iter().map(|id| queue.topic_by_id(*id).ok_or(QueueError::UnknownTopicOrPartition));
-                Answer::Topics(found.collect())
+                QueueReply::Topics(found.collect())
             }
-            Query::Sizes(names) => Answer::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
-            Query::Quotas => Answer::Quotas(Some(queue.quotas())),
+            Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
+            Query::Quotas => QueueReply::Quotas(Some(queue.quotas())),
             Query::ValidateTopics(mut topics) => {
                 self.limits.fill_in_defaults(&mut topics);
-                Answer::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
+                QueueReply::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())
             }
-            Query::ValidateChanges(all) => Answer::Topics(all.iter().map(|one| queue.validate_change(one)).collect()),
+            Query::ValidateChanges(all) => {
+                QueueReply::Topics(all.iter().map(|one| queue.validate_change(one)).collect())
+            }
             Query::Cleaner { first_topic, time } => {
-                Answer::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
+                QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
             }
-            Query::Due { now_ms } => Answer::Due(queue.due(now_ms).into()),
-            Query::Order(queries) => Answer::Order(queue.total_order(&queries)),
-            Query::Lag => Answer::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
-            Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(Answer::Fetch)),
+            Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
+            Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
+            Query::Lag => QueueReply::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
+            Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),
-            Query::Transaction(query) => Answer::Transaction(self.transactions.coordinator.read(query)),
-            Query::Producers(topics) => Answer::Producers(queue.describe_producers(topics)),
-            Query::Offsets(queries) => Answer::Offsets(queue.list_offsets(&queries)),
+            Query::Transaction(query) => QueueReply::Transaction(self.transactions.coordinator.read(query)),
+            Query::Producers(topics) => QueueReply::Producers(queue.describe_producers(topics)),
+            Query::Offsets(queries) => QueueReply::Offsets(queue.list_offsets(&queries)),
         }))
     }
 
@@ -401,7 +405,7 @@ impl MqStore {
         self.groups.coordinator.topic_deleted(&topic.name);
     }
 
-    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: Answer) -> Step<Answer> {
+    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
         self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
@@ -421,7 +425,7 @@ impl MqStore {
     }
 
     fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
-        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(Answer::Fetch(plan))));
+        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(QueueReply::Fetch(plan))));
     }
 }
 

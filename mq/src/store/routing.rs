@@ -14,7 +14,7 @@ use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_member::store::Ops;
 use triune_transport::GroupId;
 
-use super::{Answer, MqStore, Op, Query};
+use super::{MqStore, Op, Query, QueueReply};
 use crate::transaction::{self, Action, Producer, Sender};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Append, Shard};
@@ -84,14 +84,14 @@ impl Join {
     }
 
     /// Returns the next step.
-    pub fn answered(&mut self, result: Result<Answer, Refusal>) -> JoinStep {
+    pub fn answered(&mut self, result: Result<QueueReply, Refusal>) -> JoinStep {
         match result {
-            Ok(Answer::Transaction(transaction::Answer::Producer(_))) => JoinStep::Joined,
+            Ok(QueueReply::Transaction(transaction::TransactionReply::Producer(_))) => JoinStep::Joined,
             _ if !std::mem::replace(&mut self.is_logged, true) => {
                 JoinStep::Ask(self.coordinator, Call::write(Op::Transaction(self.op.clone().into())))
             }
-            Ok(Answer::Transaction(transaction::Answer::Failed(code))) => JoinStep::Failed(code),
-            Ok(Answer::Transaction(transaction::Answer::Partitions(topics))) => {
+            Ok(QueueReply::Transaction(transaction::TransactionReply::Failed(code))) => JoinStep::Failed(code),
+            Ok(QueueReply::Transaction(transaction::TransactionReply::Partitions(topics))) => {
                 let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
                 let unknown = all.filter(|(_, one)| one.error_code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
                 let unknown: BTreeSet<_> = unknown.map(|(name, one)| (name.clone(), one.partition_index)).collect();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
 
-use super::{Answer, MqStore, Op};
+use super::{MqStore, Op, QueueReply};
 use crate::transaction::{Action, Participants};
 use crate::{Delivery, Positions, SHARDS_MAX, Shard, group};
 
@@ -15,7 +15,7 @@ pub(super) struct Shards {
     /// What the cluster's number of groups asks for. The queue learns it through the log.
     pub(super) count: u32,
     /// Each answer with what had been sent when its operation was applied.
-    undelivered: BTreeMap<Ticket, (Positions, Answer)>,
+    undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
 }
 
 impl Shards {
@@ -79,26 +79,26 @@ impl MqStore {
 
     /// Holds the answer until the other groups have applied all messages so far. Earlier messages count too, because
     /// the operation may repeat one whose answer was lost.
-    pub(super) fn after_delivery(&mut self, origin: &Origin, answer: Answer) -> Step<Answer> {
+    pub(super) fn after_delivery(&mut self, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| self.queue.has_messages()) else { return Step::Done(answer) };
         self.shards.undelivered.insert(ticket, (self.queue.sent(), answer));
         Step::Deferred
     }
 
-    pub(super) fn spread(&mut self, count: u32, seed: u64) -> Answer {
+    pub(super) fn spread(&mut self, count: u32, seed: u64) -> QueueReply {
         let has_names = self.groups.coordinator.digest() != 0 || self.transactions.coordinator.digest() != 0;
         self.queue.spread(count, has_names || self.queue.has_shares(), seed);
-        Answer::Shard(self.shard())
+        QueueReply::Shard(self.shard())
     }
 
-    pub(super) fn deliver(&mut self, delivery: &Delivery, stamp_ms: u64) -> Answer {
+    pub(super) fn deliver(&mut self, delivery: &Delivery, stamp_ms: u64) -> QueueReply {
         let mut all = Participants { queue: &mut self.queue, groups: &mut self.groups.coordinator, stamp_ms };
         delivery.apply(&mut all, &mut self.transactions.coordinator).iter().for_each(|topic| self.topic_deleted(topic));
-        Answer::Shard(self.shard())
+        QueueReply::Shard(self.shard())
     }
 
-    pub(super) fn trim(&mut self, receipts: &Positions) -> Answer {
+    pub(super) fn trim(&mut self, receipts: &Positions) -> QueueReply {
         self.queue.trim(receipts);
-        Answer::Shard(self.shard())
+        QueueReply::Shard(self.shard())
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use triune_member::store::{Context, Origin, Step};
 
-use super::{Answer, MqStore, Op};
+use super::{MqStore, Op, QueueReply};
 use crate::share::{self, Partition, Poll};
 use crate::wire::ErrorCode;
 use crate::{Queue, group};
@@ -21,25 +21,25 @@ pub enum ShareQuery {
 }
 
 impl ShareQuery {
-    pub(super) fn read(&self, queue: &Queue) -> Answer {
+    pub(super) fn read(&self, queue: &Queue) -> QueueReply {
         match self {
-            Self::State(query) => Answer::Share(queue.read_share(query).into()),
-            Self::Outlook(poll) => Answer::Outlook(queue.share_outlook(poll).into()),
-            Self::Copies(partition, offsets) => Answer::Copies(queue.share_copies(*partition, offsets)),
+            Self::State(query) => QueueReply::Share(queue.read_share(query).into()),
+            Self::Outlook(poll) => QueueReply::Outlook(queue.share_outlook(poll).into()),
+            Self::Copies(partition, offsets) => QueueReply::Copies(queue.share_copies(*partition, offsets)),
         }
     }
 }
 
 impl MqStore {
-    pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<Answer> {
+    pub(super) fn apply_share(&mut self, cx: &mut Context<Self>, origin: &Origin, op: &share::Op) -> Step<QueueReply> {
         let may_create = matches!(op, share::Op::Heartbeat(_) | share::Op::Reset(_));
         let is_taken = self.groups.coordinator.has_group(op.group_id()) && !self.queue.has_share_group(op.group_id());
         let answer = if may_create && is_taken {
-            share::Answer::Code(ErrorCode::GROUP_ID_NOT_FOUND)
+            share::ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND)
         } else {
             self.queue.apply_share(op, origin.stamp_ms)
         };
-        let answer = Answer::Share(answer.into());
+        let answer = QueueReply::Share(answer.into());
         match op {
             share::Op::Reset(_) => self.after_delivery(origin, answer),
             _ if op.may_append() => self.throttle(cx, origin, answer),
@@ -48,17 +48,19 @@ impl MqStore {
     }
 
     /// Answers an operation on a consumer group whose id belongs to a share group. The codes are Kafka's.
-    pub(super) fn apply_to_share_group(&mut self, origin: &Origin, op: &group::Op) -> Step<Answer> {
+    pub(super) fn apply_to_share_group(&mut self, origin: &Origin, op: &group::Op) -> Step<QueueReply> {
         let code = match op {
             group::Op::Join(_) => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
             group::Op::Sync(_) | group::Op::Leave(_) => ErrorCode::UNKNOWN_MEMBER_ID,
             group::Op::Delete(id) => match self.queue.apply_share(&share::Op::Delete(id.clone()), origin.stamp_ms) {
-                share::Answer::Code(code) => return self.after_delivery(origin, group::Answer::Code(code).into()),
+                share::ShareReply::Code(code) => {
+                    return self.after_delivery(origin, group::GroupReply::Code(code).into());
+                }
                 other => unreachable!("a deletion has no other result than a code: {other:?}"),
             },
             _ => ErrorCode::GROUP_ID_NOT_FOUND,
         };
-        Step::Done(group::Answer::Code(code).into())
+        Step::Done(group::GroupReply::Code(code).into())
     }
 }
 

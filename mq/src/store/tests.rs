@@ -165,8 +165,8 @@ fn the_queue_conforms() {
             .map(|query| Query::Group(query.into())),
     );
     conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
-        Answer::Fetch(plan) => (plan.finish(), vec![], None),
-        Answer::Offsets(plan) => (vec![], plan.finish(), None),
+        QueueReply::Fetch(plan) => (plan.finish(), vec![], None),
+        QueueReply::Offsets(plan) => (vec![], plan.finish(), None),
         other => (vec![], vec![], Some(other)),
     });
 }
@@ -193,7 +193,7 @@ fn share_groups_conform() {
     let mut queries = Vec::from(state.map(|query| Query::Share(ShareQuery::State(query).into())));
     queries.push(fetch("b", 0, 0, Nanos::ZERO));
     conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
-        Answer::Fetch(plan) => (plan.finish(), None),
+        QueueReply::Fetch(plan) => (plan.finish(), None),
         other => (vec![], Some(other)),
     });
 }

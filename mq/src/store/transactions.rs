@@ -4,7 +4,7 @@ use triune_member::store::Context;
 use triune_storage::StoreBatch;
 use triune_transport::Nanos;
 
-use super::{Answer, MqStore, Op};
+use super::{MqStore, Op, QueueReply};
 use crate::transaction::{self, Coordinator, Participants, Sender, Timers};
 use crate::{Append, tables};
 
@@ -21,10 +21,10 @@ impl Transactions {
         self.coordinator = coordinator;
     }
 
-    pub(super) fn apply(&mut self, now: Nanos, mut all: Participants<'_>, op: &transaction::Op) -> Answer {
+    pub(super) fn apply(&mut self, now: Nanos, mut all: Participants<'_>, op: &transaction::Op) -> QueueReply {
         let answer = self.coordinator.apply(&mut all, op);
         self.follow(now, &op.transactional_id);
-        Answer::Transaction(answer)
+        QueueReply::Transaction(answer)
     }
 
     pub(super) fn produce(
@@ -33,10 +33,10 @@ impl Transactions {
         mut all: Participants<'_>,
         sender: &Sender,
         appends: &[Append],
-    ) -> Answer {
+    ) -> QueueReply {
         let results = appends.iter().map(|append| self.coordinator.append(&mut all, sender, append)).collect();
         self.follow(now, &sender.transactional_id);
-        Answer::Produce(results)
+        QueueReply::Produce(results)
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context<MqStore>) {

@@ -8,7 +8,7 @@ use triune_member::Bridge;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use crate::store::{Answer, MqStore, Op, Query};
+use crate::store::{MqStore, Op, Query, QueueReply};
 use crate::{Cleaner, SHARDS_MAX};
 
 /// Visits all topics, pauses for `interval`, and repeats until it is dropped.
@@ -25,7 +25,7 @@ async fn visit_topics(bridge: &Bridge, group: GroupId) {
     let mut next_topic = Some(String::new());
     while let (Some(first_topic), Some(time)) = (next_topic, bridge.clock.known()) {
         let query = Call::read::<MqStore>(Query::Cleaner { first_topic, time }, false);
-        let Some(Answer::Cleaner(cleaner)) = call_if_leader(bridge, group, query).await else { break };
+        let Some(QueueReply::Cleaner(cleaner)) = call_if_leader(bridge, group, query).await else { break };
         next_topic = cleaner.next_topic().map(str::to_owned);
         clean(bridge, group, cleaner).await;
     }
@@ -36,7 +36,7 @@ async fn clean(bridge: &Bridge, group: GroupId, mut cleaner: Box<Cleaner>) {
         let step = tokio::task::spawn_blocking(move || (cleaner.step(), cleaner));
         let Ok((Some(cleanups), rest)) = step.await else { return };
         if !cleanups.is_empty() {
-            let Some(Answer::Cleaned(true)) = call_if_leader(bridge, group, Call::write(Op::Clean(cleanups))).await
+            let Some(QueueReply::Cleaned(true)) = call_if_leader(bridge, group, Call::write(Op::Clean(cleanups))).await
             else {
                 return tracing::debug!("a cleanup of the queue was not confirmed; the next round starts over");
             };
@@ -45,7 +45,7 @@ async fn clean(bridge: &Bridge, group: GroupId, mut cleaner: Box<Cleaner>) {
     }
 }
 
-async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<Answer> {
+async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<QueueReply> {
     let node = bridge.topology().borrow().node;
     if bridge.topology().borrow().leader_of(group) != Some(node) {
         return None;

@@ -10,7 +10,7 @@ use triune_member::Bridge;
 use triune_member::api::{Call, Refusal, Reply};
 use triune_transport::GroupId;
 
-use crate::store::{Answer, MqStore, Op, Query};
+use crate::store::{MqStore, Op, Query, QueueReply};
 use crate::{Release, SHARDS_MAX, Scheduler};
 
 /// Runs until it is dropped.
@@ -34,7 +34,7 @@ async fn schedule(bridge: &Bridge, group: GroupId) {
         let Some(time) = bridge.clock.known() else { return sleep(INTERVAL).await };
         let query = Query::Due { now_ms: time.day_ms() };
         let due = match bridge.ask(Call::read::<MqStore>(query, false).in_group(group)).await.map(Reply::answer) {
-            Ok(Some(Answer::Due(due))) if due.has_delay_topics() => due,
+            Ok(Some(QueueReply::Due(due))) if due.has_delay_topics() => due,
             _ => return sleep(IDLE_INTERVAL).await,
         };
         if due.has_work() {

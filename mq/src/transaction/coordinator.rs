@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::branches::{self, Branch, Branches};
-use super::op::{Action, Answer, Op, Producer, Query, Sender};
+use super::op::{Action, Op, Producer, Query, Sender, TransactionReply};
 use super::participants::{Participant, Participants};
 use super::state::{Scope, Transaction};
 use crate::queue::shard::message::Message;
@@ -32,8 +32,8 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Applies a logged operation. At the leader, call [`Timers::follow`](super::Timers::follow) afterwards.
-    pub fn apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Answer {
-        self.try_apply(all, op).unwrap_or_else(Answer::Failed)
+    pub fn apply(&mut self, all: &mut Participants<'_>, op: &Op) -> TransactionReply {
+        self.try_apply(all, op).unwrap_or_else(TransactionReply::Failed)
     }
 
     /// Appends a batch of a request with a transactional id. The leader's timers must follow this too.
@@ -78,10 +78,10 @@ impl Coordinator {
     }
 
     /// Takes time in proportion to the answer, or to all ids for [`Query::List`].
-    pub fn read(&self, query: Query) -> Answer {
+    pub fn read(&self, query: Query) -> TransactionReply {
         match query {
             Query::Check(id, sender) => {
-                self.check(&id, sender).map_or_else(Answer::Failed, |()| Answer::Producer(sender))
+                self.check(&id, sender).map_or_else(TransactionReply::Failed, |()| TransactionReply::Producer(sender))
             }
             Query::Joined(op) => {
                 let wanted = match op.action {
@@ -90,7 +90,7 @@ impl Coordinator {
                     _ => Vec::new(),
                 };
                 let joined = self.branches.check(&op.transactional_id, op.producer, &wanted);
-                joined.map_or_else(Answer::Failed, |()| Answer::Producer(op.producer))
+                joined.map_or_else(TransactionReply::Failed, |()| TransactionReply::Producer(op.producer))
             }
             Query::Describe(ids) => {
                 let error_code = ErrorCode::TRANSACTIONAL_ID_NOT_FOUND;
@@ -98,7 +98,7 @@ impl Coordinator {
                     Some(transaction) => transaction.describe(transactional_id),
                     None => DescribedTransaction { error_code, transactional_id, ..Default::default() },
                 });
-                Answer::Described(described.collect())
+                TransactionReply::Described(described.collect())
             }
             Query::List(before_ms) => {
                 let selected = self.by_id.iter().filter(|(_, transaction)| transaction.started_ms < before_ms);
@@ -107,7 +107,7 @@ impl Coordinator {
                     producer_id: transaction.producer.id,
                     transaction_state: format!("{:?}", transaction.state),
                 });
-                Answer::Listed(listed.collect())
+                TransactionReply::Listed(listed.collect())
             }
         }
     }
@@ -160,7 +160,7 @@ impl Coordinator {
         }
     }
 
-    fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<Answer, ErrorCode> {
+    fn try_apply(&mut self, all: &mut Participants<'_>, op: &Op) -> Result<TransactionReply, ErrorCode> {
         let (id, sender, stamp_ms) = (&op.transactional_id, op.producer, all.stamp_ms);
         if !all.coordinates(op.routing_name()) {
             return Err(ErrorCode::NOT_COORDINATOR);
@@ -174,7 +174,8 @@ impl Coordinator {
             Action::AddPartitions(topics) => self.add_partitions(all, op, topics),
             Action::AddGroup(group_id) => {
                 group::check_id(group_id)?;
-                self.add(all, op, vec![Participant::Group(group_id.clone())]).map(|()| Answer::Producer(sender))
+                self.add(all, op, vec![Participant::Group(group_id.clone())])
+                    .map(|()| TransactionReply::Producer(sender))
             }
             Action::CommitOffsets(request) => self.commit_offsets(all, op, request),
             Action::End { commit } => {
@@ -219,7 +220,7 @@ impl Coordinator {
         all: &mut Participants<'_>,
         op: &Op,
         topics: &[TopicPartitions],
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<TransactionReply, ErrorCode> {
         let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (&topic.name, *index)));
         let code = if named().all(|(topic, index)| all.queue.has_partition(topic, index)) {
             self.add(all, op, Participant::partitions(topics))?;
@@ -230,7 +231,7 @@ impl Coordinator {
         let outcome = |topic: &str, index| {
             if all.queue.has_partition(topic, index) { code } else { ErrorCode::UNKNOWN_TOPIC_OR_PARTITION }
         };
-        Ok(Answer::Partitions(TopicPartitions::results(topics, outcome)))
+        Ok(TransactionReply::Partitions(TopicPartitions::results(topics, outcome)))
     }
 
     fn commit_offsets(
@@ -238,7 +239,7 @@ impl Coordinator {
         all: &mut Participants<'_>,
         op: &Op,
         request: &OffsetCommitRequest,
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<TransactionReply, ErrorCode> {
         group::check_id(&request.group_id)?;
         let (id, group) = (&op.transactional_id, vec![Participant::Group(request.group_id.clone())]);
         if all.coordinates(id) {
@@ -248,7 +249,7 @@ impl Coordinator {
             self.branches.check(id, op.producer, &group)?;
         }
         let exists = |topic: &str, index| all.queue.has_partition(topic, index);
-        Ok(Answer::Partitions(all.groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists)))
+        Ok(TransactionReply::Partitions(all.groups.commit_pending(all.stamp_ms, request, op.producer.id, &exists)))
     }
 
     /// Other shards get a join even for known participants: a topic may have been created again in other shards.
@@ -309,9 +310,9 @@ impl Coordinator {
         id: &str,
         stamp_ms: u64,
         change: impl FnOnce(&mut Transaction) -> Result<(), ErrorCode>,
-    ) -> Result<Answer, ErrorCode> {
+    ) -> Result<TransactionReply, ErrorCode> {
         let mut transaction = self.remove(id).ok_or(UNKNOWN_ID)?;
-        let answer = change(&mut transaction).map(|()| Answer::Producer(transaction.producer));
+        let answer = change(&mut transaction).map(|()| TransactionReply::Producer(transaction.producer));
         if answer.is_ok() {
             transaction.used_ms = stamp_ms;
             self.dirty.insert(id.to_owned());

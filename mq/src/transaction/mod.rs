@@ -28,6 +28,6 @@ mod timers;
 
 pub(crate) use branches::Branch;
 pub use coordinator::Coordinator;
-pub use op::{Action, Answer, Op, Producer, Query, Sender};
+pub use op::{Action, Op, Producer, Query, Sender, TransactionReply};
 pub use participants::Participants;
 pub use timers::Timers;

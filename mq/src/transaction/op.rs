@@ -25,7 +25,7 @@ messages! {
     }
 }
 
-/// What an [`Op`] does. The answer is [`Answer::Producer`] unless the variant names another.
+/// What an [`Op`] does. The answer is [`TransactionReply::Producer`] unless the variant names another.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Fences earlier producers and aborts their transaction.
@@ -33,11 +33,11 @@ pub enum Action {
         /// For each transaction of the new producer.
         timeout_ms: i32,
     },
-    /// Adds all partitions or none. Answered with [`Answer::Partitions`].
+    /// Adds all partitions or none. Answered with [`TransactionReply::Partitions`].
     AddPartitions(Vec<TopicPartitions>),
     /// Allows [`Action::CommitOffsets`] for this consumer group.
     AddGroup(String),
-    /// Stores offsets that take effect if the transaction commits. Answered with [`Answer::Partitions`].
+    /// Stores offsets that take effect if the transaction commits. Answered with [`TransactionReply::Partitions`].
     CommitOffsets(OffsetCommitRequest),
     /// Decides the transaction. It is safe to repeat.
     End {
@@ -80,7 +80,7 @@ pub enum Query {
 
 /// The result of an [`Op`] or a [`Query`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum TransactionReply {
     /// The request changed nothing.
     Failed(ErrorCode),
     /// The identity for the sender's next request.

@@ -74,7 +74,7 @@ impl Source for KvSource {
         let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
         Box::pin(async move {
             match bridge.ask(Call::read::<KvStore>(query, true)).await.map(Reply::answer) {
-                Ok(Some(kv::Answer::Range(range))) => {
+                Ok(Some(kv::KvReply::Range(range))) => {
                     let value = range.kvs.into_iter().next().map(|kv| kv.value);
                     Some(SourceValue { revision: range.revision.cast_unsigned(), value })
                 }

@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};
-use triune_cache::store::{Answer, CacheStore, Op, Query};
+use triune_cache::store::{CacheReply, CacheStore, Op, Query};
 use triune_kv::api::{CallOptions, EtcdApi, mismatch};
 use triune_member::api::{Call, Reply};
 
@@ -46,7 +46,7 @@ pub(super) async fn serve(etcd: &EtcdApi, request: Request<SlotsRequest>) -> Res
 
 async fn ownership(etcd: &EtcdApi, options: &CallOptions) -> Result<Ownership, Status> {
     match etcd.ask_store(options, Call::read::<CacheStore>(Query::Ownership, true)).await? {
-        (_, Answer::Ownership(ownership)) => Ok(*ownership),
+        (_, CacheReply::Ownership(ownership)) => Ok(*ownership),
         _ => Err(mismatch()),
     }
 }

@@ -67,7 +67,7 @@ fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
     assert!(deferred.iter().skip(1).all(|id| !c.nodes[n].answers.contains_key(id)));
     c.release_flushes();
     for id in deferred {
-        assert_eq!(c.answer(n, id).1, Ok(Reply::Kv(kv::Answer::Compact)));
+        assert_eq!(c.answer(n, id).1, Ok(Reply::Kv(kv::KvReply::Compact)));
     }
 }
 

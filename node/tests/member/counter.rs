@@ -36,7 +36,7 @@ pub struct Query;
 
 /// The counter's value, or for a [`Request`] the number of prepared commands that are not concluded.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct Answer(#[prost(uint64, tag = "1")] pub u64);
+pub struct Total(#[prost(uint64, tag = "1")] pub u64);
 
 /// Sets the leader's surcharge.
 pub type Request = i64;
@@ -84,7 +84,7 @@ impl Operation for Op {
 impl Engine for Counter {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = Total;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -115,15 +115,15 @@ impl Engine for Counter {
         Ok(())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Total> {
         if held {
             (self.value, self.changed) = (self.value.wrapping_add_signed(op.amount), true);
         }
-        Ok(Step::Done(Answer(self.value)))
+        Ok(Step::Done(Total(self.value)))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query: Query) -> Deferrable<Answer> {
-        Ok(Some(Answer(self.value)))
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, Query: Query) -> Deferrable<Total> {
+        Ok(Some(Total(self.value)))
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -139,18 +139,18 @@ impl Engine for Counter {
 
 impl LeaderState for Counter {
     type Request = Request;
-    type Response = Answer;
+    type Response = Total;
 
     fn end(&mut self, _: &mut Context<Self>) {
         self.leader = Leader::default();
     }
 
-    fn request(&mut self, cx: &mut Context<Self>, surcharge: i64) -> LeaderReply<Answer> {
+    fn request(&mut self, cx: &mut Context<Self>, surcharge: i64) -> LeaderReply<Total> {
         self.leader.surcharge = Some(surcharge);
         for (id, op) in self.leader.waiting.drain(..) {
             cx.prepared(id, Op { amount: op.amount + surcharge, ..op });
         }
-        LeaderReply::Now(Answer(self.leader.unconcluded))
+        LeaderReply::Now(Total(self.leader.unconcluded))
     }
 
     fn prepare(&mut self, _: &mut Context<Self>, id: CommandId, op: Op) -> Option<Op> {

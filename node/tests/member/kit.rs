@@ -21,7 +21,7 @@ use super::files::Files;
 use crate::counter::Counter;
 use crate::typed::{Reply, StoreLimits, read_call};
 
-pub(super) type Answer = (Header, Result<Reply, Refusal>);
+pub(super) type Answered = (Header, Result<Reply, Refusal>);
 
 /// One group's part of the log.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(super) struct Node {
     pub(super) member: Option<Member>,
     pub(super) disk: Disk,
     boot: u64,
-    pub(super) answers: BTreeMap<RequestId, Answer>,
+    pub(super) answers: BTreeMap<RequestId, Answered>,
     /// The calls whose clients have gone, although no `Cancel` has said so.
     pub(super) departed: Vec<RequestId>,
     pub(super) watched: BTreeMap<StreamId, Vec<mvcc::WatchResponse>>,
@@ -458,7 +458,7 @@ impl Cluster {
         id
     }
 
-    pub(super) fn answer(&mut self, n: usize, id: RequestId) -> Answer {
+    pub(super) fn answer(&mut self, n: usize, id: RequestId) -> Answered {
         self.run_until(|c| c.nodes[n].answers.contains_key(&id));
         self.nodes[n].answers[&id].clone()
     }
@@ -607,6 +607,6 @@ pub(super) fn get(key: &str) -> Call {
 
 /// The one value a range gave.
 pub(super) fn value_of(result: Result<Reply, Refusal>) -> Option<String> {
-    let Ok(Reply::Kv(kv::Answer::Range(range))) = result else { panic!("not a range: {result:?}") };
+    let Ok(Reply::Kv(kv::KvReply::Range(range))) = result else { panic!("not a range: {result:?}") };
     range.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }

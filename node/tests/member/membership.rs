@@ -45,7 +45,7 @@ fn a_lost_disk_is_replaced_through_any_member() {
     let replace = |disk| Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr: "new:2380".into() };
     assert_eq!(c.call(asked, replace(77)), Err(Refusal::StillHere { name: name.clone() }));
     c.stop(lost);
-    let Ok(Reply::System(system::Answer::MemberList(list))) = c.call(asked, replace(77)) else { panic!() };
+    let Ok(Reply::System(system::MembershipReply::MemberList(list))) = c.call(asked, replace(77)) else { panic!() };
     assert!(list.iter().any(|r| r.joining_disk == 77 && r.name == name));
     let new = c.add_blank(&name, 77);
     c.run_until(|c| c.member(leader).members().any(|r| r.disk == 77));
@@ -117,7 +117,7 @@ fn a_late_request_of_a_disk_lost_again_leaves_the_place_to_the_next() {
 
 fn add_member(c: &mut Cluster, at: usize, name: &str, learner: bool) -> u64 {
     let call = Call::MemberAdd { peer_addr: format!("{name}:2380"), name: String::new(), learner };
-    let Ok(Reply::System(system::Answer::MemberAdd { member, members })) = c.call(at, call) else {
+    let Ok(Reply::System(system::MembershipReply::MemberAdd { member, members })) = c.call(at, call) else {
         panic!("not added")
     };
     assert!(members.contains(&member) && !member.is_started());
@@ -128,7 +128,7 @@ fn add_member(c: &mut Cluster, at: usize, name: &str, learner: bool) -> u64 {
 fn join_member(c: &mut Cluster, at: usize, name: &str, disk: u64, learner: bool) -> (usize, u64) {
     let id = add_member(c, at, name, learner);
     let join = Call::Join { name: name.to_owned(), disk: NodeId(disk), peer_addr: format!("{name}:2380") };
-    let Ok(Reply::System(system::Answer::MemberList(members))) = c.call(at, join) else { panic!("not bound") };
+    let Ok(Reply::System(system::MembershipReply::MemberList(members))) = c.call(at, join) else { panic!("not bound") };
     assert!(members.iter().any(|r| r.member_id == id && r.disk == disk && r.name == name));
     let n = c.add_blank(name, disk);
     c.run_until(|c| c.member(at).view().is_some_and(|view| view.config.contains(NodeId(disk))));
@@ -170,13 +170,14 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
     let lease = grant(&mut c, n, 60);
     assert!(matches!(
         c.call(n, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease))),
-        Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { ttl: 60, .. }))
+        Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { ttl: 60, .. }))
     ));
     watch_all(&mut c, n, 1, 1);
     c.run_for(secs(3));
     assert_eq!(events(&c, n, 1).len(), 1);
     assert!(c.member(at).members().any(|r| r.disk == 40 && r.learner), "it is not promoted automatically");
-    let Ok(Reply::System(system::Answer::MemberList(list))) = c.call(n, Call::MemberPromote { member: id }) else {
+    let Ok(Reply::System(system::MembershipReply::MemberList(list))) = c.call(n, Call::MemberPromote { member: id })
+    else {
         panic!()
     };
     assert!(list.iter().all(|r| !r.learner));
@@ -209,7 +210,8 @@ fn any_member_can_be_removed_the_leader_too_and_each_ends() {
         // Remove the leader at even counts and a follower at odd ones, through itself or another member.
         let goes = if left % 2 == 0 { leader } else { asked };
         let member = id_of(&c, goes);
-        let Ok(Reply::System(system::Answer::MemberList(list))) = c.call(asked, Call::MemberRemove { member }) else {
+        let Ok(Reply::System(system::MembershipReply::MemberList(list))) = c.call(asked, Call::MemberRemove { member })
+        else {
             panic!()
         };
         assert_eq!(list.len(), left - 1);
@@ -302,7 +304,7 @@ fn a_removed_member_answers_its_waiting_calls() {
         c.ask(leader, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(9))),
     ];
     c.run_until(|c| c.nodes[leader].fatal.is_some());
-    assert!(matches!(c.nodes[leader].answers[&removal].1, Ok(Reply::System(system::Answer::MemberList(_)))));
+    assert!(matches!(c.nodes[leader].answers[&removal].1, Ok(Reply::System(system::MembershipReply::MemberList(_)))));
     for id in ids {
         assert!(c.nodes[leader].answers.contains_key(&id), "{id:?} was left waiting");
     }

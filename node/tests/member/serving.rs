@@ -15,7 +15,7 @@ pub(super) fn secs(s: u64) -> Nanos {
 }
 
 pub(super) fn grant(c: &mut Cluster, n: usize, ttl_s: i64) -> i64 {
-    let Ok(Reply::Kv(kv::Answer::LeaseGrant { id, ttl })) =
+    let Ok(Reply::Kv(kv::KvReply::LeaseGrant { id, ttl })) =
         c.call(n, Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s, id: 0 })))
     else {
         panic!()
@@ -71,13 +71,13 @@ fn a_write_that_waited_long_for_the_session_is_sent_only_if_its_client_still_wai
 #[test]
 fn a_single_member_serves() {
     let mut c = Cluster::ready(1);
-    assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     assert_eq!(value_of(c.call(0, get("k"))), Some("v".into()));
     let (header, result) = {
         let id = c.ask(0, Call::MemberList { linearizable: true });
         c.answer(0, id)
     };
-    let Ok(Reply::System(system::Answer::MemberList(members))) = result else { panic!("{result:?}") };
+    let Ok(Reply::System(system::MembershipReply::MemberList(members))) = result else { panic!("{result:?}") };
     assert_eq!(members.len(), 1);
     assert_eq!((header.cluster_id, header.member_id, header.revision), (99, members[0].member_id, 2));
     assert_eq!(members[0].client_urls, ["http://m1:2379"]);
@@ -88,7 +88,7 @@ fn every_member_takes_writes_and_reads_them_back_at_every_other() {
     let mut c = Cluster::ready(3);
     for n in 0..3 {
         let key = format!("k{n}");
-        assert!(matches!(c.call(n, put(&key, "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+        assert!(matches!(c.call(n, put(&key, "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
         for reader in 0..3 {
             assert_eq!(value_of(c.call(reader, get(&key))), Some("v".into()));
         }
@@ -107,7 +107,7 @@ fn a_lost_forward_is_sent_again_under_its_number_and_executed_once() {
     assert!(!c.nodes[follower].answers.contains_key(&id));
     c.mute = None;
     let (header, result) = c.answer(follower, id);
-    assert!(matches!(result, Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(result, Ok(Reply::Kv(kv::KvReply::Put(_)))));
     assert_eq!(header.revision, 2);
 }
 
@@ -123,10 +123,10 @@ fn a_command_forwarded_twice_is_executed_once() {
     c.run_for(Nanos::from_millis(900));
     c.cut.clear();
     let (_, result) = c.answer(follower, id);
-    assert!(matches!(result, Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(result, Ok(Reply::Kv(kv::KvReply::Put(_)))));
     c.run_for(secs(2));
     assert!(c.log_len() >= before + 2, "it was forwarded at least twice");
-    let Ok(Reply::Kv(kv::Answer::Range(range))) = c.call(leader, get("k")) else { panic!() };
+    let Ok(Reply::Kv(kv::KvReply::Range(range))) = c.call(leader, get("k")) else { panic!() };
     assert_eq!((range.kvs[0].version, range.revision), (1, 2));
     c.check_digests();
 }
@@ -135,11 +135,11 @@ fn a_command_forwarded_twice_is_executed_once() {
 fn a_leader_that_dies_costs_no_acknowledged_write_and_no_waiting_one() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
-    assert!(matches!(c.call(follower, put("a", "1")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(c.call(follower, put("a", "1")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     c.stop(leader);
     let id = c.ask(follower, put("b", "2"));
     let (_, result) = c.answer(follower, id);
-    assert!(matches!(result, Ok(Reply::Kv(kv::Answer::Put(_)))), "{result:?}");
+    assert!(matches!(result, Ok(Reply::Kv(kv::KvReply::Put(_)))), "{result:?}");
     c.start(leader);
     assert_eq!(value_of(c.call(leader, get("a"))), Some("1".into()));
     assert_eq!(value_of(c.call(leader, get("b"))), Some("2".into()));
@@ -173,7 +173,7 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_o
 #[test]
 fn a_restarted_member_has_its_state_and_its_old_session_is_closed() {
     let mut c = Cluster::ready(1);
-    assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(c.call(0, put("k", "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     c.run_for(secs(1));
     let digest = c.member(0).digest();
     let position = c.member(0).position();
@@ -181,7 +181,7 @@ fn a_restarted_member_has_its_state_and_its_old_session_is_closed() {
     c.start(0);
     assert_eq!((c.member(0).position(), c.member(0).digest()), (position, digest), "flushed before the stop");
     assert_eq!(value_of(c.call(0, get("k"))), Some("v".into()));
-    assert!(matches!(c.call(0, put("k", "w")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(c.call(0, put("k", "w")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn an_unflushed_state_is_replayed_to_the_same_digest() {
     let mut c = Cluster::ready(1);
     c.hold_flushes = true;
     for n in 0..20 {
-        assert!(matches!(c.call(0, put(&format!("k{}", n % 3), "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+        assert!(matches!(c.call(0, put(&format!("k{}", n % 3), "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     }
     c.run_for(secs(1));
     assert_eq!(c.held_flushes(), 1, "one flush is out at a time");
@@ -198,7 +198,7 @@ fn an_unflushed_state_is_replayed_to_the_same_digest() {
     c.hold_flushes = false;
     c.start(0);
     c.run_until(|c| c.member(0).position().index >= position.index);
-    let Ok(Reply::Kv(kv::Answer::Range(range))) = c.call(0, get("k0")) else { panic!() };
+    let Ok(Reply::Kv(kv::KvReply::Range(range))) = c.call(0, get("k0")) else { panic!() };
     assert_eq!(range.revision, 21);
     // The restart appends a barrier and a session: compare by replaying a second time.
     c.run_for(secs(1));
@@ -214,13 +214,13 @@ fn a_member_far_behind_catches_up_by_snapshot() {
     c.stop(follower);
     let leader = c.leader().unwrap();
     for n in 0..50 {
-        assert!(matches!(c.call(leader, put(&format!("k{n}"), "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+        assert!(matches!(c.call(leader, put(&format!("k{n}"), "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
         c.run_for(Nanos::from_millis(20));
     }
     c.start(follower);
     assert_eq!(value_of(c.call(follower, get("k49"))), Some("v".into()));
     assert_eq!(c.nodes[follower].installs, 1);
-    assert!(matches!(c.call(follower, put("after", "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+    assert!(matches!(c.call(follower, put("after", "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     c.run_for(secs(1));
     c.check_digests();
 }
@@ -239,7 +239,7 @@ fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
     c.cut.insert((f, l));
     c.cut.extend(others.iter().map(|id| (f, *id)));
     for n in 0..50 {
-        assert!(matches!(c.call(leader, put(&format!("k{n}"), "v")), Ok(Reply::Kv(kv::Answer::Put(_)))));
+        assert!(matches!(c.call(leader, put(&format!("k{n}"), "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
         c.run_for(Nanos::from_millis(20));
     }
     c.cut.clear();
@@ -270,21 +270,21 @@ fn the_quota_raises_the_alarm_and_still_allows_deletes() {
         let grant = Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 10, id: 0 }));
         assert_eq!(c.call(n, grant), Err(Refusal::NoSpace));
     }
-    let Ok(Reply::System(system::Answer::Alarms(alarms))) =
+    let Ok(Reply::System(system::MembershipReply::Alarms(alarms))) =
         c.call(0, Call::Alarm { action: AlarmAction::Get, member: 0, alarm: None })
     else {
         panic!()
     };
     assert_eq!(alarms.len(), 1);
     let delete = mvcc::DeleteRangeOp { key: "k".into(), range_end: "l".into(), prev_kv: false };
-    let Ok(Reply::Kv(kv::Answer::DeleteRange(deleted))) = c.call(follower, Call::write(kv::Op::DeleteRange(delete)))
+    let Ok(Reply::Kv(kv::KvReply::DeleteRange(deleted))) = c.call(follower, Call::write(kv::Op::DeleteRange(delete)))
     else {
         panic!()
     };
     let compact = mvcc::CompactOp { revision: deleted.revision, physical: true };
-    assert_eq!(c.call(follower, Call::write(kv::Op::Compact(compact))), Ok(Reply::Kv(kv::Answer::Compact)));
+    assert_eq!(c.call(follower, Call::write(kv::Op::Compact(compact))), Ok(Reply::Kv(kv::KvReply::Compact)));
     let clear = Call::Alarm { action: AlarmAction::Deactivate, member: 0, alarm: Some(AlarmKind::NoSpace) };
-    let Ok(Reply::System(system::Answer::Alarms(cleared))) = c.call(0, clear) else { panic!() };
+    let Ok(Reply::System(system::MembershipReply::Alarms(cleared))) = c.call(0, clear) else { panic!() };
     assert_eq!(cleared, alarms);
     c.run_for(secs(1));
     assert!(c.call(follower, put("small", "v")).is_ok());
@@ -305,10 +305,10 @@ fn an_unrenewed_lease_expires_with_its_keys() {
     for _ in 0..4 {
         c.run_for(secs(3));
         let renewed = c.call(follower, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
-        assert_eq!(renewed, Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id: lease, ttl: 5 })));
+        assert_eq!(renewed, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 5 })));
     }
     assert!(value_of(c.call(0, get("k"))).is_some());
-    let Ok(Reply::Kv(kv::Answer::LeaseTimeToLive { ttl, granted, keys, .. })) =
+    let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { ttl, granted, keys, .. })) =
         c.call(follower, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(lease, true)))
     else {
         panic!()
@@ -319,8 +319,8 @@ fn an_unrenewed_lease_expires_with_its_keys() {
     assert_eq!(value_of(c.call(0, get("k"))), None);
     for n in 0..3 {
         let gone = c.call(n, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
-        assert_eq!(gone, Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id: lease, ttl: 0 })));
-        let Ok(Reply::Kv(kv::Answer::LeaseTimeToLive { ttl, .. })) =
+        assert_eq!(gone, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 0 })));
+        let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { ttl, .. })) =
             c.call(n, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(lease, false)))
         else {
             panic!()
@@ -343,7 +343,7 @@ fn a_new_leader_gives_leases_their_whole_time_again_and_then_ends_them() {
     assert!(value_of(c.call(follower, get("k"))).is_some(), "extended");
     c.run_for(secs(5));
     assert_eq!(value_of(c.call(follower, get("k"))), None);
-    assert_eq!(c.call(follower, read_call(kv::Query::Leases, true)), Ok(Reply::Kv(kv::Answer::Leases(Vec::new()))));
+    assert_eq!(c.call(follower, read_call(kv::Query::Leases, true)), Ok(Reply::Kv(kv::KvReply::Leases(Vec::new()))));
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn a_late_answer_about_a_lease_is_not_taken_for_another_question_after_a_restart
     c.start(follower);
     let id = c.ask(follower, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
     c.mute = None;
-    assert_eq!(c.answer(follower, id).1, Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id: lease, ttl: 60 })));
+    assert_eq!(c.answer(follower, id).1, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 60 })));
 }
 
 #[test]
@@ -494,7 +494,7 @@ fn a_physical_compaction_waits_for_the_removal() {
     c.run_for(secs(1));
     assert!(!c.nodes[0].answers.contains_key(&id));
     c.release_flushes();
-    assert_eq!(c.answer(0, id).1, Ok(Reply::Kv(kv::Answer::Compact)));
+    assert_eq!(c.answer(0, id).1, Ok(Reply::Kv(kv::KvReply::Compact)));
     assert_eq!(c.call(0, compact(false)), Err(Refusal::own(KvError::Compacted { compacted: 4 })));
 }
 
@@ -532,11 +532,11 @@ fn a_refused_flush_is_merged_into_the_next_without_deleted_rows() {
     assert!(c.flush_bytes(0) >= 80_000, "nothing was deleted yet: {} bytes", c.flush_bytes(0));
     c.refuse_flush(0);
     let delete = mvcc::DeleteRangeOp { key: "k".into(), range_end: "l".into(), prev_kv: false };
-    let Ok(Reply::Kv(kv::Answer::DeleteRange(deleted))) = c.call(0, Call::write(kv::Op::DeleteRange(delete))) else {
+    let Ok(Reply::Kv(kv::KvReply::DeleteRange(deleted))) = c.call(0, Call::write(kv::Op::DeleteRange(delete))) else {
         panic!()
     };
     let compact = mvcc::CompactOp { revision: deleted.revision, physical: false };
-    assert_eq!(c.call(0, Call::write(kv::Op::Compact(compact))), Ok(Reply::Kv(kv::Answer::Compact)));
+    assert_eq!(c.call(0, Call::write(kv::Op::Compact(compact))), Ok(Reply::Kv(kv::KvReply::Compact)));
     c.run_for(secs(1));
     assert!(c.flush_bytes(0) < 10_000, "deletes take room from the flush: {} bytes", c.flush_bytes(0));
     c.release_flushes();

@@ -1,7 +1,7 @@
 //! The queue over several groups: what the member adds to the tests in `mq/src/queue/shard`.
 
 use triune_member::api::*;
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire::TopicPartitions;
 use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Record, Sequence};
@@ -34,7 +34,7 @@ fn change(producer: Producer, action: Action) -> Op {
 /// Writes one record to each partition.
 fn begin(c: &mut Cluster, timeout_ms: i32) -> Producer {
     let answer = write(c, 1, change(Producer::default(), Action::Init { timeout_ms }));
-    let Ok(Reply::Mq(Answer::Transaction(transaction::Answer::Producer(producer)))) = answer else {
+    let Ok(Reply::Mq(QueueReply::Transaction(transaction::TransactionReply::Producer(producer)))) = answer else {
         panic!("{answer:?}")
     };
     let all = vec![TopicPartitions { name: "t".into(), partitions: vec![0, 1, 2] }];
@@ -55,7 +55,7 @@ fn stable_offsets(c: &mut Cluster) -> [i64; 3] {
         let query =
             Query::Offsets(vec![OffsetQuery { topic: "t".into(), partition, target: OffsetTarget::LastStable }]);
         let answer = c.call(0, read_call(query, false).in_group(GroupId(partition as u32)));
-        let Ok(Reply::Mq(Answer::Offsets(plan))) = answer else { panic!("{answer:?}") };
+        let Ok(Reply::Mq(QueueReply::Offsets(plan))) = answer else { panic!("{answer:?}") };
         plan.finish()[0].unwrap().offset
     })
 }
@@ -80,7 +80,7 @@ fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members(
     (0..3).for_each(|n| c.start(n));
     c.settle();
     assert_eq!(stable_offsets(c), [2, 2, 0]);
-    assert_eq!(write(c, 2, Op::Hold { id: 1, ms: 0 }), Ok(Reply::Mq(Answer::Held(true))));
+    assert_eq!(write(c, 2, Op::Hold { id: 1, ms: 0 }), Ok(Reply::Mq(QueueReply::Held(true))));
     c.run_for(Nanos::from_secs(1));
     assert_eq!(stable_offsets(c), [2; 3]);
     c.check_digests();
@@ -114,5 +114,8 @@ fn a_queue_that_was_used_before_it_is_spread_keeps_its_names_in_group_0() {
     c.ask(0, Call::write(init));
     let check = transaction::Query::Check(ID.into(), Producer { id: 0, epoch: 1 });
     let answer = c.call(0, read_call(Query::Transaction(check), true));
-    assert!(matches!(answer, Ok(Reply::Mq(Answer::Transaction(transaction::Answer::Producer(_))))), "{answer:?}");
+    assert!(
+        matches!(answer, Ok(Reply::Mq(QueueReply::Transaction(transaction::TransactionReply::Producer(_))))),
+        "{answer:?}"
+    );
 }

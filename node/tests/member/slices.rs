@@ -109,7 +109,7 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
     c.settle();
     c.call(0, put("k1", "old")).unwrap();
     c.call(0, put("k2", "old")).unwrap();
-    let Ok(Reply::Kv(kv::Answer::RangeChunk { mut rest, .. })) = c.call(0, range(all())) else {
+    let Ok(Reply::Kv(kv::KvReply::RangeChunk { mut rest, .. })) = c.call(0, range(all())) else {
         panic!("not in chunks")
     };
     c.nodes[0].answers.clear();
@@ -119,7 +119,7 @@ fn a_compaction_waits_for_a_range_but_not_for_a_stream() {
     assert_eq!(value_of(c.call(0, read_call(kv::Query::RangeRest(rest.clone()), false))), Some("old".into()));
 
     rest.pace_by_client();
-    assert_eq!(c.answer(0, removal).1, Ok(Reply::Kv(kv::Answer::Compact)));
+    assert_eq!(c.answer(0, removal).1, Ok(Reply::Kv(kv::KvReply::Compact)));
     assert_eq!(
         c.call(0, read_call(kv::Query::RangeRest(rest), false)),
         Err(Refusal::own(KvError::Compacted { compacted: 4 }))
@@ -215,7 +215,7 @@ fn a_lease_survives_a_large_entry_that_delays_its_renewal() {
     let renewal = c.ask(0, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(8)));
     assert!(c.member(0).is_mid_entry());
     c.now = c.now.after(Nanos::from_secs(3));
-    assert_eq!(c.answer(0, renewal).1, Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id: 8, ttl: 2 })));
+    assert_eq!(c.answer(0, renewal).1, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: 8, ttl: 2 })));
 }
 
 #[test]

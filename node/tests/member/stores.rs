@@ -17,7 +17,7 @@ fn add(amount: i64) -> example::Op {
 
 fn number(result: Result<Reply, Refusal>) -> u64 {
     let Ok(Reply::Other(reply)) = result else { panic!("{result:?}") };
-    reply.answer::<example::Answer>().unwrap().0
+    reply.answer::<example::Total>().unwrap().0
 }
 
 fn counter(c: &mut Cluster, n: usize, group: u32) -> u64 {

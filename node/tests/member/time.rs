@@ -37,6 +37,6 @@ fn a_stamp_that_is_a_day_ahead_neither_stops_expiry_nor_expires_keys_of_other_gr
 fn run(c: &mut Cluster, group: u32, commands: &'static str) -> String {
     let batch = Batch { db: 8, multi: true, commands: commands.into(), ..Batch::default() };
     let reply = c.call(0, Call::Write { group: GroupId(group), ops: Ops::One(cache::Op::Batch(batch).into()) });
-    let Ok(Reply::Cache(cache::Answer::Replies(replies))) = reply else { panic!("{reply:?}") };
+    let Ok(Reply::Cache(cache::CacheReply::Replies(replies))) = reply else { panic!("{reply:?}") };
     String::from_utf8_lossy(&replies.bytes).trim().replace("\r\n", " ")
 }

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use triune_member::Handle;
 use triune_member::host::{Host, Running};
 use triune_mq::NewTopic;
-use triune_mq::store::{Answer, MqStore, Op, Query};
+use triune_mq::store::{MqStore, Op, Query, QueueReply};
 use triune_node::config::{Layers, Listener, Resolved, keys};
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
@@ -82,7 +82,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             let [to, from] = [writer, reader].map(|n| Handle::<MqStore>::new(members[n].bridge().clone()));
             to.write(Op::CreateTopics(vec![NewTopic::new(name, 1)])).await.unwrap();
             let topics = from.read(Query::Topics(Some(vec![name.clone()]))).await.unwrap();
-            assert!(matches!(&topics, Answer::Topics(topics) if topics[0].is_ok()), "{topics:?}");
+            assert!(matches!(&topics, QueueReply::Topics(topics) if topics[0].is_ok()), "{topics:?}");
         });
     }
     for member in members {

@@ -44,7 +44,7 @@ enum Ask {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-enum Answer {
+enum Observation {
     /// It happened, at this revision.
     Done {
         revision: i64,
@@ -62,56 +62,58 @@ enum Answer {
 
 impl Model for Key {
     type Op = (Bytes, Ask);
-    type Ret = Answer;
+    type Ret = Observation;
     type State = State;
 
     fn init(&self) -> State {
         None
     }
 
-    fn step(&self, state: &State, (_, ask): &Self::Op, answer: Option<&Answer>) -> Option<State> {
+    fn step(&self, state: &State, (_, ask): &Self::Op, answer: Option<&Observation>) -> Option<State> {
         let value = state.as_ref().map(|(value, _)| value);
         match (ask, answer) {
-            (Ask::Put { value, lease }, None | Some(Answer::Done { .. })) => Some(Some((value.clone(), *lease))),
+            (Ask::Put { value, lease }, None | Some(Observation::Done { .. })) => Some(Some((value.clone(), *lease))),
             (Ask::Swap { expected, value: new }, answer) => {
                 let holds = value == Some(expected);
                 match answer {
                     None if holds => Some(Some((new.clone(), 0))),
-                    Some(Answer::Swapped { succeeded: true, .. }) if holds => Some(Some((new.clone(), 0))),
-                    Some(Answer::Swapped { succeeded: false, .. }) if !holds => Some(state.clone()),
+                    Some(Observation::Swapped { succeeded: true, .. }) if holds => Some(Some((new.clone(), 0))),
+                    Some(Observation::Swapped { succeeded: false, .. }) if !holds => Some(state.clone()),
                     _ => None,
                 }
             }
-            (Ask::Delete, Some(Answer::Deleted { found, .. })) => (state.is_some() == *found).then_some(None),
+            (Ask::Delete, Some(Observation::Deleted { found, .. })) => (state.is_some() == *found).then_some(None),
             (Ask::Delete, None) => state.as_ref().map(|_| None),
             (Ask::Revoke { lease }, answer) => {
                 let holds = state.as_ref().is_some_and(|(_, held)| held == lease);
                 match answer {
-                    Some(Answer::Deleted { found: false, .. }) if !holds => Some(state.clone()),
-                    None | Some(Answer::Deleted { found: true, .. }) if holds => Some(None),
+                    Some(Observation::Deleted { found: false, .. }) if !holds => Some(state.clone()),
+                    None | Some(Observation::Deleted { found: true, .. }) if holds => Some(None),
                     _ => None,
                 }
             }
-            (Ask::Get, Some(Answer::Got(got))) => (value == got.as_ref()).then(|| state.clone()),
+            (Ask::Get, Some(Observation::Got(got))) => (value == got.as_ref()).then(|| state.clone()),
             _ => None,
         }
     }
 
-    fn order(&self, _: &Self::Op, answer: &Answer) -> Option<i64> {
+    fn order(&self, _: &Self::Op, answer: &Observation) -> Option<i64> {
         match answer {
-            Answer::Done { revision }
-            | Answer::Swapped { succeeded: true, revision }
-            | Answer::Deleted { found: true, revision } => Some(*revision),
+            Observation::Done { revision }
+            | Observation::Swapped { succeeded: true, revision }
+            | Observation::Deleted { found: true, revision } => Some(*revision),
             _ => None,
         }
     }
 
-    fn observes(&self, _: &Self::Op, answer: &Answer) -> bool {
+    fn observes(&self, _: &Self::Op, answer: &Observation) -> bool {
         match answer {
-            Answer::Got(_) | Answer::Swapped { succeeded: false, .. } | Answer::Deleted { found: false, .. } => true,
-            Answer::Done { .. } | Answer::Swapped { succeeded: true, .. } | Answer::Deleted { found: true, .. } => {
-                false
-            }
+            Observation::Got(_)
+            | Observation::Swapped { succeeded: false, .. }
+            | Observation::Deleted { found: false, .. } => true,
+            Observation::Done { .. }
+            | Observation::Swapped { succeeded: true, .. }
+            | Observation::Deleted { found: true, .. } => false,
         }
     }
 }
@@ -129,7 +131,7 @@ pub fn check(records: &[Record], summary: &Report, events: &[Event]) -> Result<S
 
 /// The history as operations on single keys.
 struct Projection {
-    operations: Vec<Operation<(Bytes, Ask), Answer>>,
+    operations: Vec<Operation<(Bytes, Ask), Observation>>,
     /// Values that the watch shows.
     present: BTreeSet<Bytes>,
     /// What revokes removed, as the watch shows, and which revoke: their answers do not say.
@@ -184,27 +186,32 @@ impl Projection {
         match (&record.request, response) {
             (Request::Put(put), _) => {
                 let ask = Ask::Put { value: put.value.clone(), lease: put.lease };
-                self.push(record, &put.key, ask, Some(Answer::Done { revision }));
+                self.push(record, &put.key, ask, Some(Observation::Done { revision }));
             }
             (Request::Range(range), Response::Range(got)) if range.range_end.is_empty() && !range.serializable => {
                 let value = got.kvs.first().map(|kv| kv.value.clone());
-                self.push(record, &range.key, Ask::Get, Some(Answer::Got(value)));
+                self.push(record, &range.key, Ask::Get, Some(Observation::Got(value)));
             }
             (Request::Delete(delete), Response::Delete(gone)) if delete.range_end.is_empty() => {
-                let answer = Answer::Deleted { found: gone.deleted > 0, revision };
+                let answer = Observation::Deleted { found: gone.deleted > 0, revision };
                 self.push(record, &delete.key, Ask::Delete, Some(answer));
             }
             (Request::Delete(delete), Response::Delete(gone)) => {
                 for key in self.slot(&delete.key, &delete.range_end) {
                     let found = gone.prev_kvs.iter().any(|kv| kv.key == key);
-                    self.push(record, &key, Ask::Delete, Some(Answer::Deleted { found, revision }));
+                    self.push(record, &key, Ask::Delete, Some(Observation::Deleted { found, revision }));
                 }
             }
             (Request::Revoke { lease }, _) => {
                 for key in self.leased.get(lease).cloned().unwrap_or_default() {
                     // One that found nothing answers with the revision it saw, which may be that of another.
                     let found = self.deletes.get(&(revision, key.clone())) == Some(&place);
-                    self.push(record, &key, Ask::Revoke { lease: *lease }, Some(Answer::Deleted { found, revision }));
+                    self.push(
+                        record,
+                        &key,
+                        Ask::Revoke { lease: *lease },
+                        Some(Observation::Deleted { found, revision }),
+                    );
                 }
             }
             (Request::Txn(txn), Response::Txn(response)) => self.answered_txn(record, revision, txn, response),
@@ -217,15 +224,15 @@ impl Projection {
         let succeeded = response.succeeded;
         if let Some((key, expected, value)) = swap(txn) {
             let ask = Ask::Swap { expected, value };
-            self.push(record, &key, ask, Some(Answer::Swapped { succeeded, revision }));
+            self.push(record, &key, ask, Some(Observation::Swapped { succeeded, revision }));
             if let Some(got) = (!succeeded).then(|| response.responses.iter().find_map(got)).flatten() {
-                self.push(record, &key, Ask::Get, Some(Answer::Got(got)));
+                self.push(record, &key, Ask::Get, Some(Observation::Got(got)));
             }
             return;
         }
         for put in puts(if succeeded { &txn.success } else { &txn.failure }.iter()) {
             let ask = Ask::Put { value: put.value.clone(), lease: put.lease };
-            self.push(record, &put.key, ask, Some(Answer::Done { revision }));
+            self.push(record, &put.key, ask, Some(Observation::Done { revision }));
         }
     }
 
@@ -259,7 +266,7 @@ impl Projection {
 
     /// Skips keys with expiring leases, whose deletion time is unknown. Each part gets its own client number, because
     /// the parts of one request overlap.
-    fn push(&mut self, record: &Record, key: &Bytes, ask: Ask, answer: Option<Answer>) {
+    fn push(&mut self, record: &Record, key: &Bytes, ask: Ask, answer: Option<Observation>) {
         if !key.starts_with(CONTENDED) {
             return;
         }

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_cache::store::{Answer, Op, Query};
+use triune_cache::store::{CacheReply, Op, Query};
 use triune_cache::{Batch, End, Replies, Speculation, Watch};
 use triune_consensus::Role;
 use triune_member::Member;
@@ -195,8 +195,8 @@ impl Client {
 }
 
 impl History {
-    fn check_time(&mut self, client: &Client, answer: &Answer, clocks: &Clocks) -> Result<(), &'static str> {
-        let Answer::Replies(replies @ Replies { end: End::Complete, .. }) = answer else { return Ok(()) };
+    fn check_time(&mut self, client: &Client, answer: &CacheReply, clocks: &Clocks) -> Result<(), &'static str> {
+        let CacheReply::Replies(replies @ Replies { end: End::Complete, .. }) = answer else { return Ok(()) };
         let (from_ms, to_ms) = (clocks.log_ms_min(client.sent_ms), clocks.log_ms_max());
         if !matches!(client.step, Step::Read { .. }) {
             self.deadlines
@@ -211,31 +211,31 @@ impl History {
     }
 
     /// Returns the client's next step.
-    fn check(&mut self, client: &Client, answer: &Answer, counters: &mut Counters) -> Result<Step, &'static str> {
+    fn check(&mut self, client: &Client, answer: &CacheReply, counters: &mut Counters) -> Result<Step, &'static str> {
         match (client.step, answer) {
-            (Step::Watch, Answer::Versions(versions)) => Ok(Step::Read { version: versions[0], logged: false }),
-            (Step::Read { version, logged: false }, Answer::NeedsLog(_)) => {
+            (Step::Watch, CacheReply::Versions(versions)) => Ok(Step::Read { version: versions[0], logged: false }),
+            (Step::Read { version, logged: false }, CacheReply::NeedsLog(_)) => {
                 counters.hit("cache read needs the log");
                 Ok(Step::Read { version, logged: true })
             }
-            (Step::Read { version, .. }, Answer::Replies(replies)) => {
+            (Step::Read { version, .. }, CacheReply::Replies(replies)) => {
                 let len = self.check_read(client, replies, counters)?;
                 Ok(if len % 3 == 1 { Step::Commit { version, len } } else { Step::GuardedWrite { version, len } })
             }
-            (Step::Commit { len, .. }, Answer::Replies(Replies { end, .. })) => {
+            (Step::Commit { len, .. }, CacheReply::Replies(Replies { end, .. })) => {
                 let position = (*end == End::Complete).then_some(len + 1);
                 counters.hit(if position.is_some() { "cache script committed" } else { "cache script lost" });
                 self.place(client.token, position).map(|()| Step::Write)
             }
-            (Step::GuardedWrite { .. }, Answer::Replies(Replies { end: End::WatchFailed, .. })) => {
+            (Step::GuardedWrite { .. }, CacheReply::Replies(Replies { end: End::WatchFailed, .. })) => {
                 counters.hit("cache watch failed");
                 self.place(client.token, None).map(|()| Step::Write)
             }
-            (Step::GuardedWrite { len, .. }, Answer::Replies(replies)) => {
+            (Step::GuardedWrite { len, .. }, CacheReply::Replies(replies)) => {
                 counters.hit("cache watch held");
                 require(self.check_write(client, replies)? == len + 1, "WATCH missed a write").map(|()| Step::Write)
             }
-            (Step::Write, Answer::Replies(replies)) => {
+            (Step::Write, CacheReply::Replies(replies)) => {
                 counters.hit(if client.group.0 == 0 {
                     "cache write in group 0"
                 } else {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use triune_member::api::{Call, Refusal, RequestId, Time};
 use triune_mq::Setting::*;
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
     Append, Batch, Cleaner, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, Record, Sequence,
     Settings, TopicChange,
@@ -100,18 +100,20 @@ impl CleanupClients {
             return Ok(());
         };
         match (answer, &mut role) {
-            (Answer::Topics(_), _) => self.has_topic = true,
-            (Answer::Producer(id), _) => self.producer_id = Some(id),
-            (Answer::Produce(results), _) if results[0].is_ok_and(|at| at.base_offset == self.acknowledged as i64) => {
+            (QueueReply::Topics(_), _) => self.has_topic = true,
+            (QueueReply::Producer(id), _) => self.producer_id = Some(id),
+            (QueueReply::Produce(results), _)
+                if results[0].is_ok_and(|at| at.base_offset == self.acknowledged as i64) =>
+            {
                 self.acknowledged = self.written.len();
             }
-            (Answer::StartOffsets(results), _) if results[0].is_ok_and(|start| start >= self.deleted.start) => {
+            (QueueReply::StartOffsets(results), _) if results[0].is_ok_and(|start| start >= self.deleted.start) => {
                 counters.hit("records deleted");
                 self.deleted.start = results[0].unwrap();
             }
-            (Answer::Cleaner(new), Role::Cleaner(cleaner, _)) => *cleaner = Some(new),
-            (Answer::Cleaned(true), Role::Cleaner(_, counter)) => counters.hit(counter),
-            (Answer::Cleaned(false), Role::Cleaner(cleaner, _)) => {
+            (QueueReply::Cleaner(new), Role::Cleaner(cleaner, _)) => *cleaner = Some(new),
+            (QueueReply::Cleaned(true), Role::Cleaner(_, counter)) => counters.hit(counter),
+            (QueueReply::Cleaned(false), Role::Cleaner(cleaner, _)) => {
                 counters.hit("cleanup outdated");
                 *cleaner = None;
             }

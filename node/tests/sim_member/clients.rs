@@ -264,13 +264,13 @@ impl Clients {
                 if asked.kind == Kind::Compact
                     && matches!(refusal.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}
             Err(other) => return Err(format!("{asked:?} was refused: {other}")),
-            Ok(Reply::Kv(kv::Answer::LeaseGrant { id, .. })) => self.leases.push(id),
-            Ok(Reply::Kv(kv::Answer::LeaseKeepAlive { id, ttl })) => {
+            Ok(Reply::Kv(kv::KvReply::LeaseGrant { id, .. })) => self.leases.push(id),
+            Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id, ttl })) => {
                 if ttl == 0 {
                     self.leases.retain(|lease| *lease != id);
                 }
             }
-            Ok(Reply::Kv(kv::Answer::Compact) | Reply::System(system::Answer::Alarms(_))) => {}
+            Ok(Reply::Kv(kv::KvReply::Compact) | Reply::System(system::MembershipReply::Alarms(_))) => {}
             Ok(reply) => {
                 let Some(op) = asked.op else { return Err(format!("{asked:?} was answered {reply:?}")) };
                 if let Some((key, ask)) = asked.single {
@@ -287,17 +287,17 @@ impl Clients {
 
     fn judged(&mut self, key: &Bytes, reply: &Reply) -> RegisterRet<Bytes> {
         match reply {
-            Reply::Kv(kv::Answer::Put(put)) => {
+            Reply::Kv(kv::KvReply::Put(put)) => {
                 self.seen.insert(key.clone(), put.revision);
                 RegisterRet::Put { revision: Some(put.revision) }
             }
-            Reply::Kv(kv::Answer::DeleteRange(deleted)) => {
+            Reply::Kv(kv::KvReply::DeleteRange(deleted)) => {
                 RegisterRet::Delete { existed: deleted.deleted > 0, revision: Some(deleted.revision) }
             }
-            Reply::Kv(kv::Answer::Txn(txn)) => {
+            Reply::Kv(kv::KvReply::Txn(txn)) => {
                 RegisterRet::Cas { succeeded: txn.succeeded, revision: Some(txn.revision) }
             }
-            Reply::Kv(kv::Answer::Range(range)) => {
+            Reply::Kv(kv::KvReply::Range(range)) => {
                 let kv = range.kvs.first();
                 self.seen.insert(key.clone(), kv.map_or(0, |kv| kv.mod_revision));
                 RegisterRet::Get(kv.map(|kv| Seen {
@@ -356,18 +356,18 @@ fn range_result(range: &mvcc::RangeResult) -> ActResult {
 
 fn order_reply(reply: Reply, revision: i64) -> order::Reply {
     match reply {
-        Reply::Kv(kv::Answer::Put(put)) => {
+        Reply::Kv(kv::KvReply::Put(put)) => {
             order::Reply { revision: put.revision, succeeded: None, results: vec![ActResult::Put] }
         }
-        Reply::Kv(kv::Answer::DeleteRange(deleted)) => order::Reply {
+        Reply::Kv(kv::KvReply::DeleteRange(deleted)) => order::Reply {
             revision: deleted.revision,
             succeeded: None,
             results: vec![ActResult::Deleted(deleted.deleted)],
         },
-        Reply::Kv(kv::Answer::Range(range)) => {
+        Reply::Kv(kv::KvReply::Range(range)) => {
             order::Reply { revision: range.revision, succeeded: None, results: vec![range_result(&range)] }
         }
-        Reply::Kv(kv::Answer::Txn(txn)) => order::Reply {
+        Reply::Kv(kv::KvReply::Txn(txn)) => order::Reply {
             revision: txn.revision,
             succeeded: Some(txn.succeeded),
             results: txn
@@ -381,7 +381,7 @@ fn order_reply(reply: Reply, revision: i64) -> order::Reply {
                 })
                 .collect(),
         },
-        Reply::Kv(kv::Answer::LeaseRevoke) => order::Reply { revision, succeeded: None, results: Vec::new() },
+        Reply::Kv(kv::KvReply::LeaseRevoke) => order::Reply { revision, succeeded: None, results: Vec::new() },
         other => panic!("{other:?} answers no operation on keys"),
     }
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId, Time};
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
     DELIVER_AT_HEADER, Due, NewTopic, Plan, QueueError, Record, Release, Scheduler, Setting, Settings,
     partition_for_key,
@@ -193,9 +193,9 @@ impl DelayClients {
         read_call(Query::Fetch(fetch(target, (partition, offset))), false).in_group(group_of(target, partition))
     }
 
-    fn consumed(&mut self, partition: i32, answer: Option<Answer>) -> Result<(), String> {
+    fn consumed(&mut self, partition: i32, answer: Option<QueueReply>) -> Result<(), String> {
         let fetched = match answer {
-            Some(Answer::Fetch(plan)) => plan.finish().remove(0),
+            Some(QueueReply::Fetch(plan)) => plan.finish().remove(0),
             Some(other) => return Err(format!("unexpected {other:?}")),
             None => return Ok(()),
         };
@@ -234,14 +234,14 @@ impl DelayClients {
         Some((member, call.in_group(group)))
     }
 
-    fn scheduled(&mut self, id: RequestId, answer: Option<Answer>, counters: &mut Counters) -> Result<(), String> {
+    fn scheduled(&mut self, id: RequestId, answer: Option<QueueReply>, counters: &mut Counters) -> Result<(), String> {
         let (&at, leader) = self.schedulers.iter_mut().find(|(_, it)| it.open == Some(id)).expect("the caller checked");
         leader.open = None;
         match answer {
-            Some(Answer::Due(due)) => leader.due = Some(due).filter(|due| due.has_work()),
+            Some(QueueReply::Due(due)) => leader.due = Some(due).filter(|due| due.has_work()),
             // As if the answer had been a timeout.
-            Some(Answer::Released) if self.rng.below(8) == 0 => counters.hit("release repeated"),
-            Some(Answer::Released) => {
+            Some(QueueReply::Released) if self.rng.below(8) == 0 => counters.hit("release repeated"),
+            Some(QueueReply::Released) => {
                 counters.add("release by a former leader", leader.is_deposed.into());
                 leader.releases.clear();
             }

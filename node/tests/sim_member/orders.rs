@@ -121,7 +121,7 @@ fn fetch(order: u64, offset: usize) -> Query {
 
 /// Returns the values of a fetch and the partition's length. A missing topic counts as empty.
 fn fetched(reply: Reply) -> (Vec<Bytes>, usize) {
-    let Reply::Mq(mq::Answer::Fetch(plan)) = reply else { panic!("unexpected {reply:?}") };
+    let Reply::Mq(mq::QueueReply::Fetch(plan)) = reply else { panic!("unexpected {reply:?}") };
     let Ok(fetched) = plan.finish().remove(0) else { return (Vec::new(), 0) };
     let records = fetched.batches().flat_map(|batch| batch.records().unwrap());
     (records.map(|record| record.value.unwrap()).collect(), fetched.high_watermark as usize)
@@ -130,8 +130,8 @@ fn fetched(reply: Reply) -> (Vec<Bytes>, usize) {
 /// Returns whether the reply shows the order, or `None` for a fetch that stops before the end of its partition.
 fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     match reply {
-        Reply::Kv(kv::Answer::Range(range)) => Some(("the rows", range.count == 1)),
-        Reply::Cache(cache::Answer::Replies(replies)) => Some(("the cache", replies.bytes == b":1\r\n")),
+        Reply::Kv(kv::KvReply::Range(range)) => Some(("the rows", range.count == 1)),
+        Reply::Cache(cache::CacheReply::Replies(replies)) => Some(("the cache", replies.bytes == b":1\r\n")),
         reply => {
             let (values, len) = fetched(reply);
             (values.len() == len).then(|| ("the queue", values.contains(&key(order))))

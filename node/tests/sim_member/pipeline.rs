@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Queue, Record, TopicDescription};
 use triune_sim::Rng;
 use triune_storage::OrderedStore;
@@ -103,12 +103,12 @@ impl Pipeline {
     pub fn answered(&mut self, result: Result<Reply, Refusal>) -> Result<(), String> {
         self.open = None;
         match answer_in(result)? {
-            Some(Answer::Topics(topics)) => {
+            Some(QueueReply::Topics(topics)) => {
                 // A repeated creation finds that they exist, and does not describe them.
                 self.is_created = true;
                 self.topics = topics.into_iter().collect::<Result<_, _>>().unwrap_or_default();
             }
-            Some(Answer::Produce(results)) => {
+            Some(QueueReply::Produce(results)) => {
                 let (partition, records) = std::mem::take(&mut self.sending);
                 for (offset, record) in (results[0].map_err(|error| error.to_string())?.base_offset..).zip(records) {
                     if self.acknowledged.insert((partition, offset), record).is_some() {
@@ -141,7 +141,7 @@ pub fn group_of(topic: &TopicDescription, partition: i32) -> GroupId {
 }
 
 /// Returns `None` after a refusal that faults can cause. The call may have taken effect then.
-pub fn answer_in(result: Result<Reply, Refusal>) -> Result<Option<Answer>, String> {
+pub fn answer_in(result: Result<Reply, Refusal>) -> Result<Option<QueueReply>, String> {
     match result {
         Ok(Reply::Mq(answer)) => Ok(Some(answer)),
         Ok(_) | Err(Refusal::Invalid(_) | Refusal::Exhausted(_)) => Err(format!("unexpected {result:?}")),

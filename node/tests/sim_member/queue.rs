@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
     Append, Appended, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish,
     Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
@@ -216,20 +216,22 @@ impl QueueClients {
         }]))
     }
 
-    fn check_answer(&mut self, client: &mut Client, answer: Answer, counters: &mut Counters) -> Result<(), String> {
+    fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
-            Answer::Quotas(_) => {}
-            Answer::Shard(shard) => self.shard = self.shard.or(shard),
-            Answer::Topics(topics) => {
+            QueueReply::Quotas(_) => {}
+            QueueReply::Shard(shard) => self.shard = self.shard.or(shard),
+            QueueReply::Topics(topics) => {
                 self.has_topic = true;
                 self.placement = topics[0].as_ref().ok().map(|topic| topic.placement).or(self.placement);
             }
-            Answer::Producer(producer_id) => {
+            QueueReply::Producer(producer_id) => {
                 client.role = Role::Idempotent(Some(Sequence { producer_id, epoch: 0, first: 0 }))
             }
-            Answer::Produce(results) => self.acknowledged(client, results[0].map_err(|e| e.to_string())?, counters)?,
-            Answer::Txn(results) => self.acknowledged(client, results[0], counters)?,
-            Answer::Fetch(plan) => {
+            QueueReply::Produce(results) => {
+                self.acknowledged(client, results[0].map_err(|e| e.to_string())?, counters)?
+            }
+            QueueReply::Txn(results) => self.acknowledged(client, results[0], counters)?,
+            QueueReply::Fetch(plan) => {
                 let source = if plan.is_slow() { "fetch from the store" } else { "fetch from memory" };
                 let fetched = match plan.finish().remove(0) {
                     // The member may lag.

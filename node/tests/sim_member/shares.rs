@@ -22,7 +22,7 @@ use triune_mq::share::{
     self, Ack, Acquire, Copies, GroupSettings, Holder, Offer, Op, Outlook, Poll, Rest, Rules, Settle, Settlement,
     Start, Verdict,
 };
-use triune_mq::store::{self as mq, Answer, Query, ShareQuery};
+use triune_mq::store::{self as mq, Query, QueueReply, ShareQuery};
 use triune_mq::wire::{AcquiredRecords, ErrorCode};
 use triune_mq::{Batch, NewTopic, Plan, QueueError, Setting, Settings};
 use triune_sim::{Counters, Rng};
@@ -210,7 +210,7 @@ impl ShareClients {
     fn judge_progress(&self, members: &[Shards], partition: i32) -> Result<(), String> {
         let query = share::Query::Offsets(GROUP.into());
         let answer = agreed(members, |shards| load(shards, self.pipeline.source(), partition).read_share(&query))?;
-        let share::Answer::Offsets(topics) = answer else { return Err(format!("unexpected {answer:?}")) };
+        let share::ShareReply::Offsets(topics) = answer else { return Err(format!("unexpected {answer:?}")) };
         let stored = topics.iter().flat_map(|topic| &topic.partitions).find(|it| it.partition_index == partition);
         if stored.map_or(0, |it| it.start_offset) < self.done_below[partition as usize] {
             return Err(format!("the jobs below {:?} were done, but the stores have {stored:?}", self.done_below));
@@ -283,13 +283,13 @@ impl ShareClients {
     fn check_answer(
         &mut self,
         worker: &mut Worker,
-        answer: Answer,
+        answer: QueueReply,
         clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<Step, String> {
         match answer {
-            Answer::Outlook(outlook) => self.polled(worker.partition, *outlook),
-            Answer::Copies(plan) => match plan.finish().remove(0) {
+            QueueReply::Outlook(outlook) => self.polled(worker.partition, *outlook),
+            QueueReply::Copies(plan) => match plan.finish().remove(0) {
                 Ok(copies) => Ok(Step::Settle(copies)),
                 // The member may lag.
                 Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => {
@@ -297,10 +297,10 @@ impl ShareClients {
                 }
                 Err(error) => Err(error.to_string()),
             },
-            Answer::Share(answer) => match *answer {
-                share::Answer::Code(ErrorCode::NONE) => Ok(Step::Poll),
-                share::Answer::Acquired(all) => self.acquired(worker, &all[0], clocks, counters),
-                share::Answer::Settled(mut all) => match all.remove(0) {
+            QueueReply::Share(answer) => match *answer {
+                share::ShareReply::Code(ErrorCode::NONE) => Ok(Step::Poll),
+                share::ShareReply::Acquired(all) => self.acquired(worker, &all[0], clocks, counters),
+                share::ShareReply::Settled(mut all) => match all.remove(0) {
                     Ok(rest) => self.settled(worker, rest, clocks, counters),
                     Err(ErrorCode::INVALID_RECORD_STATE) if worker.locked_until_ms <= clocks.log_ms_max() => {
                         counters.hit("job acknowledged without a lock");

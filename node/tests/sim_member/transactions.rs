@@ -17,7 +17,7 @@ use triune_member::api::{Call, Output, Refusal, RequestId};
 use triune_member::store::Ops;
 use triune_mq::store::fencing::{Connection, Progress};
 use triune_mq::store::routing::{self, Join, JoinStep};
-use triune_mq::store::{Answer, Op, Query};
+use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
@@ -180,7 +180,7 @@ impl TransactionalClient {
         rng: &mut Rng,
         counters: &mut Counters,
     ) -> Result<(), String> {
-        use transaction::Answer::{Failed, Partitions, Producer};
+        use transaction::TransactionReply::{Failed, Partitions, Producer};
         let is_spread = self.placement != Placement::default();
         let result = result.map(|reply| if let Reply::Mq(answer) = reply { answer } else { panic!("{reply:?}") });
         if let Some((member, connection)) = &mut self.connection {
@@ -204,38 +204,38 @@ impl TransactionalClient {
             return Ok(());
         }
         let Ok(answer) = result else { return Ok(()) };
-        if let (Step::Send(partition), Answer::Produce(results)) = (self.step, &answer) {
+        if let (Step::Send(partition), QueueReply::Produce(results)) = (self.step, &answer) {
             self.sequences[partition as usize] += i32::from(results[0].is_ok());
         }
         self.is_first_try = true;
         self.step = match (self.step, answer) {
             (Step::Create, _) => Step::Locate,
-            (Step::Locate, Answer::Topics(topics)) => {
+            (Step::Locate, QueueReply::Topics(topics)) => {
                 self.placement = topics[0].as_ref().unwrap().placement;
                 Step::Init
             }
-            (Step::AddPartitions, Answer::Transaction(Partitions(_))) => Step::Send(0),
-            (Step::AddGroup, Answer::Transaction(Producer(_))) => Step::SendOffset,
-            (Step::SendOffset, Answer::Transaction(Partitions(_))) => Step::End(rng.below(3) > 0),
-            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, Answer::Transaction(Failed(_))) => {
+            (Step::AddPartitions, QueueReply::Transaction(Partitions(_))) => Step::Send(0),
+            (Step::AddGroup, QueueReply::Transaction(Producer(_))) => Step::SendOffset,
+            (Step::SendOffset, QueueReply::Transaction(Partitions(_))) => Step::End(rng.below(3) > 0),
+            (Step::AddPartitions | Step::AddGroup | Step::SendOffset, QueueReply::Transaction(Failed(_))) => {
                 counters.hit(SOMETIMES[2]);
                 Step::Init
             }
-            (Step::Send(0), Answer::Produce(results)) if results[0].is_ok() => Step::Send(1),
-            (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() && self.v2 => Step::SendOffset,
-            (Step::Send(_), Answer::Produce(results)) if results[0].is_ok() => Step::AddGroup,
-            (Step::Send(_), Answer::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => {
+            (Step::Send(0), QueueReply::Produce(results)) if results[0].is_ok() => Step::Send(1),
+            (Step::Send(_), QueueReply::Produce(results)) if results[0].is_ok() && self.v2 => Step::SendOffset,
+            (Step::Send(_), QueueReply::Produce(results)) if results[0].is_ok() => Step::AddGroup,
+            (Step::Send(_), QueueReply::Produce(results)) if is_spread && results[0] == Err(NOT_JOINED) => {
                 counters.hit(SOMETIMES[2]);
                 Step::Init
             }
-            (Step::Send(_), Answer::Produce(results)) if results[0] == Err(QueueError::StaleProducerEpoch) => {
+            (Step::Send(_), QueueReply::Produce(results)) if results[0] == Err(QueueError::StaleProducerEpoch) => {
                 Step::Init
             }
-            (Step::End(_), Answer::Transaction(Failed(_))) => {
+            (Step::End(_), QueueReply::Transaction(Failed(_))) => {
                 counters.hit(SOMETIMES[2]);
                 Step::Init
             }
-            (step, Answer::Transaction(Producer(producer))) => {
+            (step, QueueReply::Transaction(Producer(producer))) => {
                 if let Step::End(commit) = step {
                     counters.hit(SOMETIMES[usize::from(!commit)]);
                     if is_spread {
@@ -310,7 +310,7 @@ fn committed_offset(rows: &dyn OrderedStore) -> Option<i64> {
     let mut groups = group::Coordinator::default();
     scan(rows, tables::GROUPS, |key, row| groups.load_row(key, row).unwrap());
     let request = wire::OffsetFetchRequest { group_id: GROUP.into(), topics: None, ..Default::default() };
-    let group::Answer::Offsets(topics) = groups.read(group::Query::Offsets(request)) else { return None };
+    let group::GroupReply::Offsets(topics) = groups.read(group::Query::Offsets(request)) else { return None };
     Some(topics.first()?.partitions[0].committed_offset)
 }
 

@@ -12,10 +12,10 @@ use triune_mq::store::{self as mq, MqStore};
 /// [`api::Reply`], with a variant for each store.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Reply {
-    Kv(kv::Answer),
-    Mq(mq::Answer),
-    Cache(cache::Answer),
-    System(system::Answer),
+    Kv(kv::KvReply),
+    Mq(mq::QueueReply),
+    Cache(cache::CacheReply),
+    System(system::MembershipReply),
     Commit { succeeded: bool, replies: Vec<Self> },
     Status(Box<Status>),
     Groups(Vec<GroupStatus>),

@@ -147,7 +147,7 @@ impl Caller {
         }
         let grant = mvcc::LeaseGrantOp { ttl_s: DEFAULT_TTL_S, id: 0 };
         match self.etcd.ask_store(&self.options, Call::write(kv::Op::LeaseGrant(grant))).await? {
-            (_, kv::Answer::LeaseGrant { id, .. }) => Ok(id),
+            (_, kv::KvReply::LeaseGrant { id, .. }) => Ok(id),
             _ => Err(mismatch()),
         }
     }
@@ -158,7 +158,7 @@ impl Caller {
         let op = convert::txn(pb::TxnRequest { compare: Vec::from_iter(condition), success, failure: Vec::new() });
         let linearizable = !convert::all_serializable(&op);
         match self.etcd.ask_store(&self.options, kv::txn(op, linearizable)).await? {
-            (header, kv::Answer::Txn(result)) => Ok((header, result)),
+            (header, kv::KvReply::Txn(result)) => Ok((header, result)),
             _ => Err(mismatch()),
         }
     }

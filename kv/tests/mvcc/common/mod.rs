@@ -56,7 +56,7 @@ pub enum Op {
 
 /// What an operation answered, refusals as the name of their variant.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Outcome {
     Put(PutResult),
     Delete(DeleteRangeResult),
     Txn(TxnResult),
@@ -146,7 +146,7 @@ impl Model {
         Ok(RangeResult { revision: current, kvs, count, more })
     }
 
-    pub fn apply(&mut self, op: &Op) -> (Answer, Vec<Event>) {
+    pub fn apply(&mut self, op: &Op) -> (Outcome, Vec<Event>) {
         let before = self.versions.len();
         let answer = self.answer(op);
         let events: Vec<Event> = self.versions[before..]
@@ -159,56 +159,56 @@ impl Model {
         (answer, events)
     }
 
-    fn answer(&mut self, op: &Op) -> Answer {
+    fn answer(&mut self, op: &Op) -> Outcome {
         let main = self.revision + 1;
         match op {
             Op::Put(op) => {
                 if op.lease != 0 && !self.leases.contains_key(&op.lease) {
-                    return Answer::Refused("LeaseNotFound");
+                    return Outcome::Refused("LeaseNotFound");
                 }
                 if (op.ignore_value || op.ignore_lease) && !self.state_at(main).contains_key(&op.key) {
-                    return Answer::Refused("KeyNotFound");
+                    return Outcome::Refused("KeyNotFound");
                 }
-                Answer::Put(self.put(op, main))
+                Outcome::Put(self.put(op, main))
             }
             Op::Delete(op) => {
                 let started = self.versions.len();
-                Answer::Delete(self.delete(op, main, started))
+                Outcome::Delete(self.delete(op, main, started))
             }
             Op::Txn(op) => {
                 let before = self.state_at(main);
                 if let Err(refused) = self.check_puts(op, &before).and_then(|()| self.check_ranges(op, &before)) {
-                    return Answer::Refused(refused);
+                    return Outcome::Refused(refused);
                 }
                 let started = self.versions.len();
                 let mut result = self.txn(op, &before, main, started);
                 result.revision = self.revision + i64::from(self.versions.len() > started);
-                Answer::Txn(result)
+                Outcome::Txn(result)
             }
-            Op::Compact(op) if op.revision <= self.compacted => Answer::Refused("Compacted"),
-            Op::Compact(op) if op.revision > self.revision => Answer::Refused("FutureRev"),
+            Op::Compact(op) if op.revision <= self.compacted => Outcome::Refused("Compacted"),
+            Op::Compact(op) if op.revision > self.revision => Outcome::Refused("FutureRev"),
             Op::Compact(op) => {
                 self.compacted = op.revision;
-                Answer::Other(self.revision)
+                Outcome::Other(self.revision)
             }
-            Op::Grant(op) if op.id == 0 => Answer::Refused("LeaseNotFound"),
-            Op::Grant(op) if self.leases.contains_key(&op.id) => Answer::Refused("LeaseExists"),
+            Op::Grant(op) if op.id == 0 => Outcome::Refused("LeaseNotFound"),
+            Op::Grant(op) if self.leases.contains_key(&op.id) => Outcome::Refused("LeaseExists"),
             Op::Grant(op) => {
                 self.leases.insert(op.id, op.ttl_s);
-                Answer::Other(op.ttl_s)
+                Outcome::Other(op.ttl_s)
             }
             Op::Revoke(op) => {
                 if self.leases.remove(&op.id).is_none() {
-                    return Answer::Refused("LeaseNotFound");
+                    return Outcome::Refused("LeaseNotFound");
                 }
                 let keys: Vec<Bytes> =
                     self.state_at(main).into_values().filter(|kv| kv.lease == op.id).map(|kv| kv.key).collect();
                 for key in &keys {
                     self.tombstone(key.clone(), main);
                 }
-                Answer::Other(keys.len() as i64)
+                Outcome::Other(keys.len() as i64)
             }
-            Op::Checkpoint(_) | Op::Skip => Answer::Other(0),
+            Op::Checkpoint(_) | Op::Skip => Outcome::Other(0),
         }
     }
 

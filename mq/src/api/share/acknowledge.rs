@@ -12,7 +12,7 @@ use super::super::errors::{Kind, Rejection, Results, all_refused};
 use super::super::rights::{Need, Rights};
 use super::super::{KafkaApi, unexpected};
 use super::sessions::{CLOSE, Change, ConnectionId, Consumer, Name, OPEN};
-use crate::share::{Ack, Answer, Copies, Op, Partition, Rest, Rules, Settle, Settlement};
+use crate::share::{Ack, Copies, Op, Partition, Rest, Rules, Settle, Settlement, ShareReply};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
 use crate::wire::{
@@ -205,7 +205,7 @@ impl KafkaApi {
 
     async fn copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
         match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), false).await {
-            Ok(mq::Answer::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
+            Ok(mq::QueueReply::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
             Ok(other) => unexpected(&other),
             Err(refusal) => Err(Rejection::refused(&refusal, Kind::Read)),
         }
@@ -227,13 +227,13 @@ impl KafkaApi {
             // Letters that lack their copies are left as the rest, so this settles all other records and appends nothing.
             settle.rules.copies_records = true;
             outcome = self.write_share(group, Op::Settle(settle)).await;
-            if let Ok(Answer::Settled(rests)) = &mut outcome {
+            if let Ok(ShareReply::Settled(rests)) = &mut outcome {
                 let waiting = rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty()));
                 waiting.for_each(|rest| *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR));
             }
         }
         match outcome {
-            Ok(Answer::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
+            Ok(ShareReply::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
             Ok(other) => vec![Err(super::code_in(&other).into()); count],
             Err(refusal) => all_refused(count, &refusal, Kind::Produce),
         }

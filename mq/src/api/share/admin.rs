@@ -11,7 +11,7 @@ use super::super::topics::distinct;
 use super::super::{KafkaApi, unexpected};
 use super::{code_in, share_answer};
 use crate::TopicDescription;
-use crate::share::{Answer, Heartbeat, Op, Partition, Query, Reset};
+use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
 use crate::store::ShareQuery;
 use crate::wire::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
@@ -34,7 +34,7 @@ impl KafkaApi {
         let allowed = rights.group(Need::Read, &request.group_id);
         let code = match allowed.and_then(|()| names.try_for_each(|name| rights.topic(Need::Describe, name))) {
             Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
-                Answer::Heartbeat(response) => return response,
+                ShareReply::Heartbeat(response) => return response,
                 other => code_in(&other),
             },
             Err(code) => code,
@@ -76,7 +76,7 @@ impl KafkaApi {
         let lists =
             self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
                 match answer {
-                    Answer::Listed(groups) => groups,
+                    ShareReply::Listed(groups) => groups,
                     other => unexpected(&other),
                 }
             });
@@ -135,7 +135,7 @@ impl KafkaApi {
     }
 
     /// Makes one linearizable read in each replicated group.
-    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<Answer>, ErrorCode> {
+    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
         let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
         let answers = join_all(self.groups().map(read)).await.into_iter();
         answers.map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::Group))).collect()
@@ -146,7 +146,7 @@ impl KafkaApi {
         let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
         let answer = self.read_share(self.group_of_name(id), query, true).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::Group))?) {
-            Answer::Described(group) => {
+            ShareReply::Described(group) => {
                 let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
                 names.try_for_each(|name| rights.topic(Need::Describe, name))?;
                 Ok(group)
@@ -159,7 +159,7 @@ impl KafkaApi {
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
         for answer in self.read_all_shares(Query::Offsets(id.into())).await? {
-            let Answer::Offsets(topics) = answer else { unexpected(&answer) };
+            let ShareReply::Offsets(topics) = answer else { unexpected(&answer) };
             for mut topic in topics {
                 topic.partitions.extend(all.remove(&topic.topic_name).into_iter().flat_map(|old| old.partitions));
                 topic.partitions.sort_by_key(|partition| partition.partition_index);

@@ -18,7 +18,7 @@ use super::super::{KafkaApi, unexpected};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use crate::share::{Acquire, Answer, OfferPlan, Op, Outlook, Partition, Poll, Start};
+use crate::share::{Acquire, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
 use crate::wire::{
@@ -197,7 +197,7 @@ impl KafkaApi {
     async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
         let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
         match self.read_share(group, query, false).await.map_err(unavailable)? {
-            mq::Answer::Outlook(outlook) => Ok(*outlook),
+            mq::QueueReply::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
         }
     }
@@ -249,7 +249,7 @@ impl KafkaApi {
         let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };
         let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {
-            Answer::Acquired(acquired) => acquired,
+            ShareReply::Acquired(acquired) => acquired,
             other => return Err(code_in(&other)),
         };
         let mut has_records = false;

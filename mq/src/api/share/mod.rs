@@ -16,21 +16,21 @@ pub(super) use self::sessions::{ConnectionId, Sessions};
 use super::errors::{Kind, code_of};
 use super::{HOLD_MAX, KafkaApi, unexpected};
 use crate::share::{self, GroupSettings};
-use crate::store::{Answer, MqStore, Op, Query, ShareQuery};
+use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
 use crate::wire::ErrorCode;
 
 impl KafkaApi {
-    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::Answer, Refusal> {
+    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
         self.call_in(group, Call::write(Op::from(op)), HOLD_MAX).await.map(share_answer)
     }
 
     /// Logs an operation in the group that coordinates the share group.
-    async fn coordinate(&self, op: share::Op) -> share::Answer {
+    async fn coordinate(&self, op: share::Op) -> share::ShareReply {
         let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
-        outcome.unwrap_or_else(|refusal| share::Answer::Code(code_of(&refusal, Kind::Group)))
+        outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::Group)))
     }
 
-    async fn read_share(&self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<Answer, Refusal> {
+    async fn read_share(&self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<QueueReply, Refusal> {
         self.call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), HOLD_MAX).await
     }
 
@@ -38,22 +38,22 @@ impl KafkaApi {
     async fn share_settings(&self, id: &str, linearizable: bool) -> Result<(GroupSettings, bool), Refusal> {
         let query = ShareQuery::State(share::Query::Settings(id.into()));
         match share_answer(self.read_share(self.group_of_name(id), query, linearizable).await?) {
-            share::Answer::Settings(settings, exists) => Ok((settings, exists)),
+            share::ShareReply::Settings(settings, exists) => Ok((settings, exists)),
             other => unexpected(&other),
         }
     }
 }
 
-fn share_answer(answer: Answer) -> share::Answer {
+fn share_answer(answer: QueueReply) -> share::ShareReply {
     match answer {
-        Answer::Share(answer) => *answer,
+        QueueReply::Share(answer) => *answer,
         other => unexpected(&other),
     }
 }
 
-fn code_in(answer: &share::Answer) -> ErrorCode {
+fn code_in(answer: &share::ShareReply) -> ErrorCode {
     match answer {
-        share::Answer::Code(code) => *code,
+        share::ShareReply::Code(code) => *code,
         other => unexpected(other),
     }
 }

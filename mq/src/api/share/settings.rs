@@ -7,7 +7,7 @@ use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
 use super::super::{KafkaApi, unexpected};
 use super::code_in;
-use crate::share::{Answer, Configure, GroupSetting, Op, Query};
+use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
 use crate::wire::{
     AlterableConfig, DescribeConfigsResource, DescribeConfigsResourceResult, ErrorCode, IncrementalAlterConfigsResource,
 };
@@ -58,7 +58,7 @@ impl KafkaApi {
     /// Lists the share groups, and the names that only have settings.
     pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
         let lists = self.read_all_shares(Query::Names).await?.into_iter().map(|answer| match answer {
-            Answer::Names(names) => names,
+            ShareReply::Names(names) => names,
             other => unexpected(&other),
         });
         Ok(lists.flatten().collect())

@@ -44,7 +44,7 @@ impl Broker {
         (broker, id)
     }
 
-    fn apply(&mut self, op: Op) -> Answer {
+    fn apply(&mut self, op: Op) -> GroupReply {
         self.index += 1;
         let op = Op::from_bytes(op.to_bytes()).unwrap();
         let topic = &|name: &str| (name == "t").then_some(self.topic);
@@ -86,8 +86,8 @@ impl Broker {
         self.proposals_after(ms).into_iter().for_each(|op| drop(self.apply(op)));
     }
 
-    fn resume(&self, answer: Answer) -> Answer {
-        let Answer::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
+    fn resume(&self, answer: GroupReply) -> GroupReply {
+        let GroupReply::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
         self.coordinator.read(Query::Wait(wait))
     }
 
@@ -97,8 +97,8 @@ impl Broker {
         let (group_id, member_id) = ("g".into(), id.into());
         let request = OffsetCommitRequest { group_id, generation_id, member_id, topics, ..Default::default() };
         match self.apply(Op::Commit(request)) {
-            Answer::Committed(topics) => topics[0].partitions[0].error_code,
-            Answer::Code(code) => code,
+            GroupReply::Committed(topics) => topics[0].partitions[0].error_code,
+            GroupReply::Code(code) => code,
             other => panic!("{other:?}"),
         }
     }
@@ -112,7 +112,7 @@ impl Broker {
             topics,
             require_stable: false,
         });
-        let Answer::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
+        let GroupReply::Offsets(topics) = self.coordinator.read(query) else { panic!("no offsets") };
         topics[0].partitions[0].committed_offset
     }
 
@@ -161,8 +161,8 @@ fn leave(id: &str) -> Op {
 }
 
 #[track_caller]
-fn joined(answer: Answer) -> JoinGroupResponse {
-    let Answer::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
+fn joined(answer: GroupReply) -> JoinGroupResponse {
+    let GroupReply::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
     response
 }
 
@@ -175,7 +175,7 @@ fn a_member_that_never_uses_its_id_causes_no_rebalance() {
         broker.pass(SESSION_MS / 2);
         assert_eq!(broker.heartbeat(&first, 1), ErrorCode::NONE);
     }
-    assert_eq!(broker.apply(Op::Join(join(&pending.member_id))), Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID));
+    assert_eq!(broker.apply(Op::Join(join(&pending.member_id))), GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID));
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn an_expiry_that_a_join_overtakes_has_no_effect() {
 fn the_majority_chooses_among_the_common_protocols() {
     let (mut broker, id) = Broker::with_member(offering("", &["a", "b"]));
     let refused = broker.apply(Op::Join(offering("", &["c"])));
-    assert_eq!(refused, Answer::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
+    assert_eq!(refused, GroupReply::Code(ErrorCode::INCONSISTENT_GROUP_PROTOCOL));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     broker.apply(Op::Join(offering("", &["c", "b", "a"])));
     assert_eq!(joined(broker.apply(Op::Join(offering(&id, &["a", "b"])))).protocol_name.unwrap(), "b");
@@ -227,8 +227,8 @@ fn a_restarted_static_member_keeps_its_assignment_and_fences_its_predecessor() {
     let as_instance = |id| as_instance(join(id));
     let (mut broker, old) = Broker::with_member(as_instance(""));
     let new = joined(broker.apply(Op::Join(as_instance("")))).member_id;
-    assert!(matches!(broker.apply(sync(&new, 1, &[])), Answer::Synced(response) if response.assignment == [7][..]));
-    assert_eq!(broker.apply(Op::Join(as_instance(&old))), Answer::Code(ErrorCode::FENCED_INSTANCE_ID));
+    assert!(matches!(broker.apply(sync(&new, 1, &[])), GroupReply::Synced(response) if response.assignment == [7][..]));
+    assert_eq!(broker.apply(Op::Join(as_instance(&old))), GroupReply::Code(ErrorCode::FENCED_INSTANCE_ID));
 }
 
 #[test]
@@ -294,7 +294,7 @@ fn only_the_current_generation_commits() {
 fn an_unused_group_leaves_nothing_behind_after_the_retention() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
-    assert_eq!(broker.apply(Op::Delete("g".into())), Answer::Code(ErrorCode::NON_EMPTY_GROUP));
+    assert_eq!(broker.apply(Op::Delete("g".into())), GroupReply::Code(ErrorCode::NON_EMPTY_GROUP));
     broker.apply(leave(&id));
     for (ms, offset) in [(coordinator::OFFSETS_RETENTION_MS - 1, 3), (1, -1)] {
         broker.pass(ms);
@@ -310,7 +310,7 @@ fn a_full_coordinator_delays_growth_and_serves_running_consumers() {
     let (mut broker, id) = Broker::with_member(join(""));
     broker.commit(&id, 1, 0, 3);
     broker.coordinator.rows.limits = crate::SharedLimits { member_bytes: 1, offset_bytes: 1, ..Default::default() };
-    assert_eq!(broker.apply(Op::Join(join(""))), Answer::Code(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
+    assert_eq!(broker.apply(Op::Join(join(""))), GroupReply::Code(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
     assert_eq!(broker.commit(&id, 1, 1, 4), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
     assert_eq!(broker.commit(&id, 1, 0, 4), ErrorCode::NONE);
     assert_eq!(joined(broker.apply(Op::Join(join(&id)))).generation_id, 2);
@@ -325,7 +325,7 @@ fn commit_widely(broker: &mut Broker, group_id: &str, count: i32) -> ErrorCode {
     broker.topic.partitions = count;
     let answer =
         broker.apply(Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() }));
-    let Answer::Committed(topics) = answer else { panic!("{answer:?}") };
+    let GroupReply::Committed(topics) = answer else { panic!("{answer:?}") };
     topics[0].partitions.last().unwrap().error_code
 }
 
@@ -371,7 +371,7 @@ fn names_have_a_length_limit() {
             *field(&mut join.request) = "n".repeat(bytes);
             Broker::new().apply(Op::Join(join))
         });
-        assert_eq!((joined(longest).generation_id, too_long), (1, Answer::Code(code)));
+        assert_eq!((joined(longest).generation_id, too_long), (1, GroupReply::Code(code)));
     }
 }
 

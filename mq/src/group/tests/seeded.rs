@@ -116,11 +116,11 @@ impl World {
         }
         if self.rng.coin() || !self.faults {
             let code = self.broker.heartbeat(&id, generation);
-            self.deliver(who, Answer::Code(code));
+            self.deliver(who, GroupReply::Code(code));
         }
     }
 
-    fn apply(&mut self, op: Op) -> Answer {
+    fn apply(&mut self, op: Op) -> GroupReply {
         let answer = self.broker.apply(op);
         let mut woken = Vec::new();
         self.waiters.wake(&self.broker.coordinator, "g", |who, answer| woken.push((who, answer)));
@@ -128,22 +128,22 @@ impl World {
         answer
     }
 
-    fn deliver(&mut self, who: usize, answer: Answer) {
+    fn deliver(&mut self, who: usize, answer: GroupReply) {
         let lost = self.fault(15);
         let consumer = &mut self.consumers[who];
         consumer.blocked = false;
         match answer {
             _ if lost => {}
-            Answer::Code(ErrorCode::NONE) => {}
-            Answer::Code(ErrorCode::UNKNOWN_MEMBER_ID) => *consumer = Consumer::default(),
-            Answer::Code(ErrorCode::REBALANCE_IN_PROGRESS | ErrorCode::ILLEGAL_GENERATION) => {
+            GroupReply::Code(ErrorCode::NONE) => {}
+            GroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID) => *consumer = Consumer::default(),
+            GroupReply::Code(ErrorCode::REBALANCE_IN_PROGRESS | ErrorCode::ILLEGAL_GENERATION) => {
                 consumer.state = State::Joining;
             }
-            Answer::Wait(wait) => {
+            GroupReply::Wait(wait) => {
                 consumer.blocked = true;
                 self.waiters.hold(who, wait);
             }
-            Answer::Joined(response) => {
+            GroupReply::Joined(response) => {
                 (consumer.id, consumer.generation) = (response.member_id, response.generation_id);
                 let mut shares: Vec<_> = response.members.iter().map(|member| (&*member.member_id, 0)).collect();
                 for partition in 0..8 {
@@ -155,7 +155,7 @@ impl World {
                     consumer.state = State::Syncing(sync(&consumer.id, consumer.generation, &shares).into());
                 }
             }
-            Answer::Synced(response) => consumer.state = State::Consuming(response.assignment[0]),
+            GroupReply::Synced(response) => consumer.state = State::Consuming(response.assignment[0]),
             other => panic!("{other:?}"),
         }
     }

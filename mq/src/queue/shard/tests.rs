@@ -7,7 +7,7 @@ use bytes::Bytes;
 use triune_storage::{MemStore, StoreBatch};
 
 use super::*;
-use crate::transaction::{Action, Answer, Coordinator, Op, Participants, Producer, Sender};
+use crate::transaction::{Action, Coordinator, Op, Participants, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Delivery, Publish, Record, Sequence, Settings, TopicChange, Txn, group};
 
@@ -83,8 +83,8 @@ impl Cluster {
     fn act(&mut self, producer: Producer, v2: bool, action: Action) -> Producer {
         let op = Op { transactional_id: "id".into(), producer, v2, action };
         match self.shards[0].step(|all, transactions| transactions.apply(all, &op)) {
-            Answer::Failed(code) => panic!("{code}"),
-            Answer::Producer(next) => next,
+            TransactionReply::Failed(code) => panic!("{code}"),
+            TransactionReply::Producer(next) => next,
             _ => producer,
         }
     }

@@ -45,12 +45,12 @@ impl Shards {
         shards
     }
 
-    fn apply(&mut self, shard: usize, op: &Op) -> Answer {
+    fn apply(&mut self, shard: usize, op: &Op) -> ShareReply {
         self.queues[shard].apply_share(&Op::from_bytes(op.to_bytes()).unwrap(), self.now_ms)
     }
 
     fn code(&mut self, op: Op) -> ErrorCode {
-        let Answer::Code(code) = self.apply(0, &op) else { panic!("{op:?}") };
+        let ShareReply::Code(code) = self.apply(0, &op) else { panic!("{op:?}") };
         self.deliver_all();
         code
     }
@@ -130,7 +130,7 @@ impl Shards {
     fn acquire(&mut self, member: &str, offer: &Offer) -> Vec<(i64, i16)> {
         let (holder, rules, claims) = (Holder::new(member, 0), self.rules.clone(), vec![offer.claim.clone()]);
         let op = Op::Acquire(Acquire { group_id: "g".into(), holder, rules, claims });
-        let Answer::Acquired(acquired) = self.apply(offer.claim.partition.1 as usize, &op) else { panic!() };
+        let ShareReply::Acquired(acquired) = self.apply(offer.claim.partition.1 as usize, &op) else { panic!() };
         let batches = offer.records(&acquired[0]).into_iter().flat_map(Batch::split);
         let sent: BTreeMap<_, _> = batches.flat_map(|it| it.records().unwrap()).map(|it| (it.offset, it)).collect();
         let each = acquired[0].iter().flat_map(|it| (it.first_offset..=it.last_offset).map(|n| (n, it.delivery_count)));
@@ -151,7 +151,7 @@ impl Shards {
     fn log(&mut self, settle: Settle) -> Result<Rest, ErrorCode> {
         let shard = settle.settlements[0].partition.1 as usize;
         let (op, end) = (Op::Settle(settle), self.queues[0].offsets("dead", 0));
-        let Answer::Settled(mut results) = self.apply(shard, &op) else { panic!() };
+        let ShareReply::Settled(mut results) = self.apply(shard, &op) else { panic!() };
         assert!(op.may_append() || self.queues[0].offsets("dead", 0) == end, "{op:?}");
         results.remove(0)
     }
@@ -194,7 +194,7 @@ impl Shards {
     }
 
     fn start_and_lag(&self, shard: usize) -> Option<(i64, i64)> {
-        let Answer::Offsets(topics) = self.queues[shard].read_share(&Query::Offsets("g".into())) else { panic!() };
+        let ShareReply::Offsets(topics) = self.queues[shard].read_share(&Query::Offsets("g".into())) else { panic!() };
         topics.first().map(|topic| (topic.partitions[0].start_offset, topic.partitions[0].lag))
     }
 
@@ -204,8 +204,8 @@ impl Shards {
         let request =
             ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, rack_id: None, subscribed_topic_names };
         match self.apply(0, &Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() })) {
-            Answer::Heartbeat(response) => Ok(response),
-            Answer::Code(code) => Err(code),
+            ShareReply::Heartbeat(response) => Ok(response),
+            ShareReply::Code(code) => Err(code),
             other => panic!("{other:?}"),
         }
     }

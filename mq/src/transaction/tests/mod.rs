@@ -51,9 +51,11 @@ impl Broker {
         let answer = self.coordinator.apply(all, &Op::from_bytes(op.to_bytes()).unwrap());
         self.timers.follow(self.now, &self.coordinator, &op.transactional_id);
         match answer {
-            Answer::Producer(producer) => Ok(producer),
-            Answer::Partitions(topics) => topics[0].partitions[0].error_code.into_result().map(|()| op.producer),
-            Answer::Failed(code) => Err(code),
+            TransactionReply::Producer(producer) => Ok(producer),
+            TransactionReply::Partitions(topics) => {
+                topics[0].partitions[0].error_code.into_result().map(|()| op.producer)
+            }
+            TransactionReply::Failed(code) => Err(code),
             other => panic!("{other:?}"),
         }
     }
@@ -112,7 +114,7 @@ impl Broker {
             topics,
             require_stable,
         });
-        let group::Answer::Offsets(topics) = self.groups.read(query) else { panic!("no offsets") };
+        let group::GroupReply::Offsets(topics) = self.groups.read(query) else { panic!("no offsets") };
         topics[0].partitions[0].error_code.into_result().map(|()| topics[0].partitions[0].committed_offset)
     }
 

@@ -77,14 +77,14 @@ async fn current(bridge: &Bridge, count: u32) -> Result<View, Status> {
 /// Begins a hold, or ends it with 0. Returns false if another backup holds the group, or this hold has run out.
 async fn hold(bridge: &Bridge, group: GroupId, id: u64, ms: u64) -> Result<bool, Status> {
     match call(bridge, group, Call::write(mq::Op::Hold { id, ms })).await?.answer() {
-        Some(mq::Answer::Held(held)) => Ok(held),
+        Some(mq::QueueReply::Held(held)) => Ok(held),
         _ => Err(mismatch()),
     }
 }
 
 async fn slot_layout(bridge: &Bridge) -> Result<Layout, Status> {
     match call(bridge, FIRST_GROUP, Call::read::<cache::CacheStore>(cache::Query::Ownership, true)).await?.answer() {
-        Some(cache::Answer::Ownership(ownership)) => Ok(ownership.layout),
+        Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),
         _ => Err(mismatch()),
     }
 }

@@ -63,7 +63,7 @@ async fn granted_ttls(etcd: &EtcdApi, options: &CallOptions, txn: &TxnOp) -> Res
         }
         let question = Call::ask::<KvStore>(&kv::Request::time_to_live(put.lease, false));
         match etcd.ask_store(options, question).await?.1 {
-            kv::Answer::LeaseTimeToLive { granted: seconds @ 1.., .. } => {
+            kv::KvReply::LeaseTimeToLive { granted: seconds @ 1.., .. } => {
                 ttls.insert(put.lease, seconds.cast_unsigned().saturating_mul(1_000));
             }
             _ => return Err(status(KvError::LeaseNotFound)),

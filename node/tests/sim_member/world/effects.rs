@@ -112,7 +112,7 @@ impl World {
                     self.probed.insert(group);
                 }
             }
-            Ok(Reply::Kv(kv::Answer::RangeChunk { kvs, rest })) => {
+            Ok(Reply::Kv(kv::KvReply::RangeChunk { kvs, rest })) => {
                 let Some((_, open)) = self.open.get_mut(&id) else { return Ok(()) };
                 open.chunks.extend(kvs);
                 self.counters.hit("range in chunks");
@@ -127,11 +127,11 @@ impl World {
             }
             mut result => {
                 let Some((client, mut open)) = self.open.remove(&id) else { return Ok(()) };
-                if let Ok(Reply::Kv(kv::Answer::Range(range))) = &mut result {
+                if let Ok(Reply::Kv(kv::KvReply::Range(range))) = &mut result {
                     range.kvs.splice(..0, open.chunks.drain(..));
                 }
                 self.trace.event(self.now, self.nodes[n].id, "reply", &(id.0, header.revision, result.is_ok()));
-                self.puts += u64::from(matches!(result, Ok(Reply::Kv(kv::Answer::Put { .. }))));
+                self.puts += u64::from(matches!(result, Ok(Reply::Kv(kv::KvReply::Put { .. }))));
                 match &result {
                     Ok(_) if open.asked.kind == Kind::Kv => self.nodes[n].answered_at = Some(self.now),
                     Ok(_) => {}

@@ -1,11 +1,9 @@
 //! Runs the phases of a benchmark. In a closed loop, each client sends after its previous response. In an open loop,
 //! the first idle client sends each request when it is due.
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -13,14 +11,14 @@ use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use triune_listener::Dialer;
 
-use super::{
-    Access, Options,
-    process::Usage,
-    report::{Errors, Report},
-    watch::Watchers,
-    wire::{CallError, Connection},
-    workload::{Random, Source, Workload, key, put},
-};
+use super::process::Usage;
+use super::report::{Errors, Report};
+use super::watch::Watchers;
+use super::wire::{CallError, Connection};
+use super::workload::{Random, Source, Workload, put};
+use super::{Access, Options};
+use crate::keys::key;
+use crate::latency::{histogram, micros};
 
 /// Runs all phases.
 pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<Report> {
@@ -179,15 +177,6 @@ impl Shared {
             Err(error) => outcome.errors.count(error),
         }
     }
-}
-
-/// A histogram from 1 µs to 10 minutes, three digits.
-pub(super) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 600_000_000, 3).expect("bounds in order")
-}
-
-pub(super) fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn value(options: &Options) -> Bytes {

@@ -8,6 +8,8 @@
 //! right before and after the measured phase. The `load` workload has one phase: each key is put once.
 
 mod drive;
+mod keys;
+mod latency;
 mod process;
 mod report;
 mod resume;

@@ -10,6 +10,7 @@ use triune_kv::pb::etcdserverpb::{
 
 use super::Options;
 use super::wire::{CallError, Connection, frame};
+use crate::keys::{PREFIX, PREFIX_END, RANGE, key};
 
 /// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -164,10 +165,6 @@ fn range(key: Bytes, serializable: bool) -> Call {
     Call::Range(frame(&RangeRequest { key, serializable, ..RangeRequest::default() }))
 }
 
-pub(super) fn key(number: u32) -> Bytes {
-    Bytes::from(format!("{PREFIX}{number:010}"))
-}
-
 /// Permutes `0..keys` by multiplying with a number that is coprime to `keys`.
 fn scattered(number: u64, keys: u32) -> u32 {
     const PRIME: u64 = 2_654_435_761;
@@ -199,13 +196,7 @@ impl Random {
     }
 }
 
-/// In front of every key this tool writes.
-pub(super) const PREFIX: &str = "bench/";
-/// The first key after all that start with [`PREFIX`].
-pub(super) const PREFIX_END: &str = "bench0";
-pub(super) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const PUT: &str = "/etcdserverpb.KV/Put";
-pub(super) const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 
 #[cfg(test)]

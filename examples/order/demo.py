@@ -96,7 +96,8 @@ async def audit(ports):
 async def main():
     parser = argparse.ArgumentParser(prog="examples/order/run", description=__doc__)
     parser.add_argument("variant", choices=["triune", "separate"])
-    parser.add_argument("--binary", type=Path, default=REPOSITORY / "target/release/triune")
+    built = [REPOSITORY / "target" / profile / "triune" for profile in ("release", "debug")]
+    parser.add_argument("--binary", type=Path, default=next(filter(Path.exists, built), built[0]))
     parser.add_argument("--port-offset", type=int, default=20000, help="added to the usual ports (default: 20000)")
     options = parser.parse_args()
     with Servers(options.port_offset) as servers:

@@ -51,6 +51,7 @@
 #[cfg(feature = "server")]
 pub mod api;
 mod batch;
+mod branch;
 #[cfg(feature = "replicated")]
 pub mod config;
 mod error;
@@ -58,29 +59,32 @@ mod error;
 mod folder;
 pub mod group;
 mod limits;
+mod names;
 mod partitioner;
 mod pattern;
 mod queue;
 mod segments;
 mod settings;
-pub mod share;
+mod sizes;
 #[cfg(feature = "replicated")]
 pub mod store;
 pub mod tables;
 #[cfg(feature = "replicated")]
 pub mod tasks;
 pub mod transaction;
+mod usage;
 pub mod wire;
 
-pub use batch::compression::{Compression, INFLATED_BYTES_MAX};
+pub use batch::compression::Compression;
 pub use batch::marker::CommittedFilter;
 pub(crate) use batch::marker::Marker;
 pub use batch::record::{DELIVER_AT_HEADER, Record};
-pub use batch::{BATCH_BYTES_MAX, Batch, Sequence};
+pub use batch::{Batch, Sequence};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
 pub use limits::{Ledger, SharedLimits, family};
+pub use names::check_topic_name;
 pub use partitioner::partition_for_key;
 pub use pattern::Pattern;
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
@@ -90,19 +94,22 @@ pub use queue::fetch::{FETCH_BYTES_MAX, Fetch, FetchPartition, FetchPlan, Fetche
 pub use queue::isolation::Aborted;
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub use queue::order::{OrderPlan, OrderQuery, Run};
+pub use queue::placement::Placement;
 pub use queue::plan::Plan;
 pub use queue::polls::Polls;
 pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
+pub use queue::shard::Shard;
 pub use queue::shard::message::Delivery;
 pub use queue::shard::outbox::Positions;
-pub use queue::shard::{Placement, SHARDS_MAX, Shard};
-pub use queue::topics::{NewTopic, TOPIC_PARTITIONS_MAX, TopicChange, TopicDescription, check_topic_name};
+pub use queue::share;
+pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use queue::txn::{Publish, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Setting, SettingEdit, Settings};
+pub use sizes::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, SHARDS_MAX, TOPIC_PARTITIONS_MAX};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

@@ -12,8 +12,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Queue, group, transaction};
-
 /// An amount for each limit. The limits decide results, so they must be equal on all replicas at each entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedLimits {
@@ -58,34 +56,6 @@ impl Default for SharedLimits {
 }
 
 impl SharedLimits {
-    /// Replaces the limits, which are not stored. What exceeds a lower limit stays.
-    pub fn apply(
-        self,
-        queue: &mut Queue,
-        groups: &mut group::Coordinator,
-        transactions: &mut transaction::Coordinator,
-    ) {
-        queue.set_limits(self);
-        (groups.rows.limits, transactions.limits) = (self, self);
-    }
-
-    /// Returns how much of each limit is in use.
-    pub fn used(queue: &Queue, groups: &group::Coordinator, transactions: &transaction::Coordinator) -> Self {
-        let (stats, consumers, shares) = (queue.stats(), &groups.rows, &queue.shares.rows);
-        Self {
-            producer_states: stats.producers as usize,
-            transactional_ids: transactions.ids.total(),
-            participants: transactions.participants.total(),
-            partitions: stats.partitions as usize,
-            delay_partitions: queue.delay_partitions(),
-            topic_copies: stats.topics as usize * queue.shard().count as usize,
-            quotas: queue.quotas().iter().len(),
-            member_bytes: consumers.members.total().max(shares.members.total()),
-            offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
-            is_legacy: false,
-        }
-    }
-
     /// Returns whether topics with such a name may add `more` under the limit `max`.
     pub(crate) fn admit_topics(&self, ledger: &Ledger, name: &str, more: usize, max: usize) -> bool {
         if self.is_legacy { ledger.total + more <= max } else { ledger.has_room(family(name), more, max) }

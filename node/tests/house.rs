@@ -8,12 +8,12 @@
 #[path = "house/markdown.rs"]
 mod markdown;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 11] =
-    ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "node"];
+const CRATES: [&str; 12] =
+    ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "bench", "node"];
 
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its seeded world, which is an
 /// option of its own: see [`the_seeded_world_is_an_option_of_consensus`].
@@ -22,11 +22,14 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
         "transport" | "storage" => (&[], &["sim"]),
         "sim" => (&["transport", "storage"], &["transport", "storage"]),
         "consensus" => (&["transport", "storage", "sim"], &["transport", "storage", "sim"]),
-        "txn" => (&["transport", "storage"], &["transport", "storage", "sim"]),
+        "txn" => (&["transport", "storage", "member"], &["transport", "storage", "sim"]),
         // The tests of snapshots need a state file with chunks, and the queue has the only one.
         "member" => (&["transport", "storage", "consensus"], &["sim", "mq"]),
         "listener" => (&["transport", "member"], &[]),
-        "kv" | "cache" | "mq" => (&["transport", "storage", "consensus", "member", "listener"], &["storage", "sim"]),
+        "kv" | "cache" | "mq" => {
+            (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
+        }
+        "bench" => (&["listener", "kv"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),
     }
@@ -194,9 +197,9 @@ fn every_source_file_opens_by_saying_what_it_is() {
     }
 }
 
-/// Every file of the member, by its module path.
-fn member_modules() -> BTreeMap<Vec<String>, String> {
-    let (dir, mut files) = (root().join("member/src"), Vec::new());
+/// Every file of a crate, by its module path.
+fn modules(name: &str) -> BTreeMap<Vec<String>, String> {
+    let (dir, mut files) = (root().join(name).join("src"), Vec::new());
     sources(&dir, &mut files);
     let module = |file: &Path| {
         let path = file.strip_prefix(&dir).unwrap().with_extension("");
@@ -235,36 +238,72 @@ fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
     paths.iter().filter_map(resolve).collect()
 }
 
+/// The imports between the modules of a crate, outside tests.
+///
 /// A folder counts as one module among its siblings. Its files may use its `mod.rs`, whose types they implement.
-#[test]
-fn the_member_has_no_import_cycle_and_its_machines_meet_only_in_their_queues() {
-    let modules = member_modules();
-    let mut edges = Vec::new();
+fn edges(name: &str) -> BTreeSet<(String, String)> {
+    let (modules, mut edges) = (modules(name), BTreeSet::new());
+    // What `lib.rs` exports again counts as an import of the module that has it.
+    let exports =
+        imports(&[], &modules[&Vec::new()].replace("pub use ", "use crate::").replace("(crate) use ", " use crate::"));
+    let origin = |item: &String| exports.iter().find(|path| !item.is_empty() && path.last() == Some(item));
     for (from, text) in modules.iter().filter(|(module, _)| !module.iter().any(|part| part == "tests")) {
         for to in imports(from, text) {
-            let Some(depth) = from.iter().zip(&to).position(|(a, b)| a != b) else { continue };
+            let to = if modules.contains_key(&to[..1]) { &to } else { origin(&to[0]).unwrap_or(&to) };
+            let Some(depth) = from.iter().zip(to).position(|(a, b)| a != b) else { continue };
             if modules.contains_key(&to[..=depth]) {
-                edges.push((from[..=depth].join("/"), to[..=depth].join("/")));
-            } else {
-                assert!(depth > 0 || to[0].is_empty(), "{from:?} imports {to:?} through lib.rs");
+                edges.insert((from[..=depth].join("/"), to[..=depth].join("/")));
             }
         }
     }
-    assert!(edges.len() > 100, "only {} imports found", edges.len());
-    let is_machine = |module: &str| ["machine/order", "machine/state", "machine/edge"].contains(&module);
-    assert_eq!(edges.iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
-    edges.sort();
-    edges.dedup();
-    while let Some(at) = edges.iter().position(|(_, to)| edges.iter().all(|(from, _)| from != to)) {
-        edges.remove(at);
+    edges
+}
+
+#[test]
+fn no_crate_has_an_import_cycle() {
+    let mut cycles = Vec::new();
+    for name in CRATES {
+        let mut edges = Vec::from_iter(edges(name));
+        assert!(edges.len() > 5, "only {} imports found in {name}", edges.len());
+        let is_loose = |edges: &[(String, String)], (from, to): &(String, String)| {
+            edges.iter().all(|other| other.0 != *to) || edges.iter().all(|other| other.1 != *from)
+        };
+        while let Some(at) = edges.iter().position(|edge| is_loose(&edges, edge)) {
+            edges.remove(at);
+        }
+        cycles.extend(edges.iter().map(|(from, to)| format!("{name}: {from} imports {to}")));
     }
-    assert!(edges.is_empty(), "these imports contain a cycle: {edges:?}");
+    assert!(cycles.is_empty(), "these imports contain a cycle:\n{}", cycles.join("\n"));
+}
+
+#[test]
+fn the_machines_of_the_member_meet_only_in_their_queues() {
+    let is_machine = |module: &str| ["machine/order", "machine/state", "machine/edge"].contains(&module);
+    assert_eq!(edges("member").iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
+}
+
+#[test]
+fn no_type_has_methods_in_more_than_twelve_files() {
+    let mut spread = Vec::new();
+    for name in CRATES {
+        let mut files = BTreeMap::<_, BTreeSet<_>>::new();
+        for (module, text) in modules(name) {
+            for line in text.lines().filter(|line| line.starts_with("impl") && !line.contains(" for ")) {
+                let generics = line.find("> ").filter(|_| line.starts_with("impl<")).map_or(4, |at| at + 1);
+                let of = line[generics..].trim_start().split(['<', ' ']).next().unwrap().to_owned();
+                files.entry(of).or_default().insert(module.clone());
+            }
+        }
+        let too_many = files.iter().filter(|(_, files)| files.len() > 12);
+        spread.extend(too_many.map(|(of, files)| format!("{name}: {of} in {files:?}")));
+    }
+    assert!(spread.is_empty(), "\n{}", spread.join("\n"));
 }
 
 /// `self` is not counted as a parameter.
 #[test]
 fn the_member_has_no_file_above_600_lines_and_no_function_above_five_parameters() {
-    for (module, text) in member_modules() {
+    for (module, text) in modules("member") {
         assert!(text.lines().count() <= 600, "{module:?} has {} lines", text.lines().count());
         for (name, rest) in text.split("fn ").skip(1).filter_map(|function| function.split_once('(')) {
             let mut depth = 1;

@@ -7,7 +7,7 @@
 //! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
 //! isolation: resources hold their own locks from prepare to outcome.
 //!
-#![doc = include_str!("../../docs/internals/commit-table.md")]
+//! The page "What atomic commit costs" of the book compares the protocols, with measured messages and log writes.
 //!
 //! # Commit
 //! Three machines connected by a loop, with instant writes and a reliable network:

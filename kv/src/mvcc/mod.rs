@@ -53,6 +53,7 @@ mod txn;
 mod watch;
 mod write;
 
+pub use self::rows::Tables;
 pub use apply::ApplyResult;
 pub use budget::Budget;
 pub use check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn, floor_ttl};
@@ -76,7 +77,7 @@ pub use outcome::{
 };
 pub use range::{RangeScan, RangeStep};
 pub use rows::{LeaseRow, MarkRow};
-pub use store::{FlushBatch, FlushMark, HistoryPin, Store, StoreLimits, Tables};
+pub use store::{FlushBatch, FlushMark, HistoryPin, Store, StoreLimits};
 pub use txn::TxnScan;
 pub use watch::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse, WatcherHub};
 pub use write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};

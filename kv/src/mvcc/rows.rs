@@ -5,7 +5,6 @@ use prost::Message;
 use triune_storage::{StoreView, Table};
 
 use super::error::OpenError;
-use super::store::Tables;
 
 /// The only row of [`Tables::mark`]. Every flush includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -67,3 +66,14 @@ impl MarkRow {
 
 const MARK_KEY: &[u8] = b"mark";
 const FORMAT: u32 = 1;
+
+/// The store's tables. The embedder must reserve their numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Tables {
+    /// One row per change: revision → pair.
+    pub revisions: Table,
+    /// One row per lease.
+    pub leases: Table,
+    /// The mark row: applied index, revision, compaction, digest.
+    pub mark: Table,
+}

@@ -22,20 +22,9 @@ use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
 use super::revision::Rev;
-use super::rows::{LeaseRow, MarkRow};
+use super::rows::{LeaseRow, MarkRow, Tables};
 pub(super) use super::tail::Change;
 use super::tail::Tail;
-
-/// The store's tables. The embedder must reserve their numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tables {
-    /// One row per change: revision → pair.
-    pub revisions: Table,
-    /// One row per lease.
-    pub leases: Table,
-    /// The mark row: applied index, revision, compaction, digest.
-    pub mark: Table,
-}
 
 /// How much a store holds in memory and does at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,24 +3,23 @@
 use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
+use super::HOLD_MAX;
 use super::errors::{Kind, Results, all_refused, merge};
-use super::transactions::transaction_answer;
-use super::{HOLD_MAX, KafkaApi};
-use crate::store as mq;
+use super::transactions::{TransactionApi, transaction_answer};
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 use crate::transaction::{Op, Sender, TransactionReply};
 use crate::wire::ErrorCode;
-use crate::{Append, Appended};
+use crate::{Append, Appended, store as mq};
 
-impl KafkaApi {
+impl TransactionApi<'_> {
     pub(super) async fn append_to_branch(
-        &self,
+        self,
         group: GroupId,
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
-        let Some(mut join) = Join::of_appends(self.shard(), group, sender, &appends) else {
-            return self.append(group, None, appends).await;
+        let Some(mut join) = Join::of_appends(self.kafka.shard(), group, sender, &appends) else {
+            return self.kafka.append(group, None, appends).await;
         };
         match self.join(&mut join).await {
             JoinStep::Joined => {}
@@ -35,7 +34,7 @@ impl KafkaApi {
             }
             failure => return vec![Err(for_produce(code_of(failure)).into()); appends.len()],
         }
-        let mut results = self.append(group, Some(sender), appends).await;
+        let mut results = self.kafka.append(group, Some(sender), appends).await;
         let refused = results.iter_mut().filter_map(|result| result.as_mut().err());
         let refused: Vec<_> = refused.filter(|rejection| rejection.code == NOT_JOINED).collect();
         if !refused.is_empty() {
@@ -45,8 +44,8 @@ impl KafkaApi {
         results
     }
 
-    pub(super) async fn write_transaction(&self, op: Op) -> TransactionReply {
-        let Some(mut join) = Join::of_op(self.shard(), &op) else { return self.log(op).await };
+    pub(super) async fn write_transaction(self, op: Op) -> TransactionReply {
+        let Some(mut join) = Join::of_op(self.kafka.shard(), &op) else { return self.log(op).await };
         match self.join(&mut join).await {
             JoinStep::Joined => match self.log(op).await {
                 TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain(join).await),
@@ -57,21 +56,21 @@ impl KafkaApi {
     }
 
     /// Returns the first step that is no call.
-    async fn join(&self, join: &mut Join) -> JoinStep {
+    async fn join(self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
         while let JoinStep::Ask(group, call) = step {
-            step = join.answered(self.call_in(group, call, HOLD_MAX).await);
+            step = join.answered(self.kafka.call_in(group, call, HOLD_MAX).await);
         }
         step
     }
 
-    async fn explain(&self, join: Join) -> ErrorCode {
+    async fn explain(self, join: Join) -> ErrorCode {
         let (group, call) = join.explain();
-        failure_of(self.call_in(group, call, HOLD_MAX).await)
+        failure_of(self.kafka.call_in(group, call, HOLD_MAX).await)
     }
 
-    async fn log(&self, op: Op) -> TransactionReply {
-        transaction_answer(self.write(mq::Op::Transaction(op.into())).await)
+    async fn log(self, op: Op) -> TransactionReply {
+        transaction_answer(self.kafka.write(mq::Op::Transaction(op.into())).await)
     }
 }
 

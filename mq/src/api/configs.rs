@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 use futures_util::stream::{self, StreamExt as _};
 
 use super::KafkaApi;
-use super::errors::{Kind, Rejection, lookup_name};
+use super::errors::{Kind, Rejection, lookup_name, topics_of};
 use super::rights::{Need, Rights};
-use super::topics::topics_of;
 use crate::store::Query;
 use crate::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
@@ -29,9 +28,15 @@ pub(super) enum Type {
     List = 7,
 }
 
-impl KafkaApi {
+/// The requests with which tools describe and configure the cluster.
+#[derive(Clone, Copy)]
+pub(super) struct AdminApi<'a> {
+    pub(super) kafka: &'a KafkaApi,
+}
+
+impl AdminApi<'_> {
     pub(super) async fn describe_configs(
-        &self,
+        self,
         rights: &Rights,
         mut request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
@@ -39,13 +44,15 @@ impl KafkaApi {
         let mut seen = BTreeSet::new();
         request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
-        let topics = topics_of(self.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
+        let topics =
+            topics_of(self.kafka.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
         let groups = request.resources.iter().filter(|resource| resource.resource_type == RESOURCE_GROUP);
-        let groups = groups.map(|resource| self.describe_group_configs(rights, resource)).collect::<Vec<_>>();
+        let groups =
+            groups.map(|resource| self.kafka.share_api().describe_group_configs(rights, resource)).collect::<Vec<_>>();
         let mut groups = stream::iter(groups).buffered(GROUPS_AT_ONCE).collect::<Vec<_>>().await.into_iter();
         let results = request.resources.into_iter().zip(topics).map(|(resource, topic)| {
             if let Some(found) = (resource.resource_type == RESOURCE_GROUP).then(|| groups.next()).flatten() {
-                let (error_code, error_message) = self.outcome(found.as_ref().map_err(Rejection::clone));
+                let (error_code, error_message) = self.kafka.outcome(found.as_ref().map_err(Rejection::clone));
                 let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
                 let configs = found.unwrap_or_default();
                 return DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs };
@@ -55,7 +62,7 @@ impl KafkaApi {
                     check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
                 }
                 RESOURCE_BROKER => {
-                    let defaults = Settings::default().with_retention_default(self.settings.retention_ms);
+                    let defaults = Settings::default().with_retention_default(self.kafka.settings.retention_ms);
                     rights.cluster().map(|()| defaults).map_err(Rejection::from)
                 }
                 _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")),
@@ -67,15 +74,15 @@ impl KafkaApi {
                 // The empty name asks for what was changed for all brokers while they run.
                 configs.retain(|_| !resource.resource_name.is_empty());
             }
-            let (error_code, error_message) = self.outcome(settings);
+            let (error_code, error_message) = self.kafka.outcome(settings);
             let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
             DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
         });
         DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
     }
 
-    fn member_configs(&self, resource: &DescribeConfigsResource) -> Vec<DescribeConfigsResourceResult> {
-        let (own, members) = (&self.settings, self.bridge.topology().borrow().members.len());
+    fn member_configs(self, resource: &DescribeConfigsResource) -> Vec<DescribeConfigsResourceResult> {
+        let (own, members) = (&self.kafka.settings, self.kafka.bridge.topology().borrow().members.len());
         let all = [
             ("auto.create.topics.enable", Type::Boolean, Some(own.auto_create_topics.to_string())),
             ("broker.rack", Type::String, own.rack.clone()),
@@ -97,7 +104,7 @@ impl KafkaApi {
     }
 
     /// The settings that the request leaves out return to their defaults.
-    pub(super) async fn replace_configs(&self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
+    pub(super) async fn replace_configs(self, rights: &Rights, request: AlterConfigsRequest) -> AlterConfigsResponse {
         let resources = request.resources.into_iter().map(|resource| IncrementalAlterConfigsResource {
             resource_type: resource.resource_type,
             resource_name: resource.resource_name,
@@ -110,7 +117,7 @@ impl KafkaApi {
 
     /// Each topic gets the `first` edits before its own. If there are any, groups are reset first too.
     pub(super) async fn alter_configs(
-        &self,
+        self,
         rights: &Rights,
         request: IncrementalAlterConfigsRequest,
         first: &[SettingEdit],
@@ -123,21 +130,21 @@ impl KafkaApi {
                 ));
             }
             check_topic(rights, Need::Manage, &resource.resource_name)?;
-            let edits = [first, &edits(&resource.configs, self.majority())?].concat();
+            let edits = [first, &edits(&resource.configs, self.kafka.majority())?].concat();
             Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits })
         });
-        let results = self.alter_topics(changes.collect(), request.validate_only).await;
+        let results = self.kafka.alter_topics(changes.collect(), request.validate_only).await;
         let mut results: Vec<_> = results.into_iter().map(|result| result.map(drop)).collect();
         for (resource, result) in request.resources.iter().zip(&mut results) {
             if resource.resource_type == RESOURCE_GROUP {
-                *result = match Self::check_group_configs(rights, resource, !first.is_empty()) {
-                    Ok(configure) if !request.validate_only => self.configure_group(configure).await,
+                *result = match self.kafka.share_api().check_group_configs(rights, resource, !first.is_empty()) {
+                    Ok(configure) if !request.validate_only => self.kafka.share_api().configure_group(configure).await,
                     checked => checked.map(drop),
                 };
             }
         }
         let responses = request.resources.into_iter().zip(results).map(|(resource, result)| {
-            let (error_code, error_message) = self.outcome(result);
+            let (error_code, error_message) = self.kafka.outcome(result);
             let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
             AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
         });

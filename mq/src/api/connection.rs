@@ -66,7 +66,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
-        Box::pin(Presence::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
+        Box::pin(Presence::default().scope(self.kafka.share_api().close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
     }
@@ -287,10 +287,10 @@ async fn dispatch<'a>(
             unreachable!("the connection serves these itself")
         }
         Request::DescribeUserScramCredentials(request) => {
-            out.response(header, &kafka.describe_credentials(rights, request).await)
+            out.response(header, &kafka.admin_api().describe_credentials(rights, request).await)
         }
         Request::AlterUserScramCredentials(request) => {
-            out.response(header, &kafka.alter_credentials(rights, &session.principal, request).await)
+            out.response(header, &kafka.admin_api().alter_credentials(rights, &session.principal, request).await)
         }
         Request::Metadata(request) => {
             out.response(header, &kafka.metadata(rights, request, version, session.is_librdkafka).await?)
@@ -301,25 +301,29 @@ async fn dispatch<'a>(
         Request::CreatePartitions(request) => out.response(header, &kafka.create_partitions(rights, request).await),
         Request::DeleteRecords(request) => out.response(header, &kafka.delete_records(rights, request).await),
         Request::OffsetForLeaderEpoch(request) => out.response(header, &kafka.epoch_ends(rights, request).await),
-        Request::AlterConfigs(request) => out.response(header, &kafka.replace_configs(rights, request).await),
-        Request::IncrementalAlterConfigs(request) => {
-            out.response(header, &kafka.alter_configs(rights, request, &[]).await)
+        Request::AlterConfigs(request) => {
+            out.response(header, &kafka.admin_api().replace_configs(rights, request).await)
         }
-        Request::DescribeConfigs(request) => out.response(header, &kafka.describe_configs(rights, request).await),
+        Request::IncrementalAlterConfigs(request) => {
+            out.response(header, &kafka.admin_api().alter_configs(rights, request, &[]).await)
+        }
+        Request::DescribeConfigs(request) => {
+            out.response(header, &kafka.admin_api().describe_configs(rights, request).await)
+        }
         Request::AddPartitionsToTxn(request) => {
-            let response = kafka.add_partitions_to_txn(rights, request, version).await;
+            let response = kafka.transaction_api().add_partitions_to_txn(rights, request, version).await;
             let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
             let has_failed = results.any(|result| result.error_code != ErrorCode::NONE);
             session.failed_to_add = has_failed.then(|| fence::now(kafka));
             out.response(header, &response)
         }
         Request::AddOffsetsToTxn(request) => {
-            out.response(header, &kafka.add_offsets_to_txn(rights, request, version).await)
+            out.response(header, &kafka.transaction_api().add_offsets_to_txn(rights, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
             let is_first = !std::mem::replace(&mut session.has_sent_offsets, true);
             let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
-            out.response(header, &kafka.txn_offset_commit(rights, request, version, redirects).await)
+            out.response(header, &kafka.transaction_api().txn_offset_commit(rights, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
             let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
@@ -328,35 +332,41 @@ async fn dispatch<'a>(
                 // The producer may have committed elsewhere since. It then repeats this request, as a plain abort.
                 fence::update(|connection| connection.rewind(moment));
             }
-            out.response(header, &kafka.end_txn(rights, request, version, may_cancel).await)
+            out.response(header, &kafka.transaction_api().end_txn(rights, request, version, may_cancel).await)
         }
         Request::DescribeTransactions(request) => {
-            out.response(header, &kafka.describe_transactions(rights, request).await)
+            out.response(header, &kafka.transaction_api().describe_transactions(rights, request).await)
         }
-        Request::ListTransactions(request) => out.response(header, &kafka.list_transactions(rights, request).await),
-        Request::DescribeProducers(request) => out.response(header, &kafka.describe_producers(rights, request).await),
+        Request::ListTransactions(request) => {
+            out.response(header, &kafka.transaction_api().list_transactions(rights, request).await)
+        }
+        Request::DescribeProducers(request) => {
+            out.response(header, &kafka.transaction_api().describe_producers(rights, request).await)
+        }
         Request::InitProducerId(request) if request.transactional_id.is_some() => {
-            out.response(header, &kafka.init_transactions(rights, request, version).await)
+            out.response(header, &kafka.transaction_api().init_transactions(rights, request, version).await)
         }
         Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(rights).await),
         Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, room).await?),
         Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(rights, request).await),
         Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(rights, request).await),
         Request::JoinGroup(request) => {
-            out.response(header, &kafka.join_group(rights, request, header, session.address).await)
+            out.response(header, &kafka.group_api().join_group(rights, request, header, session.address).await)
         }
         Request::ConsumerGroupHeartbeat(request) => {
-            out.response(header, &kafka.consumer_heartbeat(rights, request, header, session.address).await)
+            out.response(header, &kafka.group_api().consumer_heartbeat(rights, request, header, session.address).await)
         }
         Request::ConsumerGroupDescribe(request) => {
-            out.response(header, &kafka.describe_consumers(rights, request).await)
+            out.response(header, &kafka.group_api().describe_consumers(rights, request).await)
         }
-        Request::SyncGroup(request) => out.response(header, &kafka.sync_group(rights, request).await),
-        Request::Heartbeat(request) => out.response(header, &kafka.heartbeat(rights, request).await),
-        Request::LeaveGroup(request) => out.response(header, &kafka.leave_group(rights, request, version).await),
-        Request::OffsetCommit(request) => out.response(header, &kafka.offset_commit(rights, request).await),
+        Request::SyncGroup(request) => out.response(header, &kafka.group_api().sync_group(rights, request).await),
+        Request::Heartbeat(request) => out.response(header, &kafka.group_api().heartbeat(rights, request).await),
+        Request::LeaveGroup(request) => {
+            out.response(header, &kafka.group_api().leave_group(rights, request, version).await)
+        }
+        Request::OffsetCommit(request) => out.response(header, &kafka.group_api().offset_commit(rights, request).await),
         Request::OffsetFetch(request) => {
-            let mut response = kafka.offset_fetch(rights, request, version).await;
+            let mut response = kafka.group_api().offset_fetch(rights, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
             // and follows the coordinator when a heartbeat fails or the connection ends.
             for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
@@ -366,44 +376,50 @@ async fn dispatch<'a>(
             }
             out.response(header, &response)
         }
-        Request::OffsetDelete(request) => out.response(header, &kafka.offset_delete(rights, request).await),
-        Request::ListGroups(request) => out.response(header, &kafka.list_groups(rights, request).await),
+        Request::OffsetDelete(request) => out.response(header, &kafka.group_api().offset_delete(rights, request).await),
+        Request::ListGroups(request) => out.response(header, &kafka.group_api().list_groups(rights, request).await),
         Request::DescribeGroups(request) => {
-            out.response(header, &kafka.describe_groups(rights, request, version).await)
+            out.response(header, &kafka.group_api().describe_groups(rights, request, version).await)
         }
         Request::DescribeClientQuotas(request) => out.response(header, &kafka.describe_quotas(rights, request).await),
         Request::AlterClientQuotas(request) => out.response(header, &kafka.alter_quotas(rights, request).await),
-        Request::DescribeCluster(request) => out.response(header, &kafka.describe_cluster(rights, request).await?),
+        Request::DescribeCluster(request) => {
+            out.response(header, &kafka.admin_api().describe_cluster(rights, request).await?)
+        }
         Request::DescribeTopicPartitions(request) => {
-            out.response(header, &kafka.describe_partitions(rights, request).await?)
+            out.response(header, &kafka.admin_api().describe_partitions(rights, request).await?)
         }
-        Request::DescribeLogDirs(request) => out.response(header, &kafka.describe_log_dirs(rights, request).await?),
-        Request::ElectLeaders(request) => out.response(header, &kafka.elect_leaders(rights, request).await),
+        Request::DescribeLogDirs(request) => {
+            out.response(header, &kafka.admin_api().describe_log_dirs(rights, request).await?)
+        }
+        Request::ElectLeaders(request) => out.response(header, &kafka.admin_api().elect_leaders(rights, request).await),
         Request::ListConfigResources(request) => {
-            out.response(header, &kafka.list_config_resources(rights, request, version).await?)
+            out.response(header, &kafka.admin_api().list_config_resources(rights, request, version).await?)
         }
-        Request::ListPartitionReassignments(_) => out.response(header, &kafka.list_reassignments(rights)),
-        Request::DescribeAcls(_) => out.response(header, &kafka.describe_acls()),
-        Request::DeleteGroups(request) => out.response(header, &kafka.delete_groups(rights, request).await),
+        Request::ListPartitionReassignments(_) => out.response(header, &kafka.admin_api().list_reassignments(rights)),
+        Request::DescribeAcls(_) => out.response(header, &kafka.admin_api().describe_acls()),
+        Request::DeleteGroups(request) => out.response(header, &kafka.group_api().delete_groups(rights, request).await),
         Request::ShareGroupHeartbeat(request) => {
-            out.response(header, &kafka.share_heartbeat(rights, request, header, session.address).await)
+            out.response(header, &kafka.share_api().share_heartbeat(rights, request, header, session.address).await)
         }
-        Request::ShareGroupDescribe(request) => out.response(header, &kafka.describe_shares(rights, request).await),
+        Request::ShareGroupDescribe(request) => {
+            out.response(header, &kafka.share_api().describe_shares(rights, request).await)
+        }
         // These two are large, and every connection has room for its largest request.
         Request::ShareFetch(request) => {
             out.response(header, &Box::pin(share_fetch(kafka, session, header, request)).await)
         }
         Request::ShareAcknowledge(request) => {
-            out.response(header, &Box::pin(kafka.share_acknowledge(rights, request)).await)
+            out.response(header, &Box::pin(kafka.share_api().share_acknowledge(rights, request)).await)
         }
         Request::DescribeShareGroupOffsets(request) => {
-            out.response(header, &kafka.describe_share_offsets(rights, request).await)
+            out.response(header, &kafka.share_api().describe_share_offsets(rights, request).await)
         }
         Request::AlterShareGroupOffsets(request) => {
-            out.response(header, &kafka.alter_share_offsets(rights, request).await)
+            out.response(header, &kafka.share_api().alter_share_offsets(rights, request).await)
         }
         Request::DeleteShareGroupOffsets(request) => {
-            out.response(header, &kafka.delete_share_offsets(rights, request).await)
+            out.response(header, &kafka.share_api().delete_share_offsets(rights, request).await)
         }
     }
     kafka.metrics.served(header.key, 1, began);
@@ -443,7 +459,7 @@ async fn share_fetch(
     header: &RequestHeader,
     request: ShareFetchRequest,
 ) -> ShareFetchResponse {
-    let mut response = kafka.share_fetch(session, request).await;
+    let mut response = kafka.share_api().share_fetch(session, request).await;
     if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());

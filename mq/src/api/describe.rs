@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_member::api::Call;
 
-use super::configs::RESOURCE_BROKER;
+use super::configs::{AdminApi, RESOURCE_BROKER};
 use super::frames::Closed;
 use super::rights::Rights;
 use super::topics::describe;
-use super::{HOLD_MAX, KafkaApi, unexpected};
+use super::{HOLD_MAX, unexpected};
 use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
     ConfigResource, DescribeAclsResponse, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
@@ -21,19 +21,19 @@ use crate::wire::{
     PartitionElection, RESOURCE_GROUP, RESOURCE_TOPIC, TopicElection,
 };
 
-impl KafkaApi {
+impl AdminApi<'_> {
     pub(super) async fn describe_cluster(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeClusterRequest,
     ) -> Result<DescribeClusterResponse, Closed> {
         let mut response = DescribeClusterResponse::default();
         if request.endpoint_type != response.endpoint_type {
             (response.error_code, response.error_message) =
-                self.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
+                self.kafka.outcome::<()>(Err(ErrorCode::MISMATCHED_ENDPOINT_TYPE.into()));
             return Ok(response);
         }
-        let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
+        let brokers = self.kafka.brokers().await.ok_or(Closed::NoCluster)?;
         let with = |is_fenced| {
             move |MetadataResponseBroker { node_id, host, port, rack }| DescribeClusterBroker {
                 broker_id: node_id,
@@ -59,11 +59,12 @@ impl KafkaApi {
 
     /// Returns one page of partitions, ordered by the names of their topics (KIP-966).
     pub(super) async fn describe_partitions(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeTopicPartitionsRequest,
     ) -> Result<DescribeTopicPartitionsResponse, Closed> {
-        let (brokers, cursor) = (self.brokers().await.ok_or(Closed::NoCluster)?, request.cursor.unwrap_or_default());
+        let (brokers, cursor) =
+            (self.kafka.brokers().await.ok_or(Closed::NoCluster)?, request.cursor.unwrap_or_default());
         let mut names: BTreeSet<_> = request.topics.into_iter().map(|topic| topic.name).collect();
         if names.is_empty() {
             names.extend(self.topic_names(rights).await?);
@@ -73,7 +74,7 @@ impl KafkaApi {
             DescribeTopicPartitionsResponse::default(),
             request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX),
         );
-        for (found, name) in self.find_topics(rights, &names, false).await.into_iter().zip(names) {
+        for (found, name) in self.kafka.find_topics(rights, &names, false).await.into_iter().zip(names) {
             let mut described = DescribedTopic {
                 name: Some(name.clone()),
                 topic_authorized_operations: rights.topic_operations(&name),
@@ -94,7 +95,7 @@ impl KafkaApi {
                     response.next_cursor =
                         (end < topic.partitions).then_some(PartitionCursor { topic_name: name, partition_index: end });
                 }
-                Err(rejection) => described.error_code = self.metrics.count(rejection.code),
+                Err(rejection) => described.error_code = self.kafka.metrics.count(rejection.code),
             }
             response.topics.push(described);
             if response.next_cursor.is_some() {
@@ -105,12 +106,12 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_log_dirs(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeLogDirsRequest,
     ) -> Result<DescribeLogDirsResponse, Closed> {
         if let Err(code) = rights.cluster() {
-            return Ok(DescribeLogDirsResponse { error_code: self.metrics.count(code), ..Default::default() });
+            return Ok(DescribeLogDirsResponse { error_code: self.kafka.metrics.count(code), ..Default::default() });
         }
         let wanted: Option<BTreeMap<_, _>> = request
             .topics
@@ -132,39 +133,41 @@ impl KafkaApi {
     }
 
     /// As in Kafka, a request for all partitions leaves out those that need no election.
-    pub(super) async fn elect_leaders(&self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
+    pub(super) async fn elect_leaders(self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
         if let Err(code) = rights.cluster() {
-            return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
+            return ElectLeadersResponse { error_code: self.kafka.metrics.count(code), ..Default::default() };
         }
         let topics = request.topic_partitions.unwrap_or_default();
         let names: Vec<_> = topics.iter().map(|topic| topic.name.clone()).collect();
-        let results = self.find_topics(rights, &names, false).await.into_iter().zip(topics).map(|(found, topic)| {
-            let partitions = topic.partitions.into_iter().map(|partition_id| {
-                let error_code = match &found {
-                    Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
-                    Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-                    Err(rejection) => rejection.code,
-                };
-                PartitionElection { partition_id, error_code, error_message: None }
+        let results =
+            self.kafka.find_topics(rights, &names, false).await.into_iter().zip(topics).map(|(found, topic)| {
+                let partitions = topic.partitions.into_iter().map(|partition_id| {
+                    let error_code = match &found {
+                        Ok(found) if (0..found.partitions).contains(&partition_id) => ErrorCode::ELECTION_NOT_NEEDED,
+                        Ok(_) => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+                        Err(rejection) => rejection.code,
+                    };
+                    PartitionElection { partition_id, error_code, error_message: None }
+                });
+                TopicElection { topic: topic.name, partition_result: partitions.collect() }
             });
-            TopicElection { topic: topic.name, partition_result: partitions.collect() }
-        });
         ElectLeadersResponse { replica_election_results: results.collect(), ..Default::default() }
     }
 
     /// Version 0 lists only subscriptions to clients' metrics, and there are none.
     pub(super) async fn list_config_resources(
-        &self,
+        self,
         rights: &Rights,
         request: ListConfigResourcesRequest,
         version: i16,
     ) -> Result<ListConfigResourcesResponse, Closed> {
         let mut response = ListConfigResourcesResponse {
-            error_code: self.metrics.count(rights.cluster().into()),
+            error_code: self.kafka.metrics.count(rights.cluster().into()),
             ..Default::default()
         };
         if version > 0 && response.error_code == ErrorCode::NONE {
             let brokers = self
+                .kafka
                 .brokers()
                 .await
                 .ok_or(Closed::NoCluster)?
@@ -172,8 +175,8 @@ impl KafkaApi {
                 .iter()
                 .map(|broker| broker.node_id.to_string())
                 .collect();
-            let groups = self.group_config_names().await.unwrap_or_else(|code| {
-                response.error_code = self.metrics.count(code);
+            let groups = self.kafka.share_api().group_config_names().await.unwrap_or_else(|code| {
+                response.error_code = self.kafka.metrics.count(code);
                 Vec::new()
             });
             for (resource_type, names) in [
@@ -191,28 +194,29 @@ impl KafkaApi {
         Ok(response)
     }
 
-    pub(super) fn list_reassignments(&self, rights: &Rights) -> ListPartitionReassignmentsResponse {
+    pub(super) fn list_reassignments(self, rights: &Rights) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse {
-            error_code: self.metrics.count(rights.cluster().into()),
+            error_code: self.kafka.metrics.count(rights.cluster().into()),
             ..Default::default()
         }
     }
 
     /// Kafka gives this answer when it has no authorizer. MirrorMaker then skips copying ACLs.
-    pub(super) fn describe_acls(&self) -> DescribeAclsResponse {
-        let (error_code, error_message) = self.outcome::<()>(Err(ErrorCode::SECURITY_DISABLED.into()));
+    pub(super) fn describe_acls(self) -> DescribeAclsResponse {
+        let (error_code, error_message) = self.kafka.outcome::<()>(Err(ErrorCode::SECURITY_DISABLED.into()));
         DescribeAclsResponse { error_code, error_message, ..Default::default() }
     }
 
-    async fn topic_names(&self, rights: &Rights) -> Result<Vec<String>, Closed> {
-        Ok(self.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
+    async fn topic_names(self, rights: &Rights) -> Result<Vec<String>, Closed> {
+        Ok(self.kafka.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
     }
 
     /// Adds up what the local replicas of all groups hold of each partition.
-    async fn sizes(&self, names: &[String]) -> Result<Vec<Vec<u64>>, Closed> {
+    async fn sizes(self, names: &[String]) -> Result<Vec<Vec<u64>>, Closed> {
         let mut all = vec![Vec::new(); names.len()];
-        for group in self.groups() {
+        for group in self.kafka.groups() {
             let answer = self
+                .kafka
                 .call_in(group, Call::read::<MqStore>(Query::Sizes(names.to_vec()), false), HOLD_MAX)
                 .await
                 .map_err(Closed::Refused)?;

@@ -2,8 +2,10 @@
 
 use triune_member::api::Refusal;
 
+use super::unexpected;
+use crate::store::QueueReply;
 use crate::wire::ErrorCode;
-use crate::{BatchError, QueueError};
+use crate::{BatchError, QueueError, TopicDescription};
 
 /// An error for one topic or partition. Newer versions of some responses carry the message.
 #[derive(Clone, Debug, PartialEq)]
@@ -135,4 +137,12 @@ pub(super) fn merge<T>(checks: Results<()>, results: Results<T>) -> impl Iterato
 /// Returns the name to look up. A name is copied for each partition, so one that is too long to exist is not.
 pub(super) fn lookup_name(topic: &str) -> &str {
     if crate::check_topic_name(topic).is_ok() { topic } else { "" }
+}
+
+pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
+    match answer {
+        Ok(QueueReply::Topics(topics)) => each(topics),
+        Ok(other) => unexpected(&other),
+        Err(refusal) => all_refused(count, &refusal, kind),
+    }
 }

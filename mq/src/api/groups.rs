@@ -26,9 +26,15 @@ use crate::wire::{
     TopicPartitions,
 };
 
-impl KafkaApi {
+/// The requests of consumer groups.
+#[derive(Clone, Copy)]
+pub(super) struct GroupApi<'a> {
+    pub(super) kafka: &'a KafkaApi,
+}
+
+impl GroupApi<'_> {
     pub(super) async fn join_group(
-        &self,
+        self,
         rights: &Rights,
         request: JoinGroupRequest,
         header: &RequestHeader,
@@ -41,7 +47,7 @@ impl KafkaApi {
             client_id: String::from_utf8_lossy(&header.client_id).into(),
             client_host: format!("/{address}"),
             two_steps: header.version >= 4,
-            initial_delay_ms: Added(Some(self.settings.initial_rebalance_delay_ms.into())),
+            initial_delay_ms: Added(Some(self.kafka.settings.initial_rebalance_delay_ms.into())),
             can_skip_assignment: Added(Some(header.version >= 9)),
         };
         match self.change_group(rights, Op::Join(join)).await {
@@ -50,7 +56,7 @@ impl KafkaApi {
         }
     }
 
-    pub(super) async fn sync_group(&self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
+    pub(super) async fn sync_group(self, rights: &Rights, request: SyncGroupRequest) -> SyncGroupResponse {
         match self.change_group(rights, Op::Sync(request)).await {
             GroupReply::Synced(response) => response,
             other => SyncGroupResponse { error_code: self.code(&other), ..Default::default() },
@@ -58,21 +64,24 @@ impl KafkaApi {
     }
 
     /// Success without a leader is safe: the next leader restarts the session, and commits are fenced by the log.
-    pub(super) async fn heartbeat(self: &Arc<Self>, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
+    pub(super) async fn heartbeat(self, rights: &Rights, request: HeartbeatRequest) -> HeartbeatResponse {
         let error_code = if let Err(code) = rights.group(Need::Read, &request.group_id) {
-            self.metrics.count(code)
-        } else if self.known_leader(self.group_of_name(&request.group_id)).is_some() {
+            self.kafka.metrics.count(code)
+        } else if self.kafka.known_leader(self.kafka.group_of_name(&request.group_id)).is_some() {
             // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
-            let (kafka, group) = (Arc::clone(self), self.group_of_name(&request.group_id));
+            let (bridge, group) = (Arc::clone(&self.kafka.bridge), self.kafka.group_of_name(&request.group_id));
             let call = Call::ask::<MqStore>(&request.into());
-            match timeout(HEARTBEAT_WAIT_MAX, tokio::spawn(async move { kafka.call_in(group, call, HOLD_MAX).await }))
-                .await
+            match timeout(
+                HEARTBEAT_WAIT_MAX,
+                tokio::spawn(async move { super::call_patiently(&bridge, group, call, HOLD_MAX).await }),
+            )
+            .await
             {
                 Ok(Ok(answer)) => self.code(&group_answer(answer)),
                 _ => ErrorCode::NONE,
             }
-        } else if self.is_cut_off() {
-            self.metrics.count(UNAVAILABLE)
+        } else if self.kafka.is_cut_off() {
+            self.kafka.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
         };
@@ -80,7 +89,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn consumer_heartbeat(
-        &self,
+        self,
         rights: &Rights,
         request: ConsumerGroupHeartbeatRequest,
         header: &RequestHeader,
@@ -95,7 +104,7 @@ impl KafkaApi {
                     other => self.code(&other),
                 }
             }
-            Err(code) => self.metrics.count(code),
+            Err(code) => self.kafka.metrics.count(code),
         };
         let message = match error_code {
             ErrorCode::GROUP_ID_NOT_FOUND => {
@@ -107,7 +116,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_consumers(
-        &self,
+        self,
         rights: &Rights,
         request: ConsumerGroupDescribeRequest,
     ) -> ConsumerGroupDescribeResponse {
@@ -128,7 +137,7 @@ impl KafkaApi {
                     let Err(code) = allowed else {
                         return group;
                     };
-                    self.metrics.count(code)
+                    self.kafka.metrics.count(code)
                 }
                 other => self.code(&other),
             };
@@ -138,7 +147,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn leave_group(
-        &self,
+        self,
         rights: &Rights,
         mut request: LeaveGroupRequest,
         version: i16,
@@ -158,12 +167,9 @@ impl KafkaApi {
         }
     }
 
-    pub(super) async fn offset_commit(
-        &self,
-        rights: &Rights,
-        mut request: OffsetCommitRequest,
-    ) -> OffsetCommitResponse {
-        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+    pub(super) async fn offset_commit(self, rights: &Rights, mut request: OffsetCommitRequest) -> OffsetCommitResponse {
+        let ids =
+            self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let denied = self.take_denied(rights, &mut request);
         let mut topics = match self.change_group(rights, Op::Commit(request.clone())).await {
             GroupReply::Committed(topics) => topics,
@@ -176,19 +182,19 @@ impl KafkaApi {
 
     /// Removes the topics whose offsets the user must not commit, and returns their results.
     pub(super) fn take_denied(
-        &self,
+        self,
         rights: &Rights,
         request: &mut OffsetCommitRequest,
     ) -> Vec<OffsetCommitResponseTopic> {
         let group = rights.group(Need::Read, &request.group_id);
         let topics = request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
-        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
+        OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.kafka.metrics.count(code))
     }
 
     /// From version 8 on, a request covers several groups. Each is answered once.
     pub(super) async fn offset_fetch(
-        &self,
+        self,
         rights: &Rights,
         request: OffsetFetchRequest,
         version: i16,
@@ -220,16 +226,18 @@ impl KafkaApi {
         OffsetFetchResponse { groups, ..Default::default() }
     }
 
-    async fn offsets_by_id(&self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
+    async fn offsets_by_id(self, rights: &Rights, mut request: OffsetFetchRequest) -> OffsetFetchResponse {
         let wanted = unnamed(request.topics.iter_mut().flatten().map(|it| (it.topic_id, &mut it.name)));
-        let (ids, wants_all) = (self.name_topics(wanted).await, request.topics.is_none());
+        let (ids, wants_all) = (self.kafka.name_topics(wanted).await, request.topics.is_none());
         let mut response = self.offsets_of(rights, request).await;
         for topic in &mut response.topics {
             topic.topic_id = ids.restore(&topic.name, topic.partitions.iter_mut().map(|it| &mut it.error_code));
         }
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
-            for (found, topic) in self.find_topics(rights, &names, false).await.into_iter().zip(&mut response.topics) {
+            for (found, topic) in
+                self.kafka.find_topics(rights, &names, false).await.into_iter().zip(&mut response.topics)
+            {
                 topic.topic_id = found.map_or(0, |found| u128::from_be_bytes(found.id));
             }
             response.topics.retain(|topic| topic.topic_id != 0);
@@ -237,7 +245,7 @@ impl KafkaApi {
         response
     }
 
-    async fn offsets_of(&self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
+    async fn offsets_of(self, rights: &Rights, request: OffsetFetchRequest) -> OffsetFetchResponse {
         let answer = match rights.group(Need::Describe, &request.group_id) {
             Ok(()) => self.read_group(Query::Offsets(request.clone())).await,
             Err(code) => GroupReply::Code(code),
@@ -264,36 +272,34 @@ impl KafkaApi {
         OffsetFetchResponse { topics, error_code, ..Default::default() }
     }
 
-    pub(super) async fn offset_delete(
-        &self,
-        rights: &Rights,
-        mut request: OffsetDeleteRequest,
-    ) -> OffsetDeleteResponse {
+    pub(super) async fn offset_delete(self, rights: &Rights, mut request: OffsetDeleteRequest) -> OffsetDeleteResponse {
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
         let answer = match rights.group(Need::Write, &request.group_id) {
-            Ok(()) => group_answer(self.write(Op::DeleteOffsets(request).into()).await),
+            Ok(()) => group_answer(self.kafka.write(Op::DeleteOffsets(request).into()).await),
             Err(code) => GroupReply::Code(code),
         };
         let GroupReply::Committed(mut topics) = answer else {
             return OffsetDeleteResponse { error_code: self.code(&answer), ..Default::default() };
         };
         topics.extend(TopicPartitions::results(&denied, |_, _| {
-            self.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+            self.kafka.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
         }));
         OffsetDeleteResponse { topics, ..Default::default() }
     }
 
-    pub(super) async fn list_groups(&self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
-        let mut groups = match group_answer(self.read_all(|_| mq::Query::Group(Query::List.into())).await) {
+    pub(super) async fn list_groups(self, rights: &Rights, request: ListGroupsRequest) -> ListGroupsResponse {
+        let mut groups = match group_answer(self.kafka.read_all(|_| mq::Query::Group(Query::List.into())).await) {
             GroupReply::Listed(groups) => groups,
             other => return ListGroupsResponse { error_code: self.code(&other), ..Default::default() },
         };
-        match self.list_shares().await {
+        match self.kafka.share_api().list_shares().await {
             Ok(shares) => groups.extend(shares),
-            Err(code) => return ListGroupsResponse { error_code: self.metrics.count(code), ..Default::default() },
+            Err(code) => {
+                return ListGroupsResponse { error_code: self.kafka.metrics.count(code), ..Default::default() };
+            }
         }
-        if !self.answers_lists().await {
+        if !self.kafka.answers_lists().await {
             groups.clear();
         }
         groups.retain(|group| rights.group(Need::Describe, &group.group_id).is_ok());
@@ -305,7 +311,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_groups(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeGroupsRequest,
         version: i16,
@@ -328,7 +334,7 @@ impl KafkaApi {
         DescribeGroupsResponse { throttle_time_ms: 0, groups: groups.collect() }
     }
 
-    pub(super) async fn delete_groups(&self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+    pub(super) async fn delete_groups(self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
         let answers = self.for_each_group(request.groups_names, |id| {
             rights.group(Need::Write, &id)?;
             Ok(Call::write(mq::Op::from(Op::Delete(id))))
@@ -338,17 +344,17 @@ impl KafkaApi {
     }
 
     /// Logs the operation. If it has to wait for other members of the group, it waits at this replica.
-    async fn change_group(&self, rights: &Rights, op: Op) -> GroupReply {
+    async fn change_group(self, rights: &Rights, op: Op) -> GroupReply {
         if let Err(code) = rights.group(Need::Read, op.group_id()) {
             return GroupReply::Code(code);
         }
-        let group = self.group_of_name(op.group_id());
-        let wait = match group_answer(self.write(op.into()).await) {
+        let group = self.kafka.group_of_name(op.group_id());
+        let wait = match group_answer(self.kafka.write(op.into()).await) {
             GroupReply::Wait(wait) => mq::Query::Group(Query::Wait(wait).into()),
             answer => return answer,
         };
-        let mut outcome = std::pin::pin!(self.read_local(wait));
-        while !self.is_cut_off() || self.known_leader(group).is_some() {
+        let mut outcome = std::pin::pin!(self.kafka.read_local(wait));
+        while !self.kafka.is_cut_off() || self.kafka.known_leader(group).is_some() {
             if let Ok(answer) = timeout(HOLD_MAX, &mut outcome).await {
                 return group_answer(answer);
             }
@@ -356,13 +362,13 @@ impl KafkaApi {
         GroupReply::Code(UNAVAILABLE)
     }
 
-    async fn read_group(&self, query: Query) -> GroupReply {
-        group_answer(self.read(mq::Query::Group(query.into())).await)
+    async fn read_group(self, query: Query) -> GroupReply {
+        group_answer(self.kafka.read(mq::Query::Group(query.into())).await)
     }
 
     /// Makes one call per group, until one finds no leader.
     async fn for_each_group(
-        &self,
+        self,
         ids: Vec<String>,
         call: impl Fn(String) -> Result<Call, ErrorCode>,
     ) -> Vec<(String, GroupReply)> {
@@ -371,7 +377,7 @@ impl KafkaApi {
             let answer = match answers.last() {
                 Some((_, GroupReply::Code(UNAVAILABLE))) => GroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => group_answer(self.call(call, HOLD_MAX).await),
+                    Ok(call) => group_answer(self.kafka.call(call, HOLD_MAX).await),
                     Err(code) => GroupReply::Code(code),
                 },
             };
@@ -380,9 +386,9 @@ impl KafkaApi {
         answers
     }
 
-    fn code(&self, answer: &GroupReply) -> ErrorCode {
+    fn code(self, answer: &GroupReply) -> ErrorCode {
         match answer {
-            GroupReply::Code(code) => self.metrics.count(*code),
+            GroupReply::Code(code) => self.kafka.metrics.count(*code),
             other => unexpected(other),
         }
     }

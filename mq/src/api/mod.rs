@@ -58,11 +58,15 @@ use triune_member::limits::Limit;
 use triune_member::{Bridge, Handle, Topology};
 use triune_transport::GroupId;
 
+use self::configs::AdminApi;
 use self::connection::Connection;
 use self::fence::SharedProgress;
+use self::groups::GroupApi;
 use self::metrics::KafkaMetrics;
 use self::queue_metrics::QueueMetrics;
+use self::share::ShareApi;
 use self::throttle::Throttle;
+use self::transactions::TransactionApi;
 use crate::config::Settings;
 use crate::store::{MqStore, Op, Query, QueueReply, limits};
 use crate::{Shard, tasks};
@@ -169,6 +173,22 @@ impl KafkaApi {
         }
     }
 
+    const fn share_api(&self) -> ShareApi<'_> {
+        ShareApi { kafka: self }
+    }
+
+    const fn group_api(&self) -> GroupApi<'_> {
+        GroupApi { kafka: self }
+    }
+
+    const fn transaction_api(&self) -> TransactionApi<'_> {
+        TransactionApi { kafka: self }
+    }
+
+    const fn admin_api(&self) -> AdminApi<'_> {
+        AdminApi { kafka: self }
+    }
+
     /// Serves one connection until it ends. After `stop` it finishes the current request, unless that is a long wait.
     pub(crate) async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
     where
@@ -240,19 +260,19 @@ impl KafkaApi {
 
     /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
     async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
-        let deadline = Instant::now() + hold;
-        let is_local = matches!(call, Call::Read { linearizable: false, .. });
-        let call = fence::add(self, group, call);
-        loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match self.bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
-                Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
-                Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
-                Err(error) => {
-                    fence::after_failure(&error.refusal);
-                    return Err(error.refusal);
-                }
-            }
+        call_patiently(&self.bridge, group, fence::add(self, group, call), hold).await.inspect_err(fence::after_failure)
+    }
+}
+
+async fn call_patiently(bridge: &Bridge, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
+    let deadline = Instant::now() + hold;
+    let is_local = matches!(call, Call::Read { linearizable: false, .. });
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        match bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
+            Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
+            Err(error) if error.refusal == Refusal::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
+            Err(error) => return Err(error.refusal),
         }
     }
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge, topics_of};
 use super::rights::{Need, Rights};
-use super::topics::topics_of;
 use super::{HOLD_MAX, KafkaApi, unexpected};
 use crate::store::{Op, Query, QueueReply};
 use crate::wire::{

@@ -7,18 +7,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::KafkaApi;
-use super::groups::group_answer;
+use super::groups::{GroupApi, group_answer};
 use super::rights::{Need, Rights};
 use crate::group::{GroupReply, Matches, Query};
 use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 use crate::{Pattern, store as mq};
 
-impl KafkaApi {
+impl GroupApi<'_> {
     /// Checks the rights for a heartbeat. Returns what its pattern matches, or nothing if the coordinator knows that.
     pub(super) async fn subscription(
-        &self,
+        self,
         rights: &Rights,
         request: &ConsumerGroupHeartbeatRequest,
     ) -> Result<Matches, ErrorCode> {
@@ -28,17 +27,18 @@ impl KafkaApi {
             return self.match_topics(rights, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
-        let GroupReply::Matches(known) = group_answer(self.read_local(mq::Query::Group(query.into())).await) else {
+        let GroupReply::Matches(known) = group_answer(self.kafka.read_local(mq::Query::Group(query.into())).await)
+        else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };
         Ok(if_changed(&known, self.match_topics(rights, &known.pattern)).await)
     }
 
-    async fn match_topics(&self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
+    async fn match_topics(self, rights: &Rights, pattern: &str) -> Result<Matches, ErrorCode> {
         if pattern.is_empty() {
             return Ok(Matches::default());
         }
-        let all = self.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
+        let all = self.kafka.all_topics(rights).await.or(Err(ErrorCode::NOT_COORDINATOR))?;
         let topics = select(pattern.into(), all, |topic| &topic.name).await?;
         Ok(Matches { pattern: pattern.into(), topics: topics.into_iter().map(|topic| topic.name).collect() })
     }

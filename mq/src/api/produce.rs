@@ -123,7 +123,7 @@ impl KafkaApi {
         let sender = sender.as_ref();
         let append = |group, appends| async move {
             match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
-                Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
+                Some(sender) => Box::pin(self.transaction_api().append_to_branch(group, sender, appends)).await,
                 None => self.append(group, sender, appends).await,
             }
         };

@@ -21,7 +21,6 @@ use triune_member::users::{Accounts, Principal};
 use super::errors::Rejection;
 use super::rights::Rights;
 use super::sasl::{self, ClientFirst, Exchange};
-use super::share::ConnectionId;
 use crate::wire::{ErrorCode, SaslHandshakeResponse};
 
 pub(super) struct Session<'a> {
@@ -160,5 +159,15 @@ impl<'a> Session<'a> {
 
     const fn is_logging_in(&self) -> bool {
         !matches!(self.step, Step::Start | Step::Done)
+    }
+}
+
+/// Tells the open connections apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ConnectionId([u8; 16]);
+
+impl ConnectionId {
+    pub(super) fn new() -> Self {
+        Self(random())
     }
 }

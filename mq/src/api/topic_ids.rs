@@ -8,9 +8,8 @@ use std::time::Duration;
 use triune_member::api::Call;
 
 use super::KafkaApi;
-use super::errors::{Kind, Rejection, Results};
+use super::errors::{Kind, Rejection, Results, topics_of};
 use super::rights::{Need, Rights};
-use super::topics::topics_of;
 use crate::TopicDescription;
 use crate::store::{MqStore, Query};
 use crate::wire::{

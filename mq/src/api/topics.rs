@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_member::api::Refusal;
 use triune_transport::GroupId;
 
 use super::brokers::Brokers;
-use super::errors::{Kind, Rejection, Results, all_refused, each, lookup_name, merge};
+use super::errors::{Kind, Rejection, Results, lookup_name, merge, topics_of};
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::{KafkaApi, configs, unexpected};
@@ -194,14 +193,6 @@ impl KafkaApi {
 pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
-}
-
-pub(super) fn topics_of(answer: Result<QueueReply, Refusal>, count: usize, kind: Kind) -> Results<TopicDescription> {
-    match answer {
-        Ok(QueueReply::Topics(topics)) => each(topics),
-        Ok(other) => unexpected(&other),
-        Err(refusal) => all_refused(count, &refusal, kind),
-    }
 }
 
 /// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.

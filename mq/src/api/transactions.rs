@@ -24,9 +24,15 @@ use crate::wire::{
     TxnOffsetCommitResponseTopic, TxnPartitionsResponse,
 };
 
-impl KafkaApi {
+/// The requests of transactional producers, and those that describe them.
+#[derive(Clone, Copy)]
+pub(super) struct TransactionApi<'a> {
+    pub(super) kafka: &'a KafkaApi,
+}
+
+impl TransactionApi<'_> {
     pub(super) async fn init_transactions(
-        &self,
+        self,
         rights: &Rights,
         request: InitProducerIdRequest,
         version: i16,
@@ -39,7 +45,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn add_partitions_to_txn(
-        &self,
+        self,
         rights: &Rights,
         request: AddPartitionsToTxnRequest,
         version: i16,
@@ -60,7 +66,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn add_offsets_to_txn(
-        &self,
+        self,
         rights: &Rights,
         request: AddOffsetsToTxnRequest,
         version: i16,
@@ -77,15 +83,16 @@ impl KafkaApi {
 
     /// With `redirects`, the client may have come here for a [removed broker](Self::removed_brokers).
     pub(super) async fn txn_offset_commit(
-        &self,
+        self,
         rights: &Rights,
         mut request: TxnOffsetCommitRequest,
         version: i16,
         redirects: bool,
     ) -> TxnOffsetCommitResponse {
-        let ids = self.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
+        let ids =
+            self.kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.name)))).await;
         let mut commit = to_commit(request.clone());
-        let denied = self.take_denied(rights, &mut commit);
+        let denied = self.kafka.group_api().take_denied(rights, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
         let answer = if redirects {
@@ -116,7 +123,7 @@ impl KafkaApi {
     /// librdkafka aborts even if it could not add a partition, and gives up for good if that fails. Other clients abort
     /// after a commit with an unknown outcome, and must not be told that this worked. `may_cancel` rules that out.
     pub(super) async fn end_txn(
-        &self,
+        self,
         rights: &Rights,
         request: EndTxnRequest,
         version: i16,
@@ -131,40 +138,40 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_transactions(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeTransactionsRequest,
     ) -> DescribeTransactionsResponse {
         let failed =
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
-        let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
+        let ids_in = |group| ids.iter().filter(|id| self.kafka.group_of_name(id) == group).cloned().collect();
         let mut transaction_states = match self.read_transactions(|group| Query::Describe(ids_in(group))).await {
             TransactionReply::Described(states) => states,
             other => ids.into_iter().map(|id| failed(id, self.code_and_producer(&other, true).0)).collect(),
         };
-        let day_offset_ms = self.bridge.clock.now().day_offset_ms;
+        let day_offset_ms = self.kafka.bridge.clock.now().day_offset_ms;
         for state in &mut transaction_states {
             if state.transaction_start_time_ms > 0 {
                 state.transaction_start_time_ms += day_offset_ms;
             }
             match rights.transactional_id(Need::Describe, &state.transactional_id) {
                 Ok(()) => state.topics.retain(|topic| rights.topic(Need::Describe, &topic.name).is_ok()),
-                Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
+                Err(code) => *state = failed(state.transactional_id.clone(), self.kafka.metrics.count(code)),
             }
         }
         DescribeTransactionsResponse { throttle_time_ms: 0, transaction_states }
     }
 
     pub(super) async fn list_transactions(
-        &self,
+        self,
         rights: &Rights,
         request: ListTransactionsRequest,
     ) -> ListTransactionsResponse {
-        let now_ms = self.bridge.clock.now().log_ms.cast_signed();
+        let now_ms = self.kafka.bridge.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.read_transactions(|_| Query::List(before_ms)).await {
-            TransactionReply::Listed(states) if self.answers_lists().await => states,
+            TransactionReply::Listed(states) if self.kafka.answers_lists().await => states,
             TransactionReply::Listed(_) => Vec::new(),
             other => {
                 return ListTransactionsResponse {
@@ -191,13 +198,13 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_producers(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeProducersRequest,
     ) -> DescribeProducersResponse {
         let failed = |partition_index, code| PartitionProducers {
             partition_index,
-            error_code: self.metrics.count(code),
+            error_code: self.kafka.metrics.count(code),
             ..Default::default()
         };
         let (mut wanted, mut topics) = (BTreeMap::<_, BTreeSet<_>>::new(), Vec::new());
@@ -212,7 +219,7 @@ impl KafkaApi {
         }
         let items = wanted.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name.clone(), *index)));
         let read = |group, items| self.read_producers(group, items);
-        let mut results = self.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
+        let mut results = self.kafka.scatter(items.collect(), |it| (&it.0, it.1), read).await.into_iter();
         for (name, indexes) in wanted {
             let found = indexes.into_iter().zip(&mut results);
             let partitions = found.map(|(index, result)| result.unwrap_or_else(|error| failed(index, error.code)));
@@ -222,16 +229,16 @@ impl KafkaApi {
     }
 
     /// The partitions must be distinct.
-    async fn read_producers(&self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
+    async fn read_producers(self, group: GroupId, partitions: Vec<(String, i32)>) -> Results<PartitionProducers> {
         let query = mq::Query::Producers(by_topic(&partitions, |it| (&it.0, it.1)));
-        match self.call_in(group, Call::read::<MqStore>(query, true), HOLD_MAX).await {
+        match self.kafka.call_in(group, Call::read::<MqStore>(query, true), HOLD_MAX).await {
             Ok(mq::QueueReply::Producers(topics)) => topics.into_iter().flat_map(|it| it.partitions).map(Ok).collect(),
             Ok(other) => unexpected(&other),
             Err(refusal) => all_refused(partitions.len(), &refusal, Kind::Read),
         }
     }
 
-    async fn change_transaction(&self, rights: &Rights, op: Op) -> TransactionReply {
+    async fn change_transaction(self, rights: &Rights, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
                 rights.group(Need::Read, group_id)
@@ -244,19 +251,19 @@ impl KafkaApi {
         }
     }
 
-    async fn read_transactions(&self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
-        transaction_answer(self.read_all(|group| mq::Query::Transaction(query(group))).await)
+    async fn read_transactions(self, query: impl Fn(GroupId) -> Query) -> TransactionReply {
+        transaction_answer(self.kafka.read_all(|group| mq::Query::Transaction(query(group))).await)
     }
 
     /// Versions from before KIP-588 do not know PRODUCER_FENCED.
-    fn code_and_producer(&self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
+    fn code_and_producer(self, answer: &TransactionReply, knows_fenced: bool) -> (ErrorCode, Producer) {
         let code = match answer {
             TransactionReply::Producer(producer) => return (ErrorCode::NONE, *producer),
             TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) if !knows_fenced => ErrorCode::INVALID_PRODUCER_EPOCH,
             TransactionReply::Failed(code) => *code,
             other => unexpected(other),
         };
-        (self.metrics.count(code), Producer::default())
+        (self.kafka.metrics.count(code), Producer::default())
     }
 }
 

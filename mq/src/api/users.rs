@@ -10,7 +10,7 @@ use triune_listener::login::Mechanism;
 use triune_member::api::Refusal;
 use triune_member::users::{Accounts, Password, Principal};
 
-use super::KafkaApi;
+use super::configs::AdminApi;
 use super::errors::{Kind, Rejection, code_of};
 use super::rights::Rights;
 use super::sasl::verifier;
@@ -24,15 +24,15 @@ use crate::wire::{
 /// The number of a mechanism, and the new credential or `None` to delete it.
 type Change<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 
-impl KafkaApi {
+impl AdminApi<'_> {
     pub(super) async fn describe_credentials(
-        &self,
+        self,
         rights: &Rights,
         request: DescribeUserScramCredentialsRequest,
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
             rights.cluster()?;
-            self.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
+            self.kafka.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
         let names = distinct(request.users.into_iter().flatten().map(|user| user.name));
@@ -42,13 +42,13 @@ impl KafkaApi {
                 response.results.extend(all.filter(|user| user.error_code == ErrorCode::NONE));
             }
             Ok((_, accounts)) => response.results.extend(names.into_iter().map(|name| describe(&accounts, name))),
-            Err(code) => response.error_code = self.metrics.count(code),
+            Err(code) => response.error_code = self.kafka.metrics.count(code),
         }
         response
     }
 
     pub(super) async fn alter_credentials(
-        &self,
+        self,
         rights: &Rights,
         by: &Principal,
         request: AlterUserScramCredentialsRequest,
@@ -62,11 +62,11 @@ impl KafkaApi {
         let mut results = Vec::new();
         for (name, changes) in by_user {
             let edited = match rights.cluster() {
-                Ok(()) => self.logins.edit_user(by, name, |user| Ok(alter(&mut user.passwords, &changes)?)).await,
+                Ok(()) => self.kafka.logins.edit_user(by, name, |user| Ok(alter(&mut user.passwords, &changes)?)).await,
                 Err(code) => Err(Rejection::from(code)),
             };
             let (code, error_message) = edited.err().map(|error| (error.code, error.message)).unzip();
-            let error_code = self.metrics.count(code.unwrap_or_default());
+            let error_code = self.kafka.metrics.count(code.unwrap_or_default());
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
         }
         AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }

@@ -7,9 +7,7 @@ use std::io::{Read, Write};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::BatchError;
-
-/// The size limit of a batch's records after decompression.
-pub const INFLATED_BYTES_MAX: usize = 16 << 20;
+use crate::sizes::INFLATED_BYTES_MAX;
 
 /// The codec of a batch's records. The discriminants are Kafka's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

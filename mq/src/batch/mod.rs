@@ -22,9 +22,7 @@ use bytes::{BufMut, Bytes};
 use self::compression::Compression;
 use self::record::{Record, RecordView};
 use crate::BatchError;
-
-/// The size limit of a batch: the default of Kafka's `max.message.bytes`.
-pub const BATCH_BYTES_MAX: usize = (1 << 20) + LEADER_EPOCH;
+use crate::sizes::BATCH_BYTES_MAX;
 
 /// One whole record batch. Cloning does not copy it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -295,7 +293,7 @@ impl<'a> BatchView<'a> {
         }
         let inflated = self.inflate();
         // A decoder may fail at the very end of its work.
-        let cost = inflated.as_ref().map_or(compression::INFLATED_BYTES_MAX, |inflated| inflated.bytes.len());
+        let cost = inflated.as_ref().map_or(crate::sizes::INFLATED_BYTES_MAX, |inflated| inflated.bytes.len());
         *budget_bytes = budget_bytes.saturating_sub(cost);
         inflated
     }

@@ -14,10 +14,9 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::assignor::Topic;
-use super::consumer::Consumer;
-use super::coordinator::Entry;
+use super::consumer_state::Consumer;
 use super::offsets::Offsets;
-use super::op::{Expire, GroupReply, Join, Phase, Wait};
+use super::op::{Entry, Expire, GroupReply, Join, Phase, Wait, shortened};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, DescribedGroup, DescribedGroupMember, ErrorCode, JoinGroupRequest, JoinGroupRequestProtocol,
@@ -494,10 +493,6 @@ pub(super) fn update(member: &mut Member, join: &Join) {
 
 pub(super) fn member_id(client_id: &str, unique: u128) -> String {
     format!("{}-{unique:032x}", shortened(client_id))
-}
-
-pub(super) fn shortened(client_id: &str) -> &str {
-    client_id.split_at(client_id.floor_char_boundary(255)).0
 }
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.

@@ -10,50 +10,17 @@
 //! 2. A consumer enters the group's epoch only when it has nothing left to revoke.
 //! 3. The header's generation is the group epoch. Classic members are consumers too; see `migration.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::assignor::{self, Partition, Partitions, RANGE, Subscription, UNIFORM};
-use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id, shortened};
-use super::coordinator::Entry;
-use super::op::{GroupReply, Heartbeat, Matches, Phase};
+use super::classic::{Group, MEMBERS_MAX, NAME_BYTES_MAX, member_id};
+use super::consumer_state::{Consumer, JOIN, LEAVE, RESTART, has_subscription};
+use super::op::{Entry, GroupReply, Heartbeat, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
-    Added, AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request,
-    ConsumerGroupHeartbeatResponse as Response, DescribedAssignedTopic, DescribedAssignment, DescribedConsumer,
-    DescribedConsumerGroup, ErrorCode, JoinGroupRequestProtocol, messages,
+    AssignedTopic, Assignment, ConsumerGroupHeartbeatRequest as Request, ConsumerGroupHeartbeatResponse as Response,
+    DescribedAssignedTopic, DescribedAssignment, DescribedConsumer, DescribedConsumerGroup, ErrorCode,
 };
-
-messages! {
-    pub(super) struct Consumer {
-        instance_id: Option<String>,
-        rack_id: Option<String>,
-        client_id: String,
-        client_host: String,
-        rebalance_timeout_ms: i32,
-        /// By name or by pattern.
-        topics: BTreeSet<String>,
-        assignor: Option<String>,
-        epoch: i32,
-        /// The epoch in its last request. It sends that one again if the response was lost.
-        known_epoch: i32,
-        /// It has lost no partition since the end of this epoch, so commits of all later epochs are safe.
-        revoked_epoch: i32,
-        target: Partitions,
-        assigned: Partitions,
-        revoking: Partitions,
-        extras: Added<Extras>,
-    }
-
-    /// For a consumer with a pattern, or one that speaks the classic protocol.
-    pub(super) struct Extras {
-        /// The topics that it names beside its pattern.
-        named: BTreeSet<String>,
-        matches: Matches,
-        /// Empty unless it speaks the classic protocol.
-        protocols: Vec<JoinGroupRequestProtocol>,
-        session_timeout_ms: i32,
-    }
-}
 
 impl Group {
     pub(super) fn heartbeat(
@@ -339,101 +306,8 @@ impl Group {
     }
 }
 
-impl Consumer {
-    pub(super) const fn extras(&self) -> Option<&Extras> {
-        self.extras.0.as_ref()
-    }
-
-    pub(super) fn classic(&self) -> Option<&Extras> {
-        self.extras().filter(|extras| !extras.protocols.is_empty())
-    }
-
-    /// Whether another member may take its instance id. A classic member does not announce its restart.
-    pub(super) fn is_replaceable(&self) -> bool {
-        self.epoch == RESTART || self.classic().is_some()
-    }
-
-    fn with_pattern(&self) -> Option<&Extras> {
-        self.extras().filter(|extras| !extras.matches.pattern.is_empty())
-    }
-
-    fn named(&self) -> &BTreeSet<String> {
-        self.with_pattern().map_or(&self.topics, |extras| &extras.named)
-    }
-
-    fn extra_bytes(&self) -> usize {
-        self.extras().map_or(0, |it| {
-            it.matches.pattern.len() + it.protocols.iter().map(|offer| offer.metadata.len()).sum::<usize>()
-        })
-    }
-
-    fn is_at(&self, group_epoch: i32) -> bool {
-        self.epoch == group_epoch && self.assigned.len() == self.target.len()
-    }
-
-    fn holds(&self, partition: &Partition) -> bool {
-        self.assigned.contains(partition) || self.revoking.contains(partition)
-    }
-
-    fn updated(mut self, Heartbeat { request, client_id, client_host, matches }: &Heartbeat, group_epoch: i32) -> Self {
-        if request.member_epoch == JOIN {
-            (self.epoch, self.revoked_epoch, self.assignor) = (JOIN, group_epoch, None);
-            (self.client_id, self.client_host) = (shortened(client_id).into(), client_host.clone());
-            self.instance_id.clone_from(&request.instance_id);
-            (self.topics, self.extras) = Default::default();
-        }
-        if request.rebalance_timeout_ms >= 0 {
-            self.rebalance_timeout_ms = request.rebalance_timeout_ms;
-        }
-        if has_subscription(request) || self.with_pattern().is_some() {
-            self.subscribe(request, matches.0.as_ref());
-        }
-        let (rack_id, assignor) =
-            (request.rack_id.clone().or(self.rack_id), request.server_assignor.clone().or(self.assignor));
-        Self { rack_id, assignor, known_epoch: request.member_epoch, ..self }
-    }
-
-    fn subscribe(&mut self, request: &Request, found: Option<&Matches>) {
-        let named = request
-            .subscribed_topic_names
-            .as_ref()
-            .map_or_else(|| self.named().clone(), |names| names.iter().cloned().collect());
-        let mut matches = self.extras.0.take().unwrap_or_default().matches;
-        if let Some(pattern) = &request.subscribed_topic_regex {
-            matches = Matches { pattern: pattern.clone(), topics: Vec::new() };
-        }
-        if let Some(found) = found.filter(|found| found.pattern == matches.pattern) {
-            matches.clone_from(found);
-        }
-        self.topics = named.iter().chain(&matches.topics).cloned().collect();
-        self.extras.0 = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
-    }
-
-    /// Takes away what is not in the target. Returns whether the client has released all of that.
-    fn revoke(&mut self, owned: Option<&Partitions>) -> bool {
-        let is_released =
-            |revoking: &Partitions| revoking.is_empty() || owned.is_some_and(|owned| owned.is_disjoint(revoking));
-        if !is_released(&self.revoking) {
-            return false;
-        }
-        self.revoking = self.assigned.extract_if(.., |partition| !self.target.contains(partition)).collect();
-        if !self.revoking.is_empty() {
-            self.revoked_epoch = self.revoked_epoch.max(self.epoch);
-        }
-        // A client that never learned of these partitions would never report them as released.
-        if is_released(&self.revoking) {
-            self.revoking.clear();
-        }
-        self.revoking.is_empty()
-    }
-}
-
 fn has_pattern(request: &Request) -> bool {
     request.subscribed_topic_regex.as_ref().is_some_and(|pattern| !pattern.is_empty())
-}
-
-const fn has_subscription(request: &Request) -> bool {
-    request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some()
 }
 
 fn validate(Heartbeat { request, matches, .. }: &Heartbeat) -> Result<(), ErrorCode> {
@@ -465,11 +339,6 @@ pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = Assigned
     partitions.iter().for_each(|partition| topics.entry(partition.topic_id).or_default().push(partition.index));
     topics.into_iter().map(|(topic_id, partitions)| AssignedTopic { topic_id, partitions })
 }
-
-// Epochs with a special meaning in a request.
-pub(super) const JOIN: i32 = 0;
-const LEAVE: i32 = -1;
-const RESTART: i32 = -2;
 
 /// Kafka's default for `group.consumer.session.timeout.ms`.
 pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::assignor::Topic;
 use super::classic::Group;
-use super::op::{GroupReply, Op, Query, Wait};
+use super::op::{Entry, GroupReply, Op, Query, Wait};
 use super::rows::{Key, Rows};
 use crate::Marker;
 use crate::wire::{
-    DecodeError, DescribedGroup, ErrorCode, ListedGroup, OffsetCommitRequest, OffsetCommitResponseTopic, from_stored,
+    DecodeError, DescribedGroup, ErrorCode, ListedGroup, OffsetCommitRequest, OffsetCommitResponseTopic,
+    TopicPartitions, from_stored,
 };
 
 /// Holds the groups. Replicas that apply the same operations in the same order are equal.
@@ -20,17 +20,6 @@ pub struct Coordinator {
     /// The groups without members, by the log time at which they are removed.
     unused: BTreeSet<(u64, String)>,
     pub(crate) rows: Rows,
-}
-
-/// What an operation needs to know about its place in the log. It must be equal at all replicas.
-#[derive(Clone, Copy)]
-pub struct Entry<'a> {
-    /// The leader's clock, in ms since 1970.
-    pub stamp_ms: u64,
-    /// A number that no other entry has. Member ids are made from it.
-    pub unique: u128,
-    /// Looks up a topic by its name.
-    pub topic: &'a dyn Fn(&str) -> Option<Topic>,
 }
 
 impl Coordinator {
@@ -271,5 +260,27 @@ fn cause(op: &Op) -> String {
         Op::Leave(_) => "members leave".into(),
         Op::Expire(expire) => format!("a wait has ended; timed out: {:?}", expire.member_ids),
         Op::Commit(_) | Op::DeleteOffsets(_) | Op::Delete(_) => "offsets were committed or deleted".into(),
+    }
+}
+
+impl Group {
+    pub(super) fn delete_offsets(
+        &mut self,
+        rows: &mut Rows,
+        entry: Entry<'_>,
+        topics: &[TopicPartitions],
+    ) -> Result<GroupReply, ErrorCode> {
+        let subscribed = self.subscribed_topics().ok_or(ErrorCode::NON_EMPTY_GROUP)?;
+        let results = TopicPartitions::results(topics, |name, index| match (entry.topic)(name) {
+            Some(_) if subscribed.contains(name) => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
+            Some(topic) if (0..topic.partitions).contains(&index) => ErrorCode::NONE,
+            _ => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+        });
+        for topic in &results {
+            for result in topic.partitions.iter().filter(|result| result.error_code == ErrorCode::NONE) {
+                self.offsets.remove(rows, &self.id, &topic.name, result.partition_index);
+            }
+        }
+        Ok(GroupReply::Committed(results))
     }
 }

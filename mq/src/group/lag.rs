@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::Coordinator;
-use crate::Queue;
 
 /// The offsets of topics and groups at one moment, by name. It lists each of them whole or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,16 +63,22 @@ impl LagReport {
 
 impl Coordinator {
     /// Reports on at most `rows_max` partitions, and on as many groups and offsets.
-    pub fn lag(&self, queue: &Queue, rows_max: usize) -> LagReport {
+    ///
+    /// `topics` are all names with their numbers of partitions. `offsets_of` returns what a partition holds.
+    pub fn lag(
+        &self,
+        topics: impl Iterator<Item = (String, i32)>,
+        offsets_of: impl Fn(&str, i32) -> Option<Range<i64>>,
+        rows_max: usize,
+    ) -> LagReport {
         let (mut report, mut rows) = (LagReport::default(), 0);
-        for topic in queue.topics() {
-            rows += topic.partitions as usize;
+        for (topic, partitions) in topics {
+            rows += partitions as usize;
             if rows > rows_max {
                 break;
             }
-            let offsets =
-                (0..topic.partitions).map(|index| queue.offsets(&topic.name, index).unwrap_or(0..0)).collect();
-            report.topics.push((topic.name, offsets));
+            let offsets = (0..partitions).map(|index| offsets_of(&topic, index).unwrap_or(0..0)).collect();
+            report.topics.push((topic, offsets));
         }
         report.is_truncated = std::mem::take(&mut rows) > rows_max;
         for (id, group) in &self.groups {
@@ -84,7 +89,7 @@ impl Coordinator {
             }
             let topics = group.offsets.topics().map(|(topic, partitions)| {
                 let lags = partitions.iter().filter(|(_, at)| at.offset >= 0).map(|(&partition, at)| {
-                    let lag = queue.offsets(topic, partition).map_or(-1, |offsets| (offsets.end - at.offset).max(0));
+                    let lag = offsets_of(topic, partition).map_or(-1, |offsets| (offsets.end - at.offset).max(0));
                     PartitionLag { partition, committed: at.offset, lag }
                 });
                 (topic.clone(), lags.collect())

@@ -19,9 +19,9 @@ use bytes::Bytes;
 
 use super::assignor::{Partition, Partitions};
 use super::classic::{Group, MEMBERS_MAX, Member, is_well_formed, member_id, update};
-use super::consumer::{Consumer, Extras, JOIN, SUBSCRIPTIONS_MAX, by_topic};
-use super::coordinator::Entry;
-use super::op::{GroupReply, Heartbeat, Join, Phase};
+use super::consumer::{SUBSCRIPTIONS_MAX, by_topic};
+use super::consumer_state::{Consumer, Extras, JOIN};
+use super::op::{Entry, GroupReply, Heartbeat, Join, Phase};
 use super::rows::{Budget, Key, Rows};
 use crate::wire::{
     Added, ErrorCode, JoinGroupRequest, JoinGroupResponse, SyncGroupRequest, SyncGroupResponse, TopicPartitions,

@@ -20,6 +20,7 @@
 mod assignor;
 mod classic;
 mod consumer;
+mod consumer_state;
 mod coordinator;
 mod lag;
 mod migration;
@@ -31,9 +32,10 @@ mod tests;
 mod timers;
 mod waiters;
 
+pub use self::op::Entry;
 pub use assignor::Topic;
+pub use coordinator::Coordinator;
 pub(crate) use coordinator::check_id;
-pub use coordinator::{Coordinator, Entry};
 pub use lag::{GroupLag, LagReport, PartitionLag};
 pub use op::{Expire, GroupReply, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
 pub use timers::Timers;

@@ -6,15 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::classic::Group;
-use super::coordinator::Entry;
-use super::op::GroupReply;
 use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
     ErrorCode, OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic, OffsetFetchRequestTopic, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
-    TopicPartitions, messages,
+    messages,
 };
 
 /// By topic and partition.
@@ -52,28 +49,6 @@ impl OffsetCommitRequest {
             OffsetCommitResponseTopic { topic_id: 0, name: topic.name.clone(), partitions: partitions.collect() }
         });
         topics.collect()
-    }
-}
-
-impl Group {
-    pub(super) fn delete_offsets(
-        &mut self,
-        rows: &mut Rows,
-        entry: Entry<'_>,
-        topics: &[TopicPartitions],
-    ) -> Result<GroupReply, ErrorCode> {
-        let subscribed = self.subscribed_topics().ok_or(ErrorCode::NON_EMPTY_GROUP)?;
-        let results = TopicPartitions::results(topics, |name, index| match (entry.topic)(name) {
-            Some(_) if subscribed.contains(name) => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
-            Some(topic) if (0..topic.partitions).contains(&index) => ErrorCode::NONE,
-            _ => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
-        });
-        for topic in &results {
-            for result in topic.partitions.iter().filter(|result| result.error_code == ErrorCode::NONE) {
-                self.offsets.remove(rows, &self.id, &topic.name, result.partition_index);
-            }
-        }
-        Ok(GroupReply::Committed(results))
     }
 }
 
@@ -200,7 +175,7 @@ impl Offsets {
         }
     }
 
-    fn remove(&mut self, rows: &mut Rows, group_id: &str, topic: &str, partition: i32) {
+    pub(super) fn remove(&mut self, rows: &mut Rows, group_id: &str, topic: &str, partition: i32) {
         self.set_pending(rows, group_id, (topic.to_owned(), partition), Vec::new());
         let Some(partitions) = self.committed.get_mut(topic) else { return };
         rows.delete(group_id, Key::Offset(topic, partition));

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::assignor::Topic;
 use crate::wire::{
     Added, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, DecodeError, DescribedConsumerGroup,
     DescribedGroup, ErrorCode, JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, ListedGroup, MemberResponse,
@@ -229,4 +230,19 @@ impl Wire for Phase {
     fn encode(&self, writer: &mut Writer) {
         (*self as i8).encode(writer);
     }
+}
+
+/// What an operation needs to know about its place in the log. It must be equal at all replicas.
+#[derive(Clone, Copy)]
+pub struct Entry<'a> {
+    /// The leader's clock, in ms since 1970.
+    pub stamp_ms: u64,
+    /// A number that no other entry has. Member ids are made from it.
+    pub unique: u128,
+    /// Looks up a topic by its name.
+    pub topic: &'a dyn Fn(&str) -> Option<Topic>,
+}
+
+pub(super) fn shortened(client_id: &str) -> &str {
+    client_id.split_at(client_id.floor_char_boundary(255)).0
 }

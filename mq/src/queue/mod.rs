@@ -18,12 +18,14 @@ pub(crate) mod offsets;
 pub(crate) mod order;
 mod partition;
 mod partitions;
+pub(crate) mod placement;
 pub(crate) mod plan;
 pub(crate) mod polls;
 mod producers;
 pub(crate) mod quotas;
 mod rows;
 pub(crate) mod shard;
+pub mod share;
 mod sweep;
 pub(crate) mod topics;
 pub(crate) mod txn;
@@ -40,13 +42,14 @@ use self::isolation::Isolation;
 use self::partitions::Partitions;
 use self::plan::Store;
 use self::producers::Producers;
-use self::quotas::{QuotaKey, Quotas};
+use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::rows::PartitionId;
 use self::shard::Shard;
 use self::shard::outbox::Outbox;
+use self::share::Shares;
+use self::sweep::{SWEEP_ROWS, Sweep};
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
-use crate::share::Shares;
 use crate::wire::ErrorCode;
 use crate::{Batch, QueueError, Sequence, SharedLimits, tables};
 
@@ -188,6 +191,65 @@ impl Queue {
         self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
         self.producers.check_invariants(|id| self.partitions.get(id).end_offset());
         self.outbox.check_invariants();
+    }
+
+    /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
+    pub fn needs_sweep(&self) -> bool {
+        self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
+    }
+
+    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        if !self.needs_sweep() {
+            return Ok(());
+        }
+        // The budget grows with the checkpoint, so that rows go at least as fast as they come.
+        let mut sweep = Sweep { view: self.store.0.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
+        while let Some(&id) = self.partitions.unswept.first()
+            && sweep.partition(id, self.partitions.get(id))?
+        {
+            self.partitions.unswept.remove(&id);
+        }
+        while let Some(topic) = self.topics.first_deleted()
+            && sweep.topic(topic)?
+        {
+            self.topics.swept(topic, sweep.batch);
+        }
+        Ok(())
+    }
+
+    /// Returns a copy that later changes do not affect.
+    pub fn quotas(&self) -> Quotas {
+        self.quotas.clone()
+    }
+
+    /// Makes all changes, or returns false and makes none if they could exceed the [limit](crate::SharedLimits::quotas).
+    pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
+        let added =
+            changes.iter().filter(|change| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key));
+        if added.count() > self.topics.limits.quotas.saturating_sub(self.quotas.0.len()) {
+            return false;
+        }
+        for QuotaChange { key, bytes_per_second } in changes {
+            self.chain([crc32c::crc32c(&rows::encode(&key)).into(), bytes_per_second]);
+            let all = Arc::make_mut(&mut self.quotas.0);
+            match bytes_per_second {
+                0 => all.remove(&key),
+                rate => all.insert(key.clone(), rate),
+            };
+            self.changed_quotas.insert(key);
+        }
+        true
+    }
+
+    fn take_quota_rows(&mut self, batch: &mut StoreBatch) {
+        let changed = std::mem::take(&mut self.changed_quotas).into_iter();
+        batch
+            .ops
+            .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
     }
 
     /// Looks up one topic.

@@ -17,6 +17,7 @@ use prost::Message;
 use super::cleanup::Progress;
 use super::delay::Schedule;
 use super::order::Marks;
+use super::rows::Prefix;
 use crate::batch::BatchView;
 
 #[derive(Debug)]
@@ -34,14 +35,6 @@ pub(super) struct Partition {
     pub(super) committed_compacted_end: i64,
     /// The end offset when they were written. The store is read up to here, so that a read ends with a record.
     pub(super) end_at_compaction: i64,
-}
-
-/// Describes all records below an offset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Prefix {
-    pub(super) end_offset: i64,
-    pub(super) bytes: u64,
-    pub(super) max_timestamp_ms: Option<i64>,
 }
 
 /// A row of [`crate::tables::PARTITIONS`]. The first fields are the [`Prefix`] of the whole partition.

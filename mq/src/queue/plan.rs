@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes};
 use triune_storage::{DiskError, OrderedStore, StoreError};
 
-use super::partition::Prefix;
-use super::rows::{self, PartitionId};
+use super::rows::{self, PartitionId, Prefix};
 use crate::batch::BatchView;
 use crate::{QueueError, tables};
 

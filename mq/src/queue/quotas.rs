@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message;
-use triune_storage::{StoreBatch, StoreError, StoreView};
+use triune_storage::{StoreError, StoreView};
 
-use super::{Queue, rows};
+use super::rows;
 use crate::tables;
 
 /// Whom a quota applies to. An empty name is the default, which applies to each name separately.
@@ -46,7 +46,7 @@ pub struct QuotaChange {
 
 /// All quotas, in bytes per second. Cloning does not copy them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Quotas(Arc<BTreeMap<QuotaKey, u64>>);
+pub struct Quotas(pub(super) Arc<BTreeMap<QuotaKey, u64>>);
 
 impl Quotas {
     /// Lists them by entity.
@@ -69,39 +69,6 @@ impl Quotas {
             (rate > 0).then_some(())
         })?;
         Ok(Self(all.into()))
-    }
-}
-
-impl Queue {
-    /// Returns a copy that later changes do not affect.
-    pub fn quotas(&self) -> Quotas {
-        self.quotas.clone()
-    }
-
-    /// Makes all changes, or returns false and makes none if they could exceed the [limit](crate::SharedLimits::quotas).
-    pub fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
-        let added =
-            changes.iter().filter(|change| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key));
-        if added.count() > self.topics.limits.quotas.saturating_sub(self.quotas.0.len()) {
-            return false;
-        }
-        for QuotaChange { key, bytes_per_second } in changes {
-            self.chain([crc32c::crc32c(&rows::encode(&key)).into(), bytes_per_second]);
-            let all = Arc::make_mut(&mut self.quotas.0);
-            match bytes_per_second {
-                0 => all.remove(&key),
-                rate => all.insert(key.clone(), rate),
-            };
-            self.changed_quotas.insert(key);
-        }
-        true
-    }
-
-    pub(super) fn take_quota_rows(&mut self, batch: &mut StoreBatch) {
-        let changed = std::mem::take(&mut self.changed_quotas).into_iter();
-        batch
-            .ops
-            .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
     }
 }
 

@@ -71,3 +71,11 @@ pub(super) const fn between<'a>(from: &'a [u8], below: &'a [u8]) -> KeyRange<'a>
 pub(super) const fn corrupt(table: Table) -> StoreError {
     StoreError::Corrupt { table: table.0 }
 }
+
+/// Describes all records below an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Prefix {
+    pub(super) end_offset: i64,
+    pub(super) bytes: u64,
+    pub(super) max_timestamp_ms: Option<i64>,
+}

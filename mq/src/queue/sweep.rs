@@ -3,58 +3,27 @@
 use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
-use super::Queue;
 use super::partition::Partition;
 use super::rows::{self, PartitionId};
 use crate::tables::{ORDER, RECORDS, TIMES};
 
-struct Sweep<'a> {
-    view: Box<dyn StoreView>,
-    batch: &'a mut StoreBatch,
+pub(super) struct Sweep<'a> {
+    pub(super) view: Box<dyn StoreView>,
+    pub(super) batch: &'a mut StoreBatch,
     /// Each scan and each row costs 1.
-    budget: usize,
-}
-
-impl Queue {
-    /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
-    pub fn needs_sweep(&self) -> bool {
-        self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
-    }
-
-    /// Appends removals for a bounded number of such records. Call it directly after [`Queue::take_rows`].
-    ///
-    /// # Errors
-    /// If the store cannot be read.
-    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
-        if !self.needs_sweep() {
-            return Ok(());
-        }
-        // The budget grows with the checkpoint, so that rows go at least as fast as they come.
-        let mut sweep = Sweep { view: self.store.0.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
-        while let Some(&id) = self.partitions.unswept.first()
-            && sweep.partition(id, self.partitions.get(id))?
-        {
-            self.partitions.unswept.remove(&id);
-        }
-        while let Some(topic) = self.topics.first_deleted()
-            && sweep.topic(topic)?
-        {
-            self.topics.swept(topic, sweep.batch);
-        }
-        Ok(())
-    }
+    pub(super) budget: usize,
 }
 
 /// Each method returns false if the budget ran out.
 impl Sweep<'_> {
-    fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
+    pub(super) fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
         let (from, below) = (topic.to_be_bytes(), (topic + 1).to_be_bytes());
         Ok(self.range(RECORDS, &from, &below)?
             && self.range(TIMES, &from, &below)?
             && self.range(ORDER, &from, &below)?)
     }
 
-    fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
+    pub(super) fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
         let trimmed_end = partition.progress().trimmed_end;
         // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
         let original_end = trimmed_end.max(partition.committed_compacted_end);

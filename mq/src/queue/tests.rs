@@ -342,7 +342,7 @@ fn a_transaction_is_checked_as_a_whole() {
 #[test]
 fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     let (mut queue, disk) = setup();
-    for _ in 0..sweep::SWEEP_ROWS + 100 {
+    for _ in 0..SWEEP_ROWS + 100 {
         append(&mut queue, 0, &[record(1)]);
         queue.partitions.seal(PartitionId { topic: 0, index: 0 });
     }

@@ -10,10 +10,9 @@ use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 use super::Totals;
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
+use crate::names::check_topic_name;
+use crate::sizes::TOPIC_PARTITIONS_MAX;
 use crate::{Ledger, Placement, QueueError, Setting, SettingEdit, Settings, SharedLimits, family, tables};
-
-/// The most partitions that one topic can have.
-pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
 /// A topic to create.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -63,17 +62,6 @@ pub struct TopicDescription {
     pub settings: Settings,
     /// It never changes.
     pub placement: Placement,
-}
-
-/// Applies Kafka's rules for topic names.
-///
-/// # Errors
-/// [`QueueError::InvalidTopic`], whose message states the rules.
-pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
-    let valid = (1..=249).contains(&name.len())
-        && !matches!(name, "." | "..")
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
-    if valid { Ok(()) } else { Err(QueueError::InvalidTopic) }
 }
 
 /// Returns the topic, the partition and the end offset that a key of [`tables::RECORDS`] names.

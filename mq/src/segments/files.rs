@@ -2,68 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
-use bytes::{Buf, Bytes};
-use prost::Message;
+use bytes::Bytes;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
-use super::pins::lock;
+use super::location::{CORRUPT, Location, SegmentId};
 use super::read_ahead::ReadAhead;
-use super::repair::DAMAGED_MAX;
-use crate::tables::RECORDS;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SegmentId {
-    pub(super) topic: u64,
-    /// Unique in the directory, and higher for newer files.
-    pub(super) number: u64,
-}
-
-impl SegmentId {
-    pub(super) fn key(self) -> Bytes {
-        [self.topic.to_be_bytes(), self.number.to_be_bytes()].concat().into()
-    }
-
-    pub(super) fn from_key(mut key: &[u8]) -> Option<Self> {
-        Some(Self { topic: key.try_get_u64().ok()?, number: key.try_get_u64().ok()? })
-    }
-
-    fn from_name(name: &str) -> Option<Self> {
-        let (topic, number) = name.strip_suffix(".log")?.split_once('-')?;
-        Some(Self { topic: topic.parse().ok()?, number: number.parse().ok()? })
-    }
-}
-
-/// What the inner store holds in place of a chunk.
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(super) struct Location {
-    #[prost(uint64, tag = "1")]
-    segment: u64,
-    #[prost(uint64, tag = "2")]
-    pub(super) position: u64,
-    #[prost(uint64, tag = "3")]
-    pub(super) len: u64,
-    /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
-    #[prost(fixed32, tag = "4")]
-    pub(super) crc: u32,
-}
-
-impl Location {
-    pub(super) fn new(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
-        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
-    }
-
-    pub(super) fn matches(self, chunk: &[u8]) -> bool {
-        chunk.len() as u64 == self.len && crc32c::crc32c(chunk) == self.crc
-    }
-
-    pub(super) fn from_row(key: &[u8], row: &[u8]) -> Result<(SegmentId, Self), StoreError> {
-        let location = Self::decode(row).map_err(|_| CORRUPT)?;
-        Ok((SegmentId { topic: topic_of(key), number: location.segment }, location))
-    }
-}
 
 /// Chunks to write to a file, from this position on.
 pub(super) type Append<'a> = (SegmentId, u64, &'a [Bytes]);
@@ -209,11 +155,6 @@ impl Reader<'_> {
     }
 }
 
-/// The topic in a key of [`RECORDS`].
-pub(super) fn topic_of(mut key: &[u8]) -> u64 {
-    key.try_get_u64().unwrap_or(0)
-}
-
 /// Whether a key of [`RECORDS`] names a chunk that compaction wrote.
 pub(super) fn is_compacted(key: &[u8]) -> bool {
     key.get(8).is_some_and(|byte| byte & 0x80 != 0)
@@ -223,4 +164,9 @@ pub(super) fn is_compacted(key: &[u8]) -> bool {
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
 
-const CORRUPT: StoreError = StoreError::Corrupt { table: RECORDS.0 };
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Further damage is found again by a later read or scrub.
+pub(super) const DAMAGED_MAX: usize = 1 << 16;

@@ -20,7 +20,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use triune_storage::{ChunkSummary, StoreBatch, StoreError, StoreView};
 
-use super::files::{Location, SegmentId, is_compacted};
+use super::files::is_compacted;
+use super::location::{Location, SegmentId};
 use super::repair::AnySegmentStore;
 use super::view::PinnedView;
 use super::{Segment, segment};

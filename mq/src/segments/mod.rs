@@ -24,6 +24,7 @@
 
 mod files;
 mod kept;
+mod location;
 mod pins;
 mod read_ahead;
 mod reclaim;
@@ -41,8 +42,9 @@ use prost::Message;
 use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
-use self::files::{Files, Location, SegmentId, is_compacted, topic_of};
-use self::pins::{Pins, lock};
+use self::files::{Files, is_compacted, lock};
+use self::location::{Location, SegmentId, topic_of};
+use self::pins::Pins;
 use self::view::PinnedView;
 use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 

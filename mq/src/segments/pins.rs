@@ -2,9 +2,10 @@
 //!
 //! A file that loses its last chunk is shared by the pins that can see it, and the last of them removes it.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
-use super::files::{Files, SegmentId};
+use super::files::{Files, lock};
+use super::location::SegmentId;
 
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<Vec<Weak<Pin>>>);
@@ -66,8 +67,4 @@ impl Drop for Unused {
             tracing::warn!(%error, "cannot remove an unused segment file; the next start removes it");
         }
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use triune_transport::Nanos;
 
-use super::files::{Files, Location, SegmentId};
+use super::location::{Location, SegmentId};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadAhead {
@@ -38,6 +38,9 @@ pub(super) struct Extent {
     /// A consumer has reached the last chunk.
     is_fetched: AtomicBool,
 }
+
+/// Reads this many bytes from a position in a file.
+pub(super) type ReadBulk<'a> = dyn Fn(SegmentId, u64, usize) -> Option<Bytes> + 'a;
 
 impl ReadAhead {
     pub(super) fn find(&mut self, id: SegmentId, location: Location) -> Option<Arc<Extent>> {
@@ -83,9 +86,9 @@ impl ReadAhead {
 
 impl Extent {
     /// Returns the chunks before the first one that is damaged or unreadable.
-    pub(super) fn load(&self, files: &Files) -> &[Bytes] {
+    pub(super) fn load(&self, read: &ReadBulk<'_>) -> &[Bytes] {
         self.chunks.get_or_init(|| {
-            let mut rest = files.read_bulk(self.id, self.start(), self.len() as usize).unwrap_or_default();
+            let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();
             let next = |location: &Location| {
                 Some(rest.split_to(rest.len().min(location.len as usize))).filter(|chunk| location.matches(chunk))
             };
@@ -93,9 +96,9 @@ impl Extent {
         })
     }
 
-    pub(super) fn fetch(&self, files: &Files, id: SegmentId, location: Location) -> Option<Bytes> {
+    pub(super) fn fetch(&self, read: &ReadBulk<'_>, id: SegmentId, location: Location) -> Option<Bytes> {
         let index = self.index_of(id, location)?;
-        let chunk = self.load(files).get(index).cloned();
+        let chunk = self.load(read).get(index).cloned();
         self.is_fetched.fetch_or(index + 1 == self.locations.len(), Ordering::Relaxed);
         chunk
     }

@@ -9,8 +9,8 @@ use std::ops::Bound::Excluded;
 use bytes::Bytes;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
-use super::files::{Location, SegmentId};
-use super::pins::lock;
+use super::files::lock;
+use super::location::{Location, SegmentId};
 use super::{SEGMENT_BYTES, Segment, SegmentStore, is_full, last_segments};
 use crate::tables::RECORDS;
 

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_storage::{KeyRange, StoreError, StoreView, Table};
 
-use super::files::{Files, Location, SegmentId};
-use super::pins::{Pin, lock};
+use super::files::{Files, lock};
+use super::location::{Location, SegmentId};
+use super::pins::Pin;
 use crate::tables::{RECORDS, SEGMENTS};
 
 /// The view that [`SegmentStore::pinned_view`](crate::SegmentStore::pinned_view) returns.
@@ -91,7 +92,9 @@ impl StoreView for PinnedView {
         let mut reader = self.files.reader();
         self.scan_locations(range, false, &mut |key, id, location| {
             let extent = lock(&self.files.read_ahead).find(id, location);
-            let chunk = match extent.and_then(|extent| extent.fetch(&self.files, id, location)) {
+            let chunk = match extent
+                .and_then(|extent| extent.fetch(&|id, at, len| self.files.read_bulk(id, at, len).ok(), id, location))
+            {
                 Some(chunk) => chunk,
                 None => reader.read(key, id, location)?.clone(),
             };
@@ -110,7 +113,7 @@ impl StoreView for PinnedView {
             Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)
         });
         let extents = lock(&self.files.read_ahead).admit(chunks);
-        extents.iter().for_each(|extent| _ = extent.load(&self.files));
+        extents.iter().for_each(|extent| _ = extent.load(&|id, at, len| self.files.read_bulk(id, at, len).ok()));
     }
 
     fn scan_keys(

@@ -280,7 +280,16 @@ impl Engine for MqStore {
             }
             Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
             Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
-            Query::Lag => QueueReply::Lag(self.groups.coordinator.lag(queue, LAG_ROWS_MAX).into()),
+            Query::Lag => QueueReply::Lag(
+                self.groups
+                    .coordinator
+                    .lag(
+                        queue.topics().map(|it| (it.name, it.partitions)),
+                        |topic, index| queue.offsets(topic, index),
+                        LAG_ROWS_MAX,
+                    )
+                    .into(),
+            ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),

@@ -24,8 +24,8 @@ impl ShareQuery {
     pub(super) fn read(&self, queue: &Queue) -> QueueReply {
         match self {
             Self::State(query) => QueueReply::Share(queue.read_share(query).into()),
-            Self::Outlook(poll) => QueueReply::Outlook(queue.share_outlook(poll).into()),
-            Self::Copies(partition, offsets) => QueueReply::Copies(queue.share_copies(*partition, offsets)),
+            Self::Outlook(poll) => QueueReply::Outlook(share::outlook(queue, poll).into()),
+            Self::Copies(partition, offsets) => QueueReply::Copies(share::copies(queue, *partition, offsets)),
         }
     }
 }

@@ -8,17 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::op::Producer;
-use super::participants::{Participant, Participants};
+use super::participants::Participants;
 use crate::Marker;
-use crate::wire::{DecodeError, ErrorCode, from_stored, messages, to_stored};
-
-messages! {
-    pub(crate) struct Branch {
-        producer: Producer,
-        participants: BTreeSet<Participant>,
-    }
-}
+use crate::branch::{Branch, Participant, Producer};
+use crate::wire::{DecodeError, ErrorCode, from_stored, to_stored};
 
 /// The messages that change them enter the queue's digest.
 #[derive(Debug, Default, PartialEq)]

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::branches::{self, Branch, Branches};
-use super::op::{Action, Op, Producer, Query, Sender, TransactionReply};
-use super::participants::{Participant, Participants};
+use super::branches::{self, Branches};
+use super::op::{Action, Op, Query, Sender, TransactionReply};
+use super::participants::Participants;
 use super::state::{Scope, Transaction};
+use crate::branch::{Branch, Participant, Producer};
 use crate::queue::shard::message::Message;
 use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, TopicPartitions, from_stored,

@@ -21,13 +21,14 @@ mod branches;
 mod coordinator;
 mod op;
 mod participants;
+mod shards;
 mod state;
 #[cfg(test)]
 mod tests;
 mod timers;
 
-pub(crate) use branches::Branch;
+pub use crate::branch::Producer;
 pub use coordinator::Coordinator;
-pub use op::{Action, Op, Producer, Query, Sender, TransactionReply};
+pub use op::{Action, Op, Query, Sender, TransactionReply};
 pub use participants::Participants;
 pub use timers::Timers;

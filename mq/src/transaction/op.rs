@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::branch::Producer;
 use crate::wire::{
     DecodeError, DescribedTransaction, ErrorCode, ListedTransaction, OffsetCommitRequest, OffsetCommitResponseTopic,
     Reader, TopicPartitions, Wire, Writer, from_stored, messages, to_stored,
@@ -17,12 +18,6 @@ messages! {
         action: Action = Action::End { commit: false },
     }
 
-    /// One holder of a transactional id. The default is a producer that has no id yet.
-    #[derive(Copy)]
-    pub struct Producer {
-        id: i64 = -1,
-        epoch: i16 = -1,
-    }
 }
 
 /// What an [`Op`] does. The answer is [`TransactionReply::Producer`] unless the variant names another.
@@ -91,13 +86,6 @@ pub enum TransactionReply {
     Described(Vec<DescribedTransaction>),
     /// Sorted by id.
     Listed(Vec<ListedTransaction>),
-}
-
-impl Producer {
-    /// Returns `None` unless the batch is transactional.
-    pub fn of(batch: &crate::Batch) -> Option<Self> {
-        batch.transaction().map(|sequence| Self { id: sequence.producer_id, epoch: sequence.epoch })
-    }
 }
 
 impl Op {

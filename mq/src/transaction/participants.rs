@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::branch::Participant;
 use crate::queue::shard::message::Message;
-use crate::wire::{DecodeError, Reader, TopicPartitions, Wire, Writer};
 use crate::{Marker, Queue, group};
 
 /// The state that transactions write to, while one log entry is applied.
@@ -15,23 +15,6 @@ pub struct Participants<'a> {
     pub groups: &'a mut group::Coordinator,
     /// The entry's time in ms since 1970. It must be equal at all replicas.
     pub stamp_ms: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Participant {
-    Partition(String, i32),
-    Group(String),
-    /// Another shard that has a branch of the transaction.
-    Shard(u32),
-}
-
-impl Participant {
-    pub(super) fn partitions(topics: &[TopicPartitions]) -> Vec<Self> {
-        topics
-            .iter()
-            .flat_map(|topic| topic.partitions.iter().map(|index| Self::Partition(topic.name.clone(), *index)))
-            .collect()
-    }
 }
 
 impl Participants<'_> {
@@ -58,26 +41,5 @@ impl Participants<'_> {
                 Participant::Shard(shard) => self.queue.send(shard, &Message::End(transactional_id.into(), marker)),
             }
         }
-    }
-}
-
-/// A group is stored like a partition with the number -1, and a shard like one without a topic.
-impl Wire for Participant {
-    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        Ok(match (reader.read::<String>()?, reader.read::<i32>()?) {
-            (id, -1) => Self::Group(id),
-            (topic, index) if topic.is_empty() => Self::Shard(index.cast_unsigned()),
-            (topic, index) => Self::Partition(topic, index),
-        })
-    }
-
-    fn encode(&self, writer: &mut Writer) {
-        let (name, index) = match self {
-            Self::Partition(topic, index) => (topic, *index),
-            Self::Group(id) => (id, -1),
-            Self::Shard(shard) => (&String::new(), shard.cast_signed()),
-        };
-        name.encode(writer);
-        index.encode(writer);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::op::Producer;
-use super::participants::{Participant, Participants};
+use super::participants::Participants;
 use crate::Marker;
+use crate::branch::{Participant, Producer};
 use crate::wire::{DecodeError, DescribedTransaction, ErrorCode, Reader, TopicPartitions, Wire, Writer, messages};
 
 messages! {

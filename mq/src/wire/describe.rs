@@ -2,7 +2,7 @@
 
 use super::codec::{DecodeError, Reader, Wire, Writer, messages};
 use super::error_code::ErrorCode;
-use super::transactions::TopicPartitions;
+use super::groups::TopicPartitions;
 
 messages! {
     pub struct DescribeClusterRequest {

@@ -4,7 +4,6 @@ use bytes::Bytes;
 
 use super::codec::messages;
 use super::error_code::ErrorCode;
-use super::transactions::TopicPartitions;
 
 messages! {
     pub struct JoinGroupRequest {
@@ -257,5 +256,30 @@ messages! {
         error_code: ErrorCode,
         throttle_time_ms: i32,
         topics: Vec<OffsetCommitResponseTopic>,
+    }
+}
+
+messages! {
+    pub struct TopicPartitions {
+        name: String,
+        partitions: Vec<i32>,
+    }
+}
+
+impl TopicPartitions {
+    /// Builds the topics of a response from the outcome of each partition.
+    pub fn results(topics: &[Self], outcome: impl Fn(&str, i32) -> ErrorCode) -> Vec<OffsetCommitResponseTopic> {
+        let results = topics.iter().map(|Self { name, partitions }| {
+            let result = |&partition_index| OffsetCommitResponsePartition {
+                partition_index,
+                error_code: outcome(name, partition_index),
+            };
+            OffsetCommitResponseTopic {
+                topic_id: 0,
+                name: name.clone(),
+                partitions: partitions.iter().map(result).collect(),
+            }
+        });
+        results.collect()
     }
 }

@@ -3,7 +3,7 @@
 use super::codec::{Records, messages};
 use super::consumers::{AssignedTopic, DescribedAssignment};
 use super::error_code::ErrorCode;
-use super::transactions::TopicPartitions;
+use super::groups::TopicPartitions;
 
 messages! {
     /// A field that is null has not changed since the last heartbeat.

@@ -2,7 +2,7 @@
 
 use super::codec::messages;
 use super::error_code::ErrorCode;
-use super::groups::{OffsetCommitResponsePartition, OffsetCommitResponseTopic};
+use super::groups::{OffsetCommitResponsePartition, OffsetCommitResponseTopic, TopicPartitions};
 
 messages! {
     pub struct AddPartitionsToTxnRequest {
@@ -11,33 +11,10 @@ messages! {
         producer_epoch: i16,
         topics: Vec<TopicPartitions>,
     }
-    pub struct TopicPartitions {
-        name: String,
-        partitions: Vec<i32>,
-    }
-
     /// The response to AddPartitionsToTxn.
     pub struct TxnPartitionsResponse {
         throttle_time_ms: i32,
         topics: Vec<OffsetCommitResponseTopic>,
-    }
-}
-
-impl TopicPartitions {
-    /// Builds the topics of a response from the outcome of each partition.
-    pub fn results(topics: &[Self], outcome: impl Fn(&str, i32) -> ErrorCode) -> Vec<OffsetCommitResponseTopic> {
-        let results = topics.iter().map(|Self { name, partitions }| {
-            let result = |&partition_index| OffsetCommitResponsePartition {
-                partition_index,
-                error_code: outcome(name, partition_index),
-            };
-            OffsetCommitResponseTopic {
-                topic_id: 0,
-                name: name.clone(),
-                partitions: partitions.iter().map(result).collect(),
-            }
-        });
-        results.collect()
     }
 }
 

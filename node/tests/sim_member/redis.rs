@@ -78,7 +78,7 @@ impl RedisClients {
         let generations = &self.keys[usize::from(in_memory)].generations;
         let lengths_min = generations.iter().map(|(first, it)| (*first, it.tokens.len())).collect();
         self.open.insert(socket, Call { in_memory, token, sent_at: now, lengths_min, received: String::new() });
-        let db = if in_memory { 8 } else { 1 };
+        let db = if in_memory { 1 } else { 9 };
         let get = format!("GET tokens{db}\r\n");
         let commands = token.map_or(get.clone(), |it| format!("MULTI\r\nAPPEND tokens{db} {it},\r\n{get}EXEC\r\n"));
         format!("SELECT {db}\r\n{commands}PING\r\n")

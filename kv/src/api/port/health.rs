@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri};
-use axum::response::Response;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
 use triune_member::Bridge;
 use triune_member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
 
-use super::pages::json;
 use crate::api::status_of;
 use crate::mvcc::RangeOp;
 use crate::store as kv;
@@ -175,3 +174,7 @@ const READY: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check:
 const APPLYING_POLL: Duration = Duration::from_millis(50);
 /// How long one check may take.
 const WITHIN: Duration = Duration::from_secs(5);
+
+pub(super) fn json(code: StatusCode, body: String) -> Response {
+    (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+}

@@ -15,7 +15,7 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 use triune_listener::http::remote_ip;
 use triune_listener::login::Logins;
 
-use super::health;
+use super::health::{self, json};
 use super::metrics::{GrpcMetrics, Measured};
 use crate::api::{self as etcd, ETCD_VERSION, EtcdApi, gateway, minor_version};
 use crate::pb::METHODS;
@@ -69,10 +69,6 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
 pub(super) fn beside(etcd: &EtcdApi, pages: axum::Router, metrics: Arc<GrpcMetrics>) -> Routes {
     let pages = health::routes(Arc::clone(&etcd.bridge)).merge(pages).route("/version", get(version));
     Routes { grpc: etcd.routes(), logins: etcd.logins.clone(), pages: pages.fallback(not_found), metrics }
-}
-
-pub(super) fn json(code: StatusCode, body: String) -> Response {
-    (code, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 /// Answers an unknown path. A gRPC error has the HTTP status 200, so other clients get a 404 instead.

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use triune_storage::StoreError;
 
-use super::interval::{KeySpan, SpanIndex};
+use super::interval::{KeySpan, SpanIndex, WatcherKey};
 use super::message::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse};
 use crate::mvcc::op::Revision;
 use crate::mvcc::outcome::{Event, EventKind, Events};
@@ -34,10 +34,6 @@ use crate::mvcc::store::Store;
 use catch_up::CatchUp;
 use gather::{Batch, Cuts};
 use publish::Publishing;
-
-/// A watch's number in the hub, never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct WatcherKey(pub(super) u64);
 
 /// All watches of a member. One owner, the store's.
 #[derive(Debug, Default)]

@@ -10,8 +10,10 @@ use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, Results, all_refused};
 use super::super::rights::{Need, Rights};
-use super::super::{KafkaApi, unexpected};
-use super::sessions::{CLOSE, Change, ConnectionId, Consumer, Name, OPEN};
+use super::super::unexpected;
+use super::ShareApi;
+use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use crate::api::session::ConnectionId;
 use crate::share::{Ack, Copies, Op, Partition, Rest, Rules, Settle, Settlement, ShareReply};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
@@ -39,23 +41,23 @@ impl Topics {
     }
 }
 
-impl KafkaApi {
+impl ShareApi<'_> {
     pub(in crate::api) async fn share_acknowledge(
-        &self,
+        self,
         rights: &Rights,
         request: ShareAcknowledgeRequest,
     ) -> ShareAcknowledgeResponse {
         self.try_share_acknowledge(rights, request).await.unwrap_or_else(|code| ShareAcknowledgeResponse {
-            error_code: self.metrics.count(code),
+            error_code: self.kafka.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
         })
     }
 
     /// Ends the share sessions of a connection that has closed. A lock that is not released in time ends by itself.
-    pub(in crate::api) async fn close_share_sessions(&self, connection: ConnectionId) {
-        let names = self.share_sessions.of_connection(connection).into_iter();
-        let consumers: Vec<_> = names.filter_map(|name| self.share_sessions.close(name)).collect();
+    pub(in crate::api) async fn close_share_sessions(self, connection: ConnectionId) {
+        let names = self.kafka.share_sessions.of_connection(connection).into_iter();
+        let consumers: Vec<_> = names.filter_map(|name| self.kafka.share_sessions.close(name)).collect();
         let release = async {
             for consumer in &consumers {
                 self.release_locks(consumer).await;
@@ -64,23 +66,23 @@ impl KafkaApi {
         _ = timeout(RELEASE_WAIT_MAX, release).await;
     }
 
-    pub(super) async fn close_share_session(&self, name: Name) {
-        if let Some(consumer) = self.share_sessions.close(name) {
+    pub(super) async fn close_share_session(self, name: Name) {
+        if let Some(consumer) = self.kafka.share_sessions.close(name) {
             self.release_locks(&consumer).await;
         }
     }
 
-    pub(super) async fn share_topics(&self, ids: impl Iterator<Item = u128>) -> Topics {
+    pub(super) async fn share_topics(self, ids: impl Iterator<Item = u128>) -> Topics {
         let mut ids: Vec<_> = ids.collect();
         ids.sort_unstable();
         ids.dedup();
-        let found = self.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
+        let found = self.kafka.topics_by_id(&ids).await.into_iter().map(|it| it.or(Err(ErrorCode::UNKNOWN_TOPIC_ID)));
         Topics(ids.into_iter().zip(found).collect())
     }
 
     /// Returns a result for each partition that has acknowledgements.
     pub(super) async fn acknowledge(
-        &self,
+        self,
         consumer: &Consumer,
         group_of: impl Fn(Partition) -> Result<GroupId, ErrorCode>,
         topics: Vec<ShareTopic>,
@@ -109,12 +111,12 @@ impl KafkaApi {
     }
 
     /// Moves exhausted records to the dead-letter topic. After a failure, the next fetch finds them again.
-    pub(super) async fn settle_exhausted(&self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
+    pub(super) async fn settle_exhausted(self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
         self.settle(consumer, group, without_acks(partitions), false).await;
     }
 
     async fn try_share_acknowledge(
-        &self,
+        self,
         rights: &Rights,
         request: ShareAcknowledgeRequest,
     ) -> Result<ShareAcknowledgeResponse, ErrorCode> {
@@ -122,7 +124,7 @@ impl KafkaApi {
         if epoch == OPEN {
             return Err(ErrorCode::INVALID_SHARE_SESSION_EPOCH);
         }
-        let consumer = self.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
+        let consumer = self.kafka.share_sessions.advance(name, Change { epoch, ..Change::default() })?;
         let known = self.share_topics(request.topics.iter().map(|topic| topic.topic_id)).await;
         let mut results: BTreeMap<_, _> = partitions_of(&request.topics).into_iter().map(|it| (it, Ok(()))).collect();
         results.extend(self.acknowledge(&consumer, |it| known.group_of(rights, it), request.topics).await);
@@ -131,7 +133,7 @@ impl KafkaApi {
             self.close_share_session(consumer.name).await;
         }
         let results = results.into_iter().map(|((topic_id, partition_index), result)| {
-            let (error_code, error_message) = self.outcome(result);
+            let (error_code, error_message) = self.kafka.outcome(result);
             (topic_id, ShareAcknowledgedPartition { partition_index, error_code, error_message, ..Default::default() })
         });
         let responses = by_topic(results).map(|(topic_id, partitions)| ShareAcknowledgedTopic { topic_id, partitions });
@@ -142,7 +144,7 @@ impl KafkaApi {
         })
     }
 
-    async fn release_locks(&self, consumer: &Consumer) {
+    async fn release_locks(self, consumer: &Consumer) {
         let known = self.share_topics(consumer.partitions.iter().map(|(id, _)| *id)).await;
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         for partition in &consumer.partitions {
@@ -154,7 +156,7 @@ impl KafkaApi {
     }
 
     async fn settle(
-        &self,
+        self,
         consumer: &Consumer,
         group: GroupId,
         settlements: Vec<Settlement>,
@@ -184,7 +186,7 @@ impl KafkaApi {
 
     /// Logs the rest again, with copies of its records if the dead letters need them.
     async fn settle_rest(
-        &self,
+        self,
         group: GroupId,
         blank: &Settle,
         partition: Partition,
@@ -203,7 +205,7 @@ impl KafkaApi {
         Ok(())
     }
 
-    async fn copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
+    async fn copies(self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
         match self.read_share(group, ShareQuery::Copies(partition, rest.offsets.clone()), false).await {
             Ok(mq::QueueReply::Copies(plan)) => Ok(finish(plan).await.remove(0)?),
             Ok(other) => unexpected(&other),
@@ -211,7 +213,7 @@ impl KafkaApi {
         }
     }
 
-    async fn log_settle(&self, group: GroupId, settle: Settle) -> Results<Rest> {
+    async fn log_settle(self, group: GroupId, settle: Settle) -> Results<Rest> {
         let (count, group_id) = (settle.settlements.len(), settle.group_id.clone());
         let topic = settle.rules.dead_letter_topic.clone();
         let explain = |code| {

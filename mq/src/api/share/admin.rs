@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use super::super::errors::{Kind, Rejection, Results, code_of};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
-use super::super::{KafkaApi, unexpected};
-use super::{code_in, share_answer};
+use super::super::unexpected;
+use super::{ShareApi, code_in, share_answer};
 use crate::TopicDescription;
 use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
 use crate::store::ShareQuery;
@@ -21,9 +21,9 @@ use crate::wire::{
     ShareOffsetsGroup, ShareOffsetsOfGroup, ShareOffsetsPartition, ShareOffsetsTopic,
 };
 
-impl KafkaApi {
+impl ShareApi<'_> {
     pub(in crate::api) async fn share_heartbeat(
-        &self,
+        self,
         rights: &Rights,
         request: ShareGroupHeartbeatRequest,
         header: &RequestHeader,
@@ -43,12 +43,12 @@ impl KafkaApi {
             ErrorCode::GROUP_ID_NOT_FOUND => "this id belongs to a consumer group; choose another one".into(),
             code => code.to_string(),
         };
-        let error_code = self.metrics.count(code);
+        let error_code = self.kafka.metrics.count(code);
         ConsumerGroupHeartbeatResponse { error_code, error_message: Some(message), ..Default::default() }
     }
 
     pub(in crate::api) async fn describe_shares(
-        &self,
+        self,
         rights: &Rights,
         request: ShareGroupDescribeRequest,
     ) -> ShareGroupDescribeResponse {
@@ -64,7 +64,7 @@ impl KafkaApi {
                 }
                 Ok(group) => group,
                 Err(code) => {
-                    let (error_code, error_message) = self.outcome(Err::<(), _>(code.into()));
+                    let (error_code, error_message) = self.kafka.outcome(Err::<(), _>(code.into()));
                     DescribedShareGroup { group_id, error_code, error_message, ..Default::default() }
                 }
             });
@@ -72,9 +72,9 @@ impl KafkaApi {
         ShareGroupDescribeResponse { throttle_time_ms: 0, groups }
     }
 
-    pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
+    pub(in crate::api) async fn list_shares(self) -> Result<Vec<ListedGroup>, ErrorCode> {
         let lists =
-            self.read_all_shares(Query::List(self.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
+            self.read_all_shares(Query::List(self.kafka.bridge.clock.now().log_ms)).await?.into_iter().map(|answer| {
                 match answer {
                     ShareReply::Listed(groups) => groups,
                     other => unexpected(&other),
@@ -84,7 +84,7 @@ impl KafkaApi {
     }
 
     pub(in crate::api) async fn describe_share_offsets(
-        &self,
+        self,
         rights: &Rights,
         mut request: DescribeShareGroupOffsetsRequest,
     ) -> DescribeShareGroupOffsetsResponse {
@@ -96,7 +96,7 @@ impl KafkaApi {
                 Some(last) if last.error_code == UNAVAILABLE => Err(UNAVAILABLE),
                 _ => self.offsets_of_share(rights, &wanted).await,
             };
-            let (error_code, error_message) = self.outcome(found.as_ref().map_err(|code| (*code).into()));
+            let (error_code, error_message) = self.kafka.outcome(found.as_ref().map_err(|code| (*code).into()));
             let (group_id, topics) = (wanted.group_id, found.unwrap_or_default());
             groups.push(ShareOffsetsGroup { group_id, topics, error_code, error_message });
         }
@@ -104,18 +104,18 @@ impl KafkaApi {
     }
 
     pub(in crate::api) async fn alter_share_offsets(
-        &self,
+        self,
         rights: &Rights,
         request: AlterShareGroupOffsetsRequest,
     ) -> AlterShareGroupOffsetsResponse {
         let altered = self.try_alter_share_offsets(rights, request).await;
-        let (error_code, error_message) = self.outcome(altered.as_ref().map_err(|code| (*code).into()));
+        let (error_code, error_message) = self.kafka.outcome(altered.as_ref().map_err(|code| (*code).into()));
         let responses = altered.unwrap_or_default();
         AlterShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses }
     }
 
     pub(in crate::api) async fn delete_share_offsets(
-        &self,
+        self,
         rights: &Rights,
         request: DeleteShareGroupOffsetsRequest,
     ) -> DeleteShareGroupOffsetsResponse {
@@ -127,24 +127,24 @@ impl KafkaApi {
             Err(code) => code,
         };
         let results = names.into_iter().zip(topics).filter(|_| code == ErrorCode::NONE).map(|(topic_name, topic)| {
-            let (topic_id, (error_code, error_message)) = (topic.as_ref().map_or(0, id_of), self.outcome(topic));
+            let (topic_id, (error_code, error_message)) = (topic.as_ref().map_or(0, id_of), self.kafka.outcome(topic));
             DeletedShareTopic { topic_name, topic_id, error_code, error_message }
         });
-        let (error_code, error_message) = self.outcome(code.into_result().map_err(Rejection::from));
+        let (error_code, error_message) = self.kafka.outcome(code.into_result().map_err(Rejection::from));
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
     /// Makes one linearizable read in each replicated group.
-    pub(super) async fn read_all_shares(&self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
+    pub(super) async fn read_all_shares(self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
         let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
-        let answers = join_all(self.groups().map(read)).await.into_iter();
+        let answers = join_all(self.kafka.groups().map(read)).await.into_iter();
         answers.map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::Group))).collect()
     }
 
-    async fn describe_share(&self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
+    async fn describe_share(self, rights: &Rights, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         rights.group(Need::Describe, id)?;
-        let query = ShareQuery::State(Query::Describe(id.into(), self.bridge.clock.now().log_ms));
-        let answer = self.read_share(self.group_of_name(id), query, true).await;
+        let query = ShareQuery::State(Query::Describe(id.into(), self.kafka.bridge.clock.now().log_ms));
+        let answer = self.read_share(self.kafka.group_of_name(id), query, true).await;
         match share_answer(answer.map_err(|refusal| code_of(&refusal, Kind::Group))?) {
             ShareReply::Described(group) => {
                 let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
@@ -156,7 +156,7 @@ impl KafkaApi {
     }
 
     /// Returns all start offsets of a group, by the names of their topics.
-    async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
+    async fn share_offsets(self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
         for answer in self.read_all_shares(Query::Offsets(id.into())).await? {
             let ShareReply::Offsets(topics) = answer else { unexpected(&answer) };
@@ -170,7 +170,7 @@ impl KafkaApi {
     }
 
     async fn offsets_of_share(
-        &self,
+        self,
         rights: &Rights,
         wanted: &ShareOffsetsOfGroup,
     ) -> Result<Vec<ShareOffsetsTopic>, ErrorCode> {
@@ -191,7 +191,7 @@ impl KafkaApi {
     }
 
     async fn try_alter_share_offsets(
-        &self,
+        self,
         rights: &Rights,
         AlterShareGroupOffsetsRequest { group_id, topics }: AlterShareGroupOffsetsRequest,
     ) -> Result<Vec<AlteredShareTopic>, ErrorCode> {
@@ -221,7 +221,7 @@ impl KafkaApi {
                 let is_stored =
                     find(stored.get(&topic.topic_name), it.partition_index).ok_or(ErrorCode::POLICY_VIOLATION);
                 let result = check(found, it.partition_index, it.start_offset).and(is_stored);
-                let (error_code, error_message) = self.outcome(result.map_err(Rejection::from));
+                let (error_code, error_message) = self.kafka.outcome(result.map_err(Rejection::from));
                 AlteredSharePartition { partition_index: it.partition_index, error_code, error_message }
             });
             let topic_id = found.as_ref().map_or(0, id_of);
@@ -230,8 +230,8 @@ impl KafkaApi {
         Ok(results.collect())
     }
 
-    async fn readable_topics(&self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
-        let found = self.find_topics(rights, names, false).await.into_iter().zip(names);
+    async fn readable_topics(self, rights: &Rights, names: &[String]) -> Results<TopicDescription> {
+        let found = self.kafka.find_topics(rights, names, false).await.into_iter().zip(names);
         found.map(|(topic, name)| rights.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
     }
 }

@@ -14,10 +14,10 @@ use triune_transport::GroupId;
 use super::super::errors::{Kind, Rejection, code_of};
 use super::super::rights::Rights;
 use super::super::session::Session;
-use super::super::{KafkaApi, unexpected};
+use super::super::unexpected;
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
-use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
+use super::{ShareApi, code_in};
 use crate::share::{Acquire, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
@@ -41,21 +41,21 @@ struct Search<'a> {
     found: &'a mut Found,
 }
 
-impl KafkaApi {
+impl ShareApi<'_> {
     pub(in crate::api) async fn share_fetch(
-        &self,
+        self,
         session: &mut Session<'_>,
         request: ShareFetchRequest,
     ) -> ShareFetchResponse {
         self.try_share_fetch(session, request).await.unwrap_or_else(|code| ShareFetchResponse {
-            error_code: self.metrics.count(code),
+            error_code: self.kafka.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
         })
     }
 
     async fn try_share_fetch(
-        &self,
+        self,
         session: &mut Session<'_>,
         mut request: ShareFetchRequest,
     ) -> Result<ShareFetchResponse, ErrorCode> {
@@ -71,7 +71,7 @@ impl KafkaApi {
         let acks = std::mem::take(&mut request.topics);
         for (partition, result) in self.acknowledge(&consumer, |it| topics.group_of(rights, it), acks).await {
             let slot = found.at(partition);
-            (slot.acknowledge_error_code, slot.acknowledge_error_message) = self.outcome(result);
+            (slot.acknowledge_error_code, slot.acknowledge_error_message) = self.kafka.outcome(result);
         }
         // A new consumer must see the settings that were made before it started.
         let settings = self.share_settings(&consumer.name.0, epoch == OPEN).await;
@@ -101,7 +101,7 @@ impl KafkaApi {
             if let Err(code) = topics.group_of(rights, partition) {
                 (slot.error_code, slot.records, slot.acquired_records) = (code, Records::default(), Vec::new());
             }
-            self.metrics.count(slot.error_code);
+            self.kafka.metrics.count(slot.error_code);
             (partition.0, slot)
         });
         let responses = by_topic(partitions).map(|(topic_id, partitions)| ShareFetchedTopic { topic_id, partitions });
@@ -109,7 +109,7 @@ impl KafkaApi {
     }
 
     fn enter_session(
-        &self,
+        self,
         name: Name,
         session: &Session<'_>,
         request: &ShareFetchRequest,
@@ -121,14 +121,16 @@ impl KafkaApi {
             if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
-            self.share_sessions.open(&name, session.connection, self.groups().count())?;
+            self.kafka.share_sessions.open(&name, session.connection, self.kafka.groups().count())?;
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
-        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
+        self.kafka
+            .share_sessions
+            .advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
     }
 
-    async fn search(&self, mut search: Search<'_>, deadline: Instant) {
+    async fn search(self, mut search: Search<'_>, deadline: Instant) {
         loop {
             // It is created first, so that it sees the acknowledgements that come during the reads.
             let settled = search.consumer.peers.settled.notified();
@@ -143,7 +145,7 @@ impl KafkaApi {
                     Err(code) => search.found.fail(&poll.partitions, code),
                 }
             }
-            if self.is_cut_off() {
+            if self.kafka.is_cut_off() {
                 search.found.fail(&search.consumer.partitions, unavailable(Refusal::NoLeader));
             }
             if search.found.0.values().any(|slot| slot.error_code != ErrorCode::NONE) {
@@ -155,14 +157,14 @@ impl KafkaApi {
             }
             let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
             let appends =
-                appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
+                appends.map(|(group, it)| self.kafka.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
             select_all(appends.chain([sleep(wait).boxed(), settled.boxed()])).await;
         }
     }
 
     /// Returns `None` if it got records. Otherwise returns a fetch that waits for new ones, and when to look again.
     async fn acquire(
-        &self,
+        self,
         search: &mut Search<'_>,
         group: GroupId,
         poll: Poll,
@@ -183,7 +185,7 @@ impl KafkaApi {
         }
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
         let mut retry = next_expiry_ms
-            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.bridge.clock.now().log_ms) + 1));
+            .map_or(PAUSE_MAX, |at| Duration::from_millis(at.saturating_sub(self.kafka.bridge.clock.now().log_ms) + 1));
         if !plan.partitions().is_empty() {
             if self.claim(search, group, &poll, plan).await? {
                 return Ok(None);
@@ -194,8 +196,8 @@ impl KafkaApi {
         Ok(Some((Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry)))
     }
 
-    async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = ShareQuery::Outlook(Poll { now_ms: self.bridge.clock.now().log_ms, ..poll.clone() });
+    async fn outlook(self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
+        let query = ShareQuery::Outlook(Poll { now_ms: self.kafka.bridge.clock.now().log_ms, ..poll.clone() });
         match self.read_share(group, query, false).await.map_err(unavailable)? {
             mq::QueueReply::Outlook(outlook) => Ok(*outlook),
             other => unexpected(&other),
@@ -203,7 +205,7 @@ impl KafkaApi {
     }
 
     /// Sets the start offsets of partitions that the group has not consumed before.
-    async fn start(&self, search: &Search<'_>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
+    async fn start(self, search: &Search<'_>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
         if partitions.is_empty() {
             return Ok(());
         }
@@ -214,9 +216,9 @@ impl KafkaApi {
             return Ok(());
         }
         let mut starts = BTreeMap::new();
-        let target = settings.first_record(self.bridge.clock.now().day_ms());
+        let target = settings.first_record(self.kafka.bridge.clock.now().day_ms());
         let query = |it: &Partition| OffsetQuery { topic: search.topics.name(it.0).into(), partition: it.1, target };
-        let found = self.find_offsets(group, partitions.iter().map(query).collect(), false).await;
+        let found = self.kafka.find_offsets(group, partitions.iter().map(query).collect(), false).await;
         for (partition, found) in partitions.iter().zip(found) {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);
@@ -228,7 +230,7 @@ impl KafkaApi {
 
     /// Reads the records and locks them. Returns whether it got any.
     async fn claim(
-        &self,
+        self,
         search: &mut Search<'_>,
         group: GroupId,
         poll: &Poll,
@@ -245,7 +247,7 @@ impl KafkaApi {
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
-        self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
+        self.kafka.share_sessions.will_lock(name, offers.iter().map(|offer| offer.claim.partition));
         let claims = offers.iter().map(|offer| offer.claim.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), claims };
         let acquired = match self.write_share(group, Op::Acquire(acquire)).await.map_err(unavailable)? {

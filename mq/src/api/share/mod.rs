@@ -12,32 +12,38 @@ mod settings;
 use triune_member::api::{Call, Refusal};
 use triune_transport::GroupId;
 
-pub(super) use self::sessions::{ConnectionId, Sessions};
+pub(super) use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
 use super::{HOLD_MAX, KafkaApi, unexpected};
 use crate::share::{self, GroupSettings};
 use crate::store::{MqStore, Op, Query, QueueReply, ShareQuery};
 use crate::wire::ErrorCode;
 
-impl KafkaApi {
-    async fn write_share(&self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
-        self.call_in(group, Call::write(Op::from(op)), HOLD_MAX).await.map(share_answer)
+/// The requests of share groups.
+#[derive(Clone, Copy)]
+pub(super) struct ShareApi<'a> {
+    pub(super) kafka: &'a KafkaApi,
+}
+
+impl ShareApi<'_> {
+    async fn write_share(self, group: GroupId, op: share::Op) -> Result<share::ShareReply, Refusal> {
+        self.kafka.call_in(group, Call::write(Op::from(op)), HOLD_MAX).await.map(share_answer)
     }
 
     /// Logs an operation in the group that coordinates the share group.
-    async fn coordinate(&self, op: share::Op) -> share::ShareReply {
-        let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
+    async fn coordinate(self, op: share::Op) -> share::ShareReply {
+        let outcome = self.write_share(self.kafka.group_of_name(op.group_id()), op).await;
         outcome.unwrap_or_else(|refusal| share::ShareReply::Code(code_of(&refusal, Kind::Group)))
     }
 
-    async fn read_share(&self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<QueueReply, Refusal> {
-        self.call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), HOLD_MAX).await
+    async fn read_share(self, group: GroupId, query: ShareQuery, linearizable: bool) -> Result<QueueReply, Refusal> {
+        self.kafka.call_in(group, Call::read::<MqStore>(Query::Share(query.into()), linearizable), HOLD_MAX).await
     }
 
     /// Also returns whether the group exists.
-    async fn share_settings(&self, id: &str, linearizable: bool) -> Result<(GroupSettings, bool), Refusal> {
+    async fn share_settings(self, id: &str, linearizable: bool) -> Result<(GroupSettings, bool), Refusal> {
         let query = ShareQuery::State(share::Query::Settings(id.into()));
-        match share_answer(self.read_share(self.group_of_name(id), query, linearizable).await?) {
+        match share_answer(self.read_share(self.kafka.group_of_name(id), query, linearizable).await?) {
             share::ShareReply::Settings(settings, exists) => Ok((settings, exists)),
             other => unexpected(&other),
         }

@@ -11,16 +11,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use triune_listener::login::random;
 
+use crate::api::session::ConnectionId;
 use crate::share::{Holder, Partition};
 use crate::wire::ErrorCode;
 use crate::{Ledger, family};
 
 #[derive(Debug)]
 pub(in crate::api) struct Sessions(Mutex<Table>);
-
-/// Tells the open connections apart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::api) struct ConnectionId([u8; 16]);
 
 /// A group id and a member id.
 pub(super) type Name = (String, String);
@@ -74,12 +71,6 @@ struct Session {
     /// The session may hold locks in these.
     used: BTreeSet<Partition>,
     peers: Arc<Peers>,
-}
-
-impl ConnectionId {
-    pub(in crate::api) fn new() -> Self {
-        Self(random())
-    }
 }
 
 impl Sessions {

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use super::super::configs::{SOURCE_DEFAULT, Type, is_wanted};
 use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
-use super::super::{KafkaApi, unexpected};
-use super::code_in;
+use super::super::unexpected;
+use super::{ShareApi, code_in};
 use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
 use crate::wire::{
     AlterableConfig, DescribeConfigsResource, DescribeConfigsResourceResult, ErrorCode, IncrementalAlterConfigsResource,
 };
 
-impl KafkaApi {
+impl ShareApi<'_> {
     pub(in crate::api) async fn describe_group_configs(
-        &self,
+        self,
         rights: &Rights,
         resource: &DescribeConfigsResource,
     ) -> Result<Vec<DescribeConfigsResourceResult>, Rejection> {
@@ -33,6 +33,7 @@ impl KafkaApi {
 
     /// Returns the change to log. With `replaces`, the settings that are left out return to their defaults.
     pub(in crate::api) fn check_group_configs(
+        self,
         rights: &Rights,
         resource: &IncrementalAlterConfigsResource,
         replaces: bool,
@@ -50,13 +51,13 @@ impl KafkaApi {
         Ok(Configure { group_id: resource.resource_name.clone(), edits })
     }
 
-    pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
-        let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
+    pub(in crate::api) async fn configure_group(self, configure: Configure) -> Result<(), Rejection> {
+        let outcome = self.write_share(self.kafka.group_of_name(&configure.group_id), Op::Configure(configure)).await;
         Ok(code_in(&outcome.map_err(|refusal| Rejection::refused(&refusal, Kind::Admin))?).into_result()?)
     }
 
     /// Lists the share groups, and the names that only have settings.
-    pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
+    pub(in crate::api) async fn group_config_names(self) -> Result<Vec<String>, ErrorCode> {
         let lists = self.read_all_shares(Query::Names).await?.into_iter().map(|answer| match answer {
             ShareReply::Names(names) => names,
             other => unexpected(&other),

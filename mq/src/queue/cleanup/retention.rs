@@ -5,7 +5,7 @@
 
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
 use crate::batch::BatchView;
-use crate::queue::partition::Prefix;
+use crate::queue::rows::Prefix;
 use crate::{QueueError, Setting};
 
 impl Job {

@@ -1,16 +1,16 @@
 //! What shards send each other, and what the receiver does with it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{SHARDS_MAX, Shard};
+use super::Shard;
+use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
-use crate::share::Reset;
-use crate::transaction::{Branch, Coordinator, Participants};
-use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored};
-use crate::{Append, Batch, Marker, TOPIC_PARTITIONS_MAX, TopicDescription};
+use crate::sizes::SHARDS_MAX;
+use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored, messages};
+use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription};
 
 pub(crate) enum Message {
     /// The first message to every shard. Lower producer ids are taken.
@@ -50,42 +50,50 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    /// Applies the messages that are new. Returns the topics that they deleted.
-    pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
-        let mut deleted = Vec::new();
-        for (position, bytes) in (self.first..u64::MAX).zip(&self.messages) {
-            if !all.queue.outbox.receive(self.stream, position) {
-                continue;
-            }
-            all.queue.chain([position, crc32c::crc32c(bytes).into()]);
-            match from_stored(bytes.clone()).expect("messages are checked when they are read") {
-                Message::Open { shard, next_producer_id } => {
-                    all.queue.totals.shard = Some(Shard { index: self.to, ..shard });
-                    all.queue.totals.next_producer_id = all.queue.totals.next_producer_id.max(next_producer_id);
-                }
-                Message::PutTopic(topic) => all.queue.copy_topic(topic),
-                Message::DeleteTopic(name) => deleted.extend(all.queue.delete_topic(&name)),
-                Message::Append(number, Append { topic, partition, batch }) => {
-                    if let Ok(id) = all.queue.topics.partition(&topic, partition)
-                        && id.topic == number
-                    {
-                        all.queue.push(id, batch.view());
-                    }
-                }
-                Message::KeepTopics(numbers) => {
-                    let others = all.queue.topics.iter().filter(|topic| !numbers.contains(&topic.number));
-                    let names: Vec<_> = others.map(|topic| topic.name.clone()).collect();
-                    deleted.extend(names.iter().flat_map(|name| all.queue.delete_topic(name)));
-                }
-                Message::ResetShare(reset) => all.queue.reset_windows(&reset),
-                Message::DeleteShare(id) => all.queue.shares.forget(&id, |_| true),
-                Message::Mark(subjects) => all.queue.mark(&subjects, 0),
-                Message::AbortAll => transactions.branches.abort_all(all, self.stream),
-                Message::Join(id, branch) => transactions.branches.join(id, branch),
-                Message::End(id, marker) => transactions.branches.end(all, id, marker),
-            }
+    /// The shard that has sent it, unless it is about topics.
+    pub(crate) const fn sender(&self) -> u32 {
+        self.stream
+    }
+
+    /// Lists the messages with their positions.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        (self.first..u64::MAX).zip(&self.messages)
+    }
+
+    /// Takes one of them into `queue`, if it is new there. Returns it if it is for the transactions or the share groups.
+    pub(crate) fn receive(
+        &self,
+        queue: &mut Queue,
+        (position, bytes): (u64, &Bytes),
+        deleted: &mut Vec<TopicDescription>,
+    ) -> Option<Message> {
+        if !queue.outbox.receive(self.stream, position) {
+            return None;
         }
-        deleted
+        queue.chain([position, crc32c::crc32c(bytes).into()]);
+        match from_stored(bytes.clone()).expect("messages are checked when they are read") {
+            Message::Open { shard, next_producer_id } => {
+                queue.totals.shard = Some(Shard { index: self.to, ..shard });
+                queue.totals.next_producer_id = queue.totals.next_producer_id.max(next_producer_id);
+            }
+            Message::PutTopic(topic) => queue.copy_topic(topic),
+            Message::DeleteTopic(name) => deleted.extend(queue.delete_topic(&name)),
+            Message::Append(number, Append { topic, partition, batch }) => {
+                if let Ok(id) = queue.topics.partition(&topic, partition)
+                    && id.topic == number
+                {
+                    queue.push(id, batch.view());
+                }
+            }
+            Message::KeepTopics(numbers) => {
+                let others = queue.topics.iter().filter(|topic| !numbers.contains(&topic.number));
+                let names: Vec<_> = others.map(|topic| topic.name.clone()).collect();
+                deleted.extend(names.iter().flat_map(|name| queue.delete_topic(name)));
+            }
+            Message::Mark(subjects) => queue.mark(&subjects, 0),
+            other => return Some(other),
+        }
+        None
     }
 
     /// Encodes it for the log.
@@ -186,3 +194,13 @@ fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -
 }
 
 const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between shards");
+
+messages! {
+    /// Forgets all locks and delivery counts of the partitions that it names.
+    pub struct Reset {
+        group_id: String,
+        starts: BTreeMap<(u128, i32), i64>,
+        /// The ids of the topics that the group stops tracking.
+        forgotten: Vec<u128>,
+    }
+}

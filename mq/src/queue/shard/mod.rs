@@ -14,7 +14,6 @@
 
 pub(crate) mod message;
 pub(crate) mod outbox;
-mod recovery;
 #[cfg(test)]
 mod tests;
 
@@ -22,11 +21,10 @@ use std::collections::BTreeMap;
 
 use self::message::Message;
 use super::Queue;
+use super::placement::Placement;
 use super::topics::{NewTopic, Topic};
+use crate::sizes::SHARDS_MAX;
 use crate::{Append, Batch, QueueError, Setting, partition_for_key};
-
-/// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
-pub const SHARDS_MAX: u32 = 64;
 
 /// One queue's place among all shards.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -42,16 +40,6 @@ pub struct Shard {
     pub keeps_names: bool,
 }
 
-/// The shards of a topic's partitions, including those that are added later. The default is shard 0 for all.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Placement {
-    #[prost(uint32, tag = "1")]
-    first: u32,
-    /// The partitions go round this many shards. With 0, all are in `first`.
-    #[prost(uint32, tag = "2")]
-    cycle: u32,
-}
-
 impl Shard {
     /// Returns the shard that coordinates a consumer group or a transactional id.
     pub fn of_name(self, name: &str) -> u32 {
@@ -59,13 +47,6 @@ impl Shard {
             return 0;
         }
         partition_for_key(name.as_bytes(), self.count.cast_signed()).cast_unsigned()
-    }
-}
-
-impl Placement {
-    /// Names an existing shard even for a partition that does not exist.
-    pub fn shard_of(self, partition: i32) -> u32 {
-        self.first.wrapping_add(partition.cast_unsigned()).checked_rem(self.cycle).unwrap_or(self.first)
     }
 }
 

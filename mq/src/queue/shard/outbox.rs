@@ -134,6 +134,23 @@ impl Queue {
         self.outbox.keep(to, position, message);
     }
 
+    /// Passes all numbers that lost entries can have used, and tells the other shards. Returns whether there are any.
+    pub(crate) fn skip_ahead(&mut self) -> bool {
+        self.totals.skip_producer_ids();
+        let Some(shard) = self.totals.shard else { return false };
+        if shard.index == 0 {
+            self.totals.next_topic += SKIP;
+            self.outbox.trim(TOPICS, u64::MAX);
+            self.outbox.skip_ahead(TOPICS);
+            self.announce_all();
+        }
+        for other in (0..shard.count).filter(|other| *other != shard.index) {
+            self.outbox.skip_ahead(other);
+            self.send(other, &Message::AbortAll);
+        }
+        true
+    }
+
     /// Does nothing unless this is the first of several shards.
     pub(super) fn broadcast(&mut self, message: &Message) {
         if self.totals.shard.is_some_and(|shard| shard.index == 0) {
@@ -185,7 +202,7 @@ impl Outbox {
 
     /// Continues beyond any position that the stream can have reached in entries that are lost.
     pub(super) fn skip_ahead(&mut self, number: u32) {
-        self.streams.entry(number).or_default().end += super::recovery::SKIP;
+        self.streams.entry(number).or_default().end += SKIP;
     }
 
     pub(super) fn trim(&mut self, number: u32, below: u64) {
@@ -232,6 +249,8 @@ fn message_key(stream: u32, position: u64) -> Bytes {
 
 /// The stream from shard 0 to all others.
 pub(super) const TOPICS: u32 = u32::MAX;
+/// More messages and topics than lost entries can have made.
+const SKIP: u64 = 1 << 32;
 const OUTBOX_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 const DELIVERY_MESSAGES_MAX: usize = if cfg!(test) { 2 } else { 256 };

@@ -28,7 +28,8 @@ use triune_transport::{Nanos, NodeId};
 use self::copy::ChunkCopy;
 use self::scrub::Scrub;
 use super::SegmentStore;
-use super::files::Location;
+use super::files::DAMAGED_MAX;
+use super::location::Location;
 use crate::queue::cleanup::needed_offsets;
 use crate::queue::topics::describe_chunk;
 use crate::tables::RECORDS;
@@ -205,8 +206,6 @@ fn replace(
     store.commit(StoreBatch { ops: vec![(RECORDS, key.clone(), Some(chunk))] }).map(|()| true)
 }
 
-/// Further damage is found again by a later read or scrub.
-pub(super) const DAMAGED_MAX: usize = 1 << 16;
 /// In one tick. Each repair is a commit.
 const REQUESTS_MAX: usize = 16;
 const REQUESTED_BYTES_MAX: u64 = 4 << 20;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::copy::ChunkCopy;
 use crate::batch::BatchView;
-use crate::segments::files::Location;
+use crate::segments::location::Location;
 
 /// Returns the chunk as it was written. `copy` covers the end of `own`, and may be damaged in other places.
 ///

@@ -45,7 +45,7 @@ impl World {
             seed: self.boots,
             groups: self.groups,
             keeps_values: true,
-            classes: Some("8-15".parse().unwrap()),
+            classes: Some("0-7".parse().unwrap()),
             copy_life: Nanos::from_millis(50),
             drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,
             ..Settings::default()

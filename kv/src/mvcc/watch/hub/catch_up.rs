@@ -23,13 +23,13 @@ use std::collections::BTreeSet;
 use triune_storage::StoreError;
 
 use super::gather::{Batch, Gathering};
-use super::{Watcher, WatcherHub, WatcherKey, quiet};
+use super::{Watcher, WatcherHub, quiet};
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::index::Point;
 use crate::mvcc::op::Revision;
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
-use crate::mvcc::watch::interval::{KeySpan, SpanIndex};
+use crate::mvcc::watch::interval::{KeySpan, SpanIndex, WatcherKey};
 use crate::mvcc::watch::{CancelReason, WatchResponse};
 
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use triune_storage::StoreError;
 
-use super::{EVENT_BYTES, Watcher, WatcherKey, bytes_of};
+use super::{EVENT_BYTES, Watcher, bytes_of};
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::op::{KeyValue, Revision};
 use crate::mvcc::outcome::{Event, Events};
@@ -15,7 +15,7 @@ use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::{Change, Store};
 use crate::mvcc::watch::WatchLimits;
-use crate::mvcc::watch::interval::SpanIndex;
+use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
 
 /// The events of one response. Never empty.
 #[derive(Clone, Debug)]

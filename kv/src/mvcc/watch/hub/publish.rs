@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use triune_storage::StoreError;
 
+use super::WatcherHub;
 use super::gather::{Batch, Gathering};
-use super::{WatcherHub, WatcherKey};
 use crate::mvcc::budget::{Budget, cost};
 use crate::mvcc::op::Revision;
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
-use crate::mvcc::watch::interval::SpanIndex;
+use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
 
 #[derive(Debug)]
 pub(super) struct Publishing {

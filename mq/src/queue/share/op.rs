@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::offer::Copies;
 use super::settings::{GroupSettings, Rules};
+use crate::queue::shard::message::Reset;
 use crate::wire::{
     AcknowledgementBatch, AcquiredRecords, ConsumerGroupHeartbeatResponse, DecodeError, DescribedShareGroup, ErrorCode,
     ListedGroup, Reader, ShareGroupHeartbeatRequest, ShareOffsetsTopic, Wire, Writer, from_stored, messages, to_stored,
@@ -46,14 +46,6 @@ messages! {
     pub struct Configure {
         group_id: String,
         edits: BTreeMap<String, Option<String>>,
-    }
-
-    /// Forgets all locks and delivery counts of the partitions that it names.
-    pub struct Reset {
-        group_id: String,
-        starts: BTreeMap<Partition, i64>,
-        /// The ids of the topics that the group stops tracking.
-        forgotten: Vec<u128>,
     }
 
     /// It has no effect on a partition that has a start offset.
@@ -334,3 +326,6 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
 
 /// The consumer has found no record at the offset.
 const GAP: i8 = 0;
+
+/// Records by their offsets, each as an uncompressed batch. One that is gone or too large is empty.
+pub type Copies = BTreeMap<i64, Bytes>;

@@ -24,64 +24,62 @@ struct Turn<'a> {
     letters_left: &'a mut usize,
 }
 
-impl Queue {
-    pub(super) fn acquire(&mut self, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
-        op.claims.iter().map(|claim| self.acquire_claim(op, claim, now_ms).unwrap_or_default()).collect()
-    }
+pub(super) fn acquire(queue: &mut Queue, op: &Acquire, now_ms: u64) -> Vec<Vec<AcquiredRecords>> {
+    op.claims.iter().map(|claim| acquire_claim(queue, op, claim, now_ms).unwrap_or_default()).collect()
+}
 
-    pub(super) fn settle(&mut self, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
-        let mut letters_left = LETTERS_MAX;
-        let results = op.settlements.iter().map(|settlement| {
-            let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
-            let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
-            let (rest, letters_left) = (Rest::default(), &mut letters_left);
-            let mut turn = Turn { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
-            if settlement.acks.is_empty() {
-                turn.settle_exhausted(self);
-            } else {
-                turn.check_acks()?;
-                settlement.acks.iter().for_each(|ack| turn.acknowledge(self, ack));
-            }
-            self.shares.put_window(&op.group_id, turn.place.name, turn.window);
-            if turn.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(turn.rest) }
-        });
-        results.collect()
-    }
-
-    /// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
-    pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
-        let topic = self.topic(&rules.dead_letter_topic)?;
-        // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
-        let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
-        (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
-    }
-
-    fn acquire_claim(&mut self, op: &Acquire, claim: &Claim, now_ms: u64) -> Option<Vec<AcquiredRecords>> {
-        let (place, has_room) = (self.place_of(claim.partition)?, self.shares.has_room(&op.group_id));
-        let (mut window, mut acquired) = (self.shares.window(&op.group_id, &place)?.clone(), Vec::new());
-        let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
-        let mut limit = window.limit(&op.rules, has_room);
-        for piece in &claim.pieces {
-            // Another consumer may have taken some of the records since the proposer saw them.
-            let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
-            let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
-            for (offsets, span) in spans {
-                if offsets.start >= limit {
-                    break;
-                }
-                if !piece.has_records {
-                    limit += if has_room { offsets.end - offsets.start } else { 0 };
-                    window.set(offsets, Span::DONE);
-                    continue;
-                }
-                let (first_offset, end, deliveries) = (offsets.start, offsets.end.min(limit), span.deliveries + 1);
-                window.set(first_offset..end, Span { is_done: false, deliveries, holder: op.holder, locked_until_ms });
-                acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
-            }
+pub(super) fn settle(queue: &mut Queue, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
+    let mut letters_left = LETTERS_MAX;
+    let results = op.settlements.iter().map(|settlement| {
+        let place = queue.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
+        let window = queue.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
+        let (rest, letters_left) = (Rest::default(), &mut letters_left);
+        let mut turn = Turn { op, settlement, now_ms, place, window, rest, is_refused: false, letters_left };
+        if settlement.acks.is_empty() {
+            turn.settle_exhausted(queue);
+        } else {
+            turn.check_acks()?;
+            settlement.acks.iter().for_each(|ack| turn.acknowledge(queue, ack));
         }
-        self.shares.put_window(&op.group_id, place.name, window);
-        Some(acquired)
+        queue.shares.put_window(&op.group_id, turn.place.name, turn.window);
+        if turn.is_refused { Err(ErrorCode::INVALID_CONFIG) } else { Ok(turn.rest) }
+    });
+    results.collect()
+}
+
+/// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
+pub(super) fn dead_letter_partitions(queue: &Queue, rules: &Rules) -> Option<i32> {
+    let topic = queue.topic(&rules.dead_letter_topic)?;
+    // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
+    let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
+    (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
+}
+
+fn acquire_claim(queue: &mut Queue, op: &Acquire, claim: &Claim, now_ms: u64) -> Option<Vec<AcquiredRecords>> {
+    let (place, has_room) = (queue.place_of(claim.partition)?, queue.shares.has_room(&op.group_id));
+    let (mut window, mut acquired) = (queue.shares.window(&op.group_id, &place)?.clone(), Vec::new());
+    let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
+    let mut limit = window.limit(&op.rules, has_room);
+    for piece in &claim.pieces {
+        // Another consumer may have taken some of the records since the proposer saw them.
+        let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
+        let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
+        for (offsets, span) in spans {
+            if offsets.start >= limit {
+                break;
+            }
+            if !piece.has_records {
+                limit += if has_room { offsets.end - offsets.start } else { 0 };
+                window.set(offsets, Span::DONE);
+                continue;
+            }
+            let (first_offset, end, deliveries) = (offsets.start, offsets.end.min(limit), span.deliveries + 1);
+            window.set(first_offset..end, Span { is_done: false, deliveries, holder: op.holder, locked_until_ms });
+            acquired.push(AcquiredRecords { first_offset, last_offset: end - 1, delivery_count: deliveries });
+        }
     }
+    queue.shares.put_window(&op.group_id, place.name, window);
+    Some(acquired)
 }
 
 impl Turn<'_> {
@@ -136,7 +134,7 @@ impl Turn<'_> {
             self.window.set(offsets, Span::DONE);
             return Vec::new();
         }
-        let Some(partitions) = queue.dead_letter_partitions(rules) else {
+        let Some(partitions) = dead_letter_partitions(queue, rules) else {
             self.is_refused = true;
             return vec![offsets];
         };

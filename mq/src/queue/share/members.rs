@@ -2,101 +2,83 @@
 //!
 //! A session ends by log time. After a long outage all members have expired and join again, which costs them nothing.
 
-use std::collections::BTreeSet;
-
 use super::op::{Heartbeat, ShareReply};
 use super::settings::GroupSetting;
-use super::state::{Group, Shares};
+use super::state::{Group, Member, Shares};
 use crate::group::check_id;
 use crate::group::rows::Key;
 use crate::wire::{
     AssignedTopic, Assignment, ConsumerGroupHeartbeatResponse, DescribedAssignedTopic, DescribedAssignment,
-    DescribedShareGroup, DescribedShareMember, ErrorCode, ShareGroupHeartbeatRequest, messages, to_stored,
+    DescribedShareGroup, DescribedShareMember, ErrorCode, ShareGroupHeartbeatRequest, to_stored,
 };
 use crate::{Queue, check_topic_name};
 
-messages! {
-    pub(super) struct Member {
-        /// The group's epoch when the member's assignment last changed.
-        epoch: i32,
-        expires_ms: u64,
-        /// A checksum of the assignment that the member has for its epoch.
-        assigned: i32,
-        topics: BTreeSet<String>,
-        rack_id: Option<String>,
-        client_id: String,
-        client_host: String,
+pub(super) fn share_heartbeat(queue: &mut Queue, heartbeat: &Heartbeat, now_ms: u64) -> Result<ShareReply, ErrorCode> {
+    let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, .. } = &heartbeat.request;
+    let mut response = ConsumerGroupHeartbeatResponse { member_id: Some(member_id.clone()), ..Default::default() };
+    if *member_epoch == LEAVE {
+        queue.shares.remove_member(group_id, member_id);
+        return Ok(ShareReply::Heartbeat(ConsumerGroupHeartbeatResponse { member_epoch: LEAVE, ..response }));
     }
+    let mut member = queue.shares.admit(heartbeat)?;
+    let topics = member.topics.iter().filter_map(|name| queue.topic(name));
+    let topics: Vec<_> = topics.map(|topic| (u128::from_be_bytes(topic.id), topic.partitions)).collect();
+    let assigned = crc32c::crc32c(&to_stored(&topics)).cast_signed();
+    if *member_epoch == JOIN || assigned != member.assigned {
+        (member.epoch, member.assigned) = (queue.shares.next_epoch(group_id), assigned);
+        tracing::debug!(
+            group = group_id,
+            member = member_id,
+            epoch = member.epoch,
+            "a share consumer has a new assignment"
+        );
+    }
+    // An older epoch also means that a response was lost.
+    if member.epoch != *member_epoch || heartbeat.request.subscribed_topic_names.is_some() {
+        let all = |(topic_id, count)| AssignedTopic { topic_id, partitions: (0..count).collect() };
+        response.assignment = Some(Assignment { topic_partitions: topics.into_iter().map(all).collect() });
+    }
+    let settings = queue.shares.settings.get(group_id).cloned().unwrap_or_default();
+    member.expires_ms = now_ms.saturating_add_signed(settings.number(GroupSetting::SessionMs).into());
+    response.heartbeat_interval_ms = settings.number(GroupSetting::HeartbeatMs);
+    response.member_epoch = member.epoch;
+    queue.shares.put_member(group_id, member_id, member);
+    Ok(ShareReply::Heartbeat(response))
+}
+
+pub(super) fn describe_share(queue: &Queue, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {
+    let (group, mut partitions_left) = (queue.shares.groups.get(id)?, DESCRIBED_PARTITIONS_MAX);
+    let members = group.members.iter().filter(|(_, member)| member.expires_ms > now_ms).map(|(id, member)| {
+        let topics = member.topics.iter().filter_map(|name| queue.topic(name)).map(|topic| {
+            let count = topic.partitions.min(partitions_left);
+            partitions_left -= count;
+            let (topic_id, partitions) = (u128::from_be_bytes(topic.id), (0..count).collect());
+            DescribedAssignedTopic { topic_id, topic_name: topic.name, partitions }
+        });
+        DescribedShareMember {
+            member_id: id.clone(),
+            rack_id: member.rack_id.clone(),
+            member_epoch: member.epoch,
+            client_id: member.client_id.clone(),
+            client_host: member.client_host.clone(),
+            subscribed_topic_names: member.topics.iter().cloned().collect(),
+            assignment: DescribedAssignment { topic_partitions: topics.collect() },
+        }
+    });
+    Some(DescribedShareGroup {
+        group_id: id.into(),
+        group_state: group.state(now_ms).into(),
+        group_epoch: group.epoch,
+        assignment_epoch: group.epoch,
+        assignor_name: "simple".into(),
+        members: members.collect(),
+        ..Default::default()
+    })
 }
 
 /// Returns whether a member can have these ids.
 pub fn are_valid_ids(group_id: &str, member_id: &str) -> bool {
     check_id(group_id).is_ok() && (1..=MEMBER_ID_BYTES_MAX).contains(&member_id.len())
-}
-
-impl Queue {
-    pub(super) fn share_heartbeat(&mut self, heartbeat: &Heartbeat, now_ms: u64) -> Result<ShareReply, ErrorCode> {
-        let ShareGroupHeartbeatRequest { group_id, member_id, member_epoch, .. } = &heartbeat.request;
-        let mut response = ConsumerGroupHeartbeatResponse { member_id: Some(member_id.clone()), ..Default::default() };
-        if *member_epoch == LEAVE {
-            self.shares.remove_member(group_id, member_id);
-            return Ok(ShareReply::Heartbeat(ConsumerGroupHeartbeatResponse { member_epoch: LEAVE, ..response }));
-        }
-        let mut member = self.shares.admit(heartbeat)?;
-        let topics = member.topics.iter().filter_map(|name| self.topic(name));
-        let topics: Vec<_> = topics.map(|topic| (u128::from_be_bytes(topic.id), topic.partitions)).collect();
-        let assigned = crc32c::crc32c(&to_stored(&topics)).cast_signed();
-        if *member_epoch == JOIN || assigned != member.assigned {
-            (member.epoch, member.assigned) = (self.shares.next_epoch(group_id), assigned);
-            tracing::debug!(
-                group = group_id,
-                member = member_id,
-                epoch = member.epoch,
-                "a share consumer has a new assignment"
-            );
-        }
-        // An older epoch also means that a response was lost.
-        if member.epoch != *member_epoch || heartbeat.request.subscribed_topic_names.is_some() {
-            let all = |(topic_id, count)| AssignedTopic { topic_id, partitions: (0..count).collect() };
-            response.assignment = Some(Assignment { topic_partitions: topics.into_iter().map(all).collect() });
-        }
-        let settings = self.shares.settings.get(group_id).cloned().unwrap_or_default();
-        member.expires_ms = now_ms.saturating_add_signed(settings.number(GroupSetting::SessionMs).into());
-        response.heartbeat_interval_ms = settings.number(GroupSetting::HeartbeatMs);
-        response.member_epoch = member.epoch;
-        self.shares.put_member(group_id, member_id, member);
-        Ok(ShareReply::Heartbeat(response))
-    }
-
-    pub(super) fn describe_share(&self, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {
-        let (group, mut partitions_left) = (self.shares.groups.get(id)?, DESCRIBED_PARTITIONS_MAX);
-        let members = group.members.iter().filter(|(_, member)| member.expires_ms > now_ms).map(|(id, member)| {
-            let topics = member.topics.iter().filter_map(|name| self.topic(name)).map(|topic| {
-                let count = topic.partitions.min(partitions_left);
-                partitions_left -= count;
-                let (topic_id, partitions) = (u128::from_be_bytes(topic.id), (0..count).collect());
-                DescribedAssignedTopic { topic_id, topic_name: topic.name, partitions }
-            });
-            DescribedShareMember {
-                member_id: id.clone(),
-                rack_id: member.rack_id.clone(),
-                member_epoch: member.epoch,
-                client_id: member.client_id.clone(),
-                client_host: member.client_host.clone(),
-                subscribed_topic_names: member.topics.iter().cloned().collect(),
-                assignment: DescribedAssignment { topic_partitions: topics.collect() },
-            }
-        });
-        Some(DescribedShareGroup {
-            group_id: id.into(),
-            group_state: group.state(now_ms).into(),
-            group_epoch: group.epoch,
-            assignment_epoch: group.epoch,
-            assignor_name: "simple".into(),
-            members: members.collect(),
-            ..Default::default()
-        })
-    }
 }
 
 impl Group {

@@ -2,14 +2,13 @@
 //!
 //! Any replica can do this. One that lags only proposes what has no effect.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::op::{Claim, Partition, Piece};
+use super::op::{Claim, Copies, Partition, Piece};
 use super::settings::Rules;
-use super::settle::LETTERS_MAX;
+use super::settle::{LETTERS_MAX, dead_letter_partitions};
 use super::state::Place;
 use super::window::{State, Window};
 use crate::wire::AcquiredRecords;
@@ -69,9 +68,6 @@ pub struct Offer {
     batches: Vec<Batch>,
 }
 
-/// Records by their offsets, each as an uncompressed batch. One that is gone or too large is empty.
-pub type Copies = BTreeMap<i64, Bytes>;
-
 /// Yields one [`Copies`], with the first of the wanted records or more.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CopyPlan {
@@ -87,55 +83,52 @@ struct Vacancies {
     ranges: Vec<(Range<i64>, bool)>,
 }
 
-impl Queue {
-    /// Finds what a consumer can get now, in time linear in the number of partitions and spans.
-    pub fn share_outlook(&self, poll: &Poll) -> Outlook {
-        let Poll { group_id, rules, now_ms, records_max, .. } = poll;
-        let (mut unstarted, mut exhausted, mut idle, mut vacancies) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut fetch = Fetch { bytes_max: poll.bytes_max, read_committed: rules.read_committed, ..Fetch::default() };
-        let can_settle = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
-        let (mut next_expiry_ms, mut wanted) = (None, *records_max as i64);
-        for &partition in &poll.partitions {
-            let Some(place) = self.place_of(partition) else { continue };
-            let Some(window) = self.shares.window(group_id, &place) else {
-                unstarted.push(partition);
-                continue;
-            };
-            let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
-            next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
-            exhausted.extend(with(State::Exhausted).next().filter(|_| can_settle).map(|_| partition));
-            let Place { name: (topic, index), offsets } = &place;
-            let (stable_offset, record_bytes) = self.stable_offset_and_record_bytes(topic, *index);
-            let end = if rules.read_committed { stable_offset } else { offsets.end };
-            let limit = window.limit(rules, self.shares.has_room(group_id));
-            let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
-            let ranges = available(window, end, poll);
-            match ranges.first().map(|(first, _)| first.start) {
-                Some(first) if first < limit && wanted > 0 => {
-                    let count = ranges.iter().map(|(it, _)| (it.end.min(limit) - it.start).max(0)).sum::<i64>();
-                    let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
-                    fetch.partitions.push(at(first.max(offsets.start), bytes));
-                    vacancies.push(Vacancies { partition, ranges });
-                    wanted -= count;
-                }
-                None if end < limit => idle.push(at(end, 0)),
-                _ => {}
+/// Finds what a consumer can get now, in time linear in the number of partitions and spans.
+pub fn outlook(queue: &Queue, poll: &Poll) -> Outlook {
+    let Poll { group_id, rules, now_ms, records_max, .. } = poll;
+    let (mut unstarted, mut exhausted, mut idle, mut vacancies) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut fetch = Fetch { bytes_max: poll.bytes_max, read_committed: rules.read_committed, ..Fetch::default() };
+    let can_settle = rules.dead_letter_topic.is_empty() || dead_letter_partitions(queue, rules).is_some();
+    let (mut next_expiry_ms, mut wanted) = (None, *records_max as i64);
+    for &partition in &poll.partitions {
+        let Some(place) = queue.place_of(partition) else { continue };
+        let Some(window) = queue.shares.window(group_id, &place) else {
+            unstarted.push(partition);
+            continue;
+        };
+        let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
+        next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
+        exhausted.extend(with(State::Exhausted).next().filter(|_| can_settle).map(|_| partition));
+        let Place { name: (topic, index), offsets } = &place;
+        let (stable_offset, record_bytes) = queue.stable_offset_and_record_bytes(topic, *index);
+        let end = if rules.read_committed { stable_offset } else { offsets.end };
+        let limit = window.limit(rules, queue.shares.has_room(group_id));
+        let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
+        let ranges = available(window, end, poll);
+        match ranges.first().map(|(first, _)| first.start) {
+            Some(first) if first < limit && wanted > 0 => {
+                let count = ranges.iter().map(|(it, _)| (it.end.min(limit) - it.start).max(0)).sum::<i64>();
+                let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
+                fetch.partitions.push(at(first.max(offsets.start), bytes));
+                vacancies.push(Vacancies { partition, ranges });
+                wanted -= count;
             }
+            None if end < limit => idle.push(at(end, 0)),
+            _ => {}
         }
-        let (fetch, records_max, whole_batches) = (self.fetch(&fetch), *records_max, poll.whole_batches);
-        let plan = OfferPlan { fetch, vacancies, records_max, whole_batches };
-        Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
     }
+    let (fetch, records_max, whole_batches) = (queue.fetch(&fetch), *records_max, poll.whole_batches);
+    let plan = OfferPlan { fetch, vacancies, records_max, whole_batches };
+    Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
+}
 
-    /// Reads records for the [`Rest`](super::Rest) of a settlement.
-    pub fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
-        let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
-        let ((topic, index), start) =
-            self.place_of(partition).map(|it| (it.name, it.offsets.start)).unwrap_or_default();
-        let offset = wanted.first().map_or(start, |first| start.max(*first));
-        let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
-        CopyPlan { fetch: self.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }
-    }
+/// Reads records for the [`Rest`](super::Rest) of a settlement.
+pub fn copies(queue: &Queue, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
+    let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
+    let ((topic, index), start) = queue.place_of(partition).map(|it| (it.name, it.offsets.start)).unwrap_or_default();
+    let offset = wanted.first().map_or(start, |first| start.max(*first));
+    let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
+    CopyPlan { fetch: queue.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }
 }
 
 /// As in Kafka, a record is alone in its last delivery, so that it does not fail for another record's fault.

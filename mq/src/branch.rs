@@ -1,0 +1,66 @@
+//! What a shard learns of a transaction that another shard coordinates.
+
+use std::collections::BTreeSet;
+
+use crate::wire::{DecodeError, Reader, TopicPartitions, Wire, Writer, messages};
+
+messages! {
+    /// One holder of a transactional id. The default is a producer that has no id yet.
+    #[derive(Copy)]
+    pub struct Producer {
+        id: i64 = -1,
+        epoch: i16 = -1,
+    }
+}
+
+impl Producer {
+    /// Returns `None` unless the batch is transactional.
+    pub fn of(batch: &crate::Batch) -> Option<Self> {
+        batch.transaction().map(|sequence| Self { id: sequence.producer_id, epoch: sequence.epoch })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Participant {
+    Partition(String, i32),
+    Group(String),
+    /// Another shard that has a branch of the transaction.
+    Shard(u32),
+}
+
+impl Participant {
+    pub(crate) fn partitions(topics: &[TopicPartitions]) -> Vec<Self> {
+        topics
+            .iter()
+            .flat_map(|topic| topic.partitions.iter().map(|index| Self::Partition(topic.name.clone(), *index)))
+            .collect()
+    }
+}
+
+/// A group is stored like a partition with the number -1, and a shard like one without a topic.
+impl Wire for Participant {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(match (reader.read::<String>()?, reader.read::<i32>()?) {
+            (id, -1) => Self::Group(id),
+            (topic, index) if topic.is_empty() => Self::Shard(index.cast_unsigned()),
+            (topic, index) => Self::Partition(topic, index),
+        })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        let (name, index) = match self {
+            Self::Partition(topic, index) => (topic, *index),
+            Self::Group(id) => (id, -1),
+            Self::Shard(shard) => (&String::new(), shard.cast_signed()),
+        };
+        name.encode(writer);
+        index.encode(writer);
+    }
+}
+
+messages! {
+    pub(crate) struct Branch {
+        producer: Producer,
+        participants: BTreeSet<Participant>,
+    }
+}

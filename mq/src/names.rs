@@ -1,0 +1,14 @@
+//! The names that a topic may have.
+
+use crate::QueueError;
+
+/// Applies Kafka's rules for topic names.
+///
+/// # Errors
+/// [`QueueError::InvalidTopic`], whose message states the rules.
+pub fn check_topic_name(name: &str) -> Result<(), QueueError> {
+    let valid = (1..=249).contains(&name.len())
+        && !matches!(name, "." | "..")
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+    if valid { Ok(()) } else { Err(QueueError::InvalidTopic) }
+}

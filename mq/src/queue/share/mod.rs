@@ -1,0 +1,182 @@
+//! Share groups (KIP-932): consumers take single records under a lock, and a record that fails moves to a dead-letter
+//! topic (KIP-1191).
+//!
+//! ```text
+//!               ┌── release, or the lock ends ──┐
+//!               ▼                               │
+//! appended ─▶ available ────── acquire ─────▶ locked ─ accept ──────────────────────────▶ done
+//!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
+//!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
+//! ```
+//! The state is part of the [`Queue`](crate::Queue). A group's members and settings are in the shard of its name, and
+//! its progress in a partition is in the shard of that partition.
+//!
+//! 1. The state depends only on the [`Op`]s and their log times. Locks end by log time, so no timer is needed.
+//! 2. A record has at most one lock that has not ended, and only its holder can acknowledge the record.
+//! 3. With a dead-letter topic, a failed record becomes done in the entry that appends its letter, and in no other.
+//! 4. Applying reads no records. The proposer reads them, and logs what it has found.
+//! 5. Every member gets every partition of its topics, so membership has no effect on records.
+//!
+//! To serve a consumer, the embedder asks for an [`outlook`], which changes nothing.
+//! It logs the [`Claim`]s that result, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements
+//! as [`Op::Settle`], and repeats that with [`copies`] until no [`Rest`] is left.
+
+mod members;
+mod offer;
+mod op;
+mod settings;
+mod settle;
+mod state;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use std::collections::BTreeSet;
+
+pub use self::members::are_valid_ids;
+pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll, copies, outlook};
+pub use self::op::{
+    Ack, Acquire, Claim, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle, Settlement,
+    ShareReply, Start, Verdict,
+};
+pub use self::settings::{GroupSetting, GroupSettings, Rules};
+use self::state::Place;
+pub(crate) use self::state::Shares;
+use self::window::Window;
+use super::Queue;
+use super::shard::message::Message;
+pub use super::shard::message::Reset;
+use crate::group::check_id;
+use crate::group::rows::Key;
+use crate::wire::{ErrorCode, ListedGroup, ShareOffsetsPartition, ShareOffsetsTopic};
+
+impl Queue {
+    /// Applies a logged operation. `now_ms` is the log time, which never decreases.
+    pub fn apply_share(&mut self, op: &Op, now_ms: u64) -> ShareReply {
+        if let Err(code) = check_id(op.group_id()) {
+            return ShareReply::Code(code);
+        }
+        self.shares.expire_members(now_ms);
+        match op {
+            Op::Heartbeat(heartbeat) => {
+                members::share_heartbeat(self, heartbeat, now_ms).unwrap_or_else(ShareReply::Code)
+            }
+            Op::Configure(configure) => ShareReply::Code(self.shares.configure(configure).into()),
+            Op::Reset(reset) => ShareReply::Code(self.reset_share(reset).into()),
+            Op::Delete(id) => ShareReply::Code(self.delete_share(id).into()),
+            Op::Start(start) => ShareReply::Code(self.start_share(start).into()),
+            Op::Acquire(acquire) => ShareReply::Acquired(settle::acquire(self, acquire, now_ms)),
+            Op::Settle(settle) => ShareReply::Settled(settle::settle(self, settle, now_ms)),
+        }
+    }
+
+    /// Answers a query about share groups.
+    pub fn read_share(&self, query: &Query) -> ShareReply {
+        let Shares { groups, settings, .. } = &self.shares;
+        match query {
+            Query::Settings(id) => {
+                ShareReply::Settings(settings.get(id).cloned().unwrap_or_default(), groups.contains_key(id))
+            }
+            Query::Describe(id, now_ms) => members::describe_share(self, id, *now_ms)
+                .map_or(ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND), ShareReply::Described),
+            Query::List(now_ms) => {
+                let listed = groups.iter().map(|(id, group)| ListedGroup {
+                    group_id: id.clone(),
+                    protocol_type: "share".into(),
+                    group_state: group.state(*now_ms).into(),
+                    group_type: "share".into(),
+                });
+                ShareReply::Listed(listed.collect())
+            }
+            Query::Names => {
+                let names: BTreeSet<_> = groups.keys().chain(settings.keys()).cloned().collect();
+                ShareReply::Names(names.into_iter().collect())
+            }
+            Query::Offsets(id) => ShareReply::Offsets(self.share_offsets(id)),
+        }
+    }
+
+    /// Returns whether this shard coordinates a share group with this id. Consumer groups must not use it then.
+    pub fn has_share_group(&self, id: &str) -> bool {
+        self.shares.groups.contains_key(id)
+    }
+
+    /// Returns whether any share group has left state here.
+    pub const fn has_shares(&self) -> bool {
+        self.shares.digest() != 0
+    }
+
+    /// Applies the part of a reset that concerns this shard's partitions.
+    pub(crate) fn reset_windows(&mut self, Reset { group_id, starts, forgotten }: &Reset) {
+        let names: BTreeSet<_> = forgotten.iter().filter_map(|id| Some(self.topic_by_id(*id)?.name)).collect();
+        self.shares.forget(group_id, |topic| names.contains(topic));
+        for (partition, offset) in starts {
+            let Some(place) = self.place_of(*partition) else { continue };
+            if self.shares.window(group_id, &place).is_some() || self.shares.has_room(group_id) {
+                self.shares.put_window(group_id, place.name, Window::new(*offset));
+            }
+        }
+    }
+
+    fn place_of(&self, (topic_id, index): Partition) -> Option<Place> {
+        let name = self.topic_by_id(topic_id)?.name;
+        Some(Place { offsets: self.offsets(&name, index)?, name: (name, index) })
+    }
+
+    fn start_share(&mut self, Start { group_id, starts }: &Start) -> Result<(), ErrorCode> {
+        for (partition, offset) in starts {
+            let new = self.place_of(*partition).filter(|place| self.shares.window(group_id, place).is_none());
+            let Some(Place { name, offsets }) = new else { continue };
+            if !self.shares.has_room(group_id) {
+                return Err(ErrorCode::POLICY_VIOLATION);
+            }
+            self.shares.put_window(group_id, name, Window::new(if *offset < 0 { offsets.end } else { *offset }));
+        }
+        Ok(())
+    }
+
+    fn reset_share(&mut self, reset: &Reset) -> Result<(), ErrorCode> {
+        // As in Kafka, setting offsets creates the group.
+        if !reset.starts.is_empty() {
+            self.shares.create(&reset.group_id)?;
+        }
+        self.shares.check_empty(&reset.group_id)?;
+        self.reset_windows(reset);
+        self.send_to_others(&Message::ResetShare(reset.clone()));
+        Ok(())
+    }
+
+    fn delete_share(&mut self, id: &str) -> Result<(), ErrorCode> {
+        self.shares.check_empty(id)?;
+        self.shares.groups.remove(id);
+        self.shares.rows.delete(id, Key::Header);
+        self.shares.forget(id, |_| true);
+        self.send_to_others(&Message::DeleteShare(id.into()));
+        Ok(())
+    }
+
+    fn send_to_others(&mut self, message: &Message) {
+        let shard = self.shard();
+        (0..shard.count).filter(|other| *other != shard.index).for_each(|other| self.send(other, message));
+    }
+
+    fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {
+        let mut topics = Vec::<ShareOffsetsTopic>::new();
+        for ((name, index), window) in self.shares.windows.get(group_id).into_iter().flatten() {
+            let Some((topic, offsets)) = self.topic(name).zip(self.offsets(name, *index)) else { continue };
+            let start_offset = window.start().max(offsets.start);
+            let open = window.spans(offsets).filter(|(_, span)| !span.is_done);
+            let lag = open.map(|(offsets, _)| offsets.end - offsets.start).sum();
+            let partition = ShareOffsetsPartition { partition_index: *index, start_offset, lag, ..Default::default() };
+            match topics.last_mut().filter(|last| last.topic_name == *name) {
+                Some(last) => last.partitions.push(partition),
+                None => topics.push(ShareOffsetsTopic {
+                    topic_name: topic.name,
+                    topic_id: u128::from_be_bytes(topic.id),
+                    partitions: vec![partition],
+                }),
+            }
+        }
+        topics
+    }
+}

@@ -1,0 +1,39 @@
+//! Applies what other shards send, and makes the shards agree again after a forced recovery.
+//!
+//! Each has then lost the end of its log, at a different point. A receiver may lack messages that its sender has trimmed,
+//! or have messages that its sender has forgotten. So every stream skips ahead, and continues with messages that do not
+//! depend on earlier ones.
+
+use super::coordinator::Coordinator;
+use super::participants::Participants;
+use crate::queue::shard::message::Message;
+use crate::{Delivery, TopicDescription};
+
+impl Delivery {
+    /// Applies the messages that are new. Returns the topics that they deleted.
+    pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
+        let mut deleted = Vec::new();
+        for message in self.messages() {
+            match self.receive(all.queue, message, &mut deleted) {
+                Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
+                Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
+                Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
+                Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
+                Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),
+                _ => {}
+            }
+        }
+        deleted
+    }
+}
+
+impl Participants<'_> {
+    /// Call it in every shard, at the first entry after the loss. Open transactions are aborted, because they may lack
+    /// records. Shard 0's topic table replaces the copies. A queue without other shards only skips producer ids.
+    pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
+        if self.queue.skip_ahead() {
+            transactions.abort_all(self);
+            transactions.replace_producers(self);
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Gives the shared limits to the queue and its coordinators, and measures their use there.
+
+use crate::{Queue, SharedLimits, group, transaction};
+
+impl SharedLimits {
+    /// Replaces the limits, which are not stored. What exceeds a lower limit stays.
+    pub fn apply(
+        self,
+        queue: &mut Queue,
+        groups: &mut group::Coordinator,
+        transactions: &mut transaction::Coordinator,
+    ) {
+        queue.set_limits(self);
+        (groups.rows.limits, transactions.limits) = (self, self);
+    }
+
+    /// Returns how much of each limit is in use.
+    pub fn used(queue: &Queue, groups: &group::Coordinator, transactions: &transaction::Coordinator) -> Self {
+        let (stats, consumers, shares) = (queue.stats(), &groups.rows, &queue.shares.rows);
+        Self {
+            producer_states: stats.producers as usize,
+            transactional_ids: transactions.ids.total(),
+            participants: transactions.participants.total(),
+            partitions: stats.partitions as usize,
+            delay_partitions: queue.delay_partitions(),
+            topic_copies: stats.topics as usize * queue.shard().count as usize,
+            quotas: queue.quotas().iter().len(),
+            member_bytes: consumers.members.total().max(shares.members.total()),
+            offset_bytes: consumers.offsets.total().max(shares.offsets.total()),
+            is_legacy: false,
+        }
+    }
+}

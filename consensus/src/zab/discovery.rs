@@ -331,8 +331,13 @@ impl Zab {
             }
             Some(follow) if follow.stage == Stage::Asked => self.become_follower(from, epoch, out),
             Some(_) => {}
+            None if self.is_elected() => log_refusal("this replica has won this epoch"),
             // A rival of the same epoch that lost, or one that promised and then heard nothing.
             None if lifted || self.promised == Some(from) || has_bug!(self.cfg, ZabPromiseTwice) => {
+                // The message may be a late one of the loser, so the winner's lease must outlast the change of sides.
+                if self.heard.is_some_and(|(leader, _)| leader != from) {
+                    self.no_promise_before = self.silent_until();
+                }
                 self.become_follower(from, epoch, out);
             }
             None => log_refusal("this replica already promised this epoch to another candidate"),

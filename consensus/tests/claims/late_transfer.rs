@@ -3,15 +3,15 @@
 #![cfg(feature = "check")]
 
 use triune_consensus::invariants::Subject;
-use triune_consensus::{AdminOp, ReadMode, Role};
+use triune_consensus::{AdminOp, ReadMode};
 use triune_transport::{Nanos, NodeId};
 
 use crate::pump::Pump;
 
-/// The target of a transfer is paused until a later leader holds a lease. Then it reads the request to campaign.
+/// The target of a transfer is paused, at each step of it, until a later leader holds a lease. Then the rest arrives.
 fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
     // Ballots of one round are ordered by node, so try both orders.
-    for (target, next) in [(0, 1), (1, 0)] {
+    for ((target, next), hops) in [(0, 1), (1, 0)].into_iter().flat_map(|order| (0..4).map(move |hops| (order, hops))) {
         let mut pump = Pump::<S>::with(3, |cfg| cfg.read = ReadMode::Lease);
         let first = pump.elect();
         pump.pass(Nanos::from_millis(500));
@@ -19,20 +19,26 @@ fn a_late_transfer_respects_the_lease_of_a_later_leader<S: Subject>() {
         let (target, next) = (others[target], others[next]);
 
         pump.admin(first, AdminOp::Transfer { to: Some(target) });
+        for _ in 0..hops {
+            pump.settle_only(|_| true);
+            pump.finish_all_io(target);
+        }
         let late = std::mem::take(&mut pump.net);
         let paused = pump.nodes.remove(&target).unwrap();
         pump.pass(Nanos::from_secs(3));
-        pump.admin(first, AdminOp::Transfer { to: Some(next) });
+        let leader = pump.elect();
+        pump.admin(leader, AdminOp::Transfer { to: Some(next) });
         pump.settle();
         pump.pass(Nanos::from_millis(500));
-        assert!(pump.view(next).lease.is_some_and(|until| pump.now < until));
 
         pump.isolate(next);
         pump.nodes.insert(target, paused);
         pump.cut.extend([(next, target), (target, next)]);
         pump.net = late;
         pump.settle();
-        assert_ne!(pump.role(target), Role::Leader, "elected while {next} serves reads under its lease");
+        pump.pass(Nanos::from_millis(300));
+        assert!(pump.view(next).lease.is_some_and(|until| pump.now < until));
+        assert_eq!(pump.leader(), Some(next), "after {hops} hops: another leader, although the lease lasts");
 
         pump.cut.clear();
         pump.pass(Nanos::from_secs(5));

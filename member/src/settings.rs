@@ -24,7 +24,6 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 #[doc(hidden)]
 pub use serde;
@@ -161,7 +160,7 @@ impl Key {
     }
 }
 
-/// A value in a configuration file. It displays as the flag would take it.
+/// A value in a configuration file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(untagged, expecting = "a string, an integer, a boolean, or a list or table of strings")]
 #[expect(missing_docs, reason = "the types of TOML")]
@@ -173,17 +172,17 @@ pub enum Text {
     Table(BTreeMap<String, String>),
 }
 
-impl fmt::Display for Text {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::String(text) => text.fmt(f),
-            Self::Integer(number) => number.fmt(f),
-            Self::Boolean(flag) => flag.fmt(f),
-            Self::List(items) => items.join(",").fmt(f),
-            Self::Table(pairs) => {
-                Vec::from_iter(pairs.iter().map(|(name, text)| format!("{name}={text}"))).join(",").fmt(f)
-            }
-        }
+impl Text {
+    /// Returns it as the flag of `key` would take it. `None` for a table, unless that flag takes `NAME=VALUE` pairs.
+    pub fn for_key(self, key: &Key) -> Option<String> {
+        Some(match self {
+            Self::String(text) => text,
+            Self::Integer(number) => number.to_string(),
+            Self::Boolean(flag) => flag.to_string(),
+            Self::List(items) => items.join(","),
+            Self::Table(_) if !key.value_name.contains('=') => return None,
+            Self::Table(pairs) => Vec::from_iter(pairs.iter().map(|(name, text)| format!("{name}={text}"))).join(","),
+        })
     }
 }
 
@@ -192,9 +191,10 @@ pub fn deserialize<'de, S: Section, D: Deserializer<'de>>(table: D) -> Result<S,
     let mut texts = BTreeMap::new();
     for (name, text) in BTreeMap::<String, Text>::deserialize(table)? {
         let key = S::KEYS.iter().find(|key| key.name() == name);
-        texts.insert(key.ok_or_else(|| D::Error::custom(format!("unknown setting {name}")))?.path, text);
+        let key = key.ok_or_else(|| D::Error::custom(format!("unknown setting {name}")))?;
+        texts.insert(key.path, text.for_key(key).ok_or_else(|| D::Error::custom(format!("{name} takes no table")))?);
     }
-    S::parse(&|path| texts.get(path).map(Text::to_string)).map_err(D::Error::custom)
+    S::parse(&|path| texts.get(path).cloned()).map_err(D::Error::custom)
 }
 
 /// Parses `true` or `false`.

@@ -162,10 +162,10 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
-    let (ids, is_new) = (stores.ids(), !identity.formed && identity.listed.is_empty());
-    if ids == identity.stores || !is_new && identity.stores.is_empty() {
+    let ids = stores.ids();
+    if ids == identity.stores {
         Ok(())
-    } else if is_new {
+    } else if is_new(identity) || identity.stores.is_empty() {
         identity.stores = ids;
         identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
     } else {
@@ -175,6 +175,11 @@ pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &S
             identity.stores
         )))
     }
+}
+
+/// Whether the member has neither formed nor joined a cluster yet.
+pub(super) const fn is_new(identity: &Identity) -> bool {
+    !identity.formed && identity.listed.is_empty()
 }
 
 /// Marks the directory of a removed member, so that it never starts again. The caller must hold the lock.

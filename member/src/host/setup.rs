@@ -159,6 +159,15 @@ impl Host {
         restore::pending(&*self.disk)
     }
 
+    /// Whether the directory holds data without saying of which stores: it was restored, or is from before that was
+    /// recorded. The member then takes the stores that were added for the right ones.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn has_unknown_stores(&self) -> Result<bool, End> {
+        Ok(self.restored_from()?.is_some() || (!data_dir::is_new(&self.identity) && self.identity.stores.is_empty()))
+    }
+
     /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.
     pub async fn abandon(mut self) {
         for resident in &mut self.residents {

@@ -37,7 +37,7 @@ impl Collector for QueueMetrics {
                 export_lag(&mut longer, &LagReport::merge(reports));
                 longer
             };
-            *page = tokio::task::spawn_blocking(export).await.unwrap_or_default();
+            *page = tokio::task::spawn_blocking(export).await.expect("exporting does not panic");
         }
     }
 }

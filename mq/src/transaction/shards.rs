@@ -20,7 +20,8 @@ impl Delivery {
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),
-                _ => {}
+                Some(_) => unreachable!("the queue takes its own messages"),
+                None => {}
             }
         }
         deleted

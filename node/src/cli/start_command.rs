@@ -96,8 +96,8 @@ impl NewMember {
             taken.push(port);
             host.with_port(port)
         };
-        let listeners =
-            settings.iter().find_map(|setting| Api::parse_list(setting.strip_prefix("node.listeners=")?).ok());
+        let listeners = settings.iter().find_map(|setting| setting.strip_prefix("node.listeners="));
+        let listeners = Api::parse_list(listeners.unwrap_or(&Api::built())).ok();
         let is_open = |listener: Listener| listeners.as_ref().is_none_or(|open| listener.is_open(open));
         let addr = |listener| {
             let addr = self.given(listener).cloned().or_else(|| is_open(listener).then(|| choose(listener)))?;

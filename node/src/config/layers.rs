@@ -92,9 +92,9 @@ impl Layers {
             for (name, value) in body {
                 let written = format!("{section}.{name}");
                 let key = keys::find(&written).ok_or_else(|| unknown(&written, origin.clone()))?;
-                let text: Text =
-                    value.try_into().map_err(|_| ConfigError::BadForm { key: written, origin: origin.clone() })?;
-                self.insert(key, text.to_string(), origin.clone());
+                let text = value.try_into().ok().and_then(|text: Text| text.for_key(key));
+                let text = text.ok_or_else(|| ConfigError::BadForm { key: written, origin: origin.clone() })?;
+                self.insert(key, text, origin.clone());
             }
         }
         Ok(())
@@ -174,6 +174,7 @@ mod tests {
     fn an_invalid_file_is_reported() {
         assert!(refused("syntax", "[node\n").contains("is not valid TOML"));
         assert!(refused("form", "[node]\nname = 1.5\n").contains("node.name"));
+        assert!(refused("table", "[node]\ndata_dir = { path = 'x' }\n").contains("node.data_dir"));
         let missing = Layers::read(Some(PathBuf::from("/nonexistent/x.toml")), environment(&[]), []);
         assert!(matches!(missing, Err(ConfigError::FileUnreadable { .. })));
     }

@@ -37,7 +37,7 @@ impl Api {
     ];
 
     /// The default of `--listeners`.
-    pub(super) fn built() -> String {
+    pub(crate) fn built() -> String {
         Vec::from_iter(Self::NAMES.iter().filter(|(.., is_built)| *is_built).map(|(_, name, _)| *name)).join(",")
     }
 

@@ -51,6 +51,11 @@ pub async fn assemble(
     let mut host = Host::open_until(settings::member(config), stop).await?;
     #[cfg(feature = "all-stores")]
     host.restored_from()?.map_or(Ok(()), |backup| crate::backup::restore::check_groups(&backup, config.node.groups))?;
+    if !cfg!(feature = "all-stores") && host.has_unknown_stores()? {
+        return Err(End::refused(
+            "this data directory has all three stores, but this binary was built with fewer".into(),
+        ));
+    }
     match add_parts(&mut host, config, listeners).await {
         Ok(()) => Ok((host, certificates)),
         Err(error) => {

@@ -91,7 +91,11 @@ impl Delivery {
                 deleted.extend(names.iter().flat_map(|name| queue.delete_topic(name)));
             }
             Message::Mark(subjects) => queue.mark(&subjects, 0),
-            other => return Some(other),
+            other @ (Message::ResetShare(_)
+            | Message::DeleteShare(_)
+            | Message::AbortAll
+            | Message::Join(..)
+            | Message::End(..)) => return Some(other),
         }
         None
     }

@@ -19,6 +19,7 @@ use crate::cluster::{Cluster, Conn, FIRST, Node, id};
 use crate::failover::set_txn;
 
 #[test]
+#[ignore = "slow: .ci/run has it"]
 fn no_read_is_stale_under_crashes_pauses_and_partitions() {
     for seed in 0..std::env::var("CACHE_SEEDS").map_or(12, |count| count.parse().unwrap()) {
         assert_eq!(World::new(seed, LEASE).run(), Ok(()), "seed {seed}");

@@ -4,9 +4,11 @@
 //! member may answer from a near copy. The memory class may lose the string, and its first token tells which
 //! *generation* a client has seen. The checker requires:
 //!
-//! 1. Of two values of one generation, one begins with the other. No token appears twice, and no refused one at all.
+//! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no refused one at
+//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations.
 //! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner answers.
 //! 3. The durable class has only one generation.
+//! 4. When the faults end, both classes take writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +53,10 @@ struct History {
     /// By first token. A missing key is a generation of its own each time that it is seen.
     generations: BTreeMap<u64, Generation>,
     refused: BTreeSet<u64>,
+    /// The member that leads, and since when no other has.
+    leader: (usize, Nanos),
+    /// When the last acknowledged write was sent.
+    written_at: Nanos,
 }
 
 struct Generation {
@@ -64,6 +70,14 @@ impl RedisClients {
 
     pub fn calls(&self) -> usize {
         self.open.len()
+    }
+
+    pub fn leader_elected(&mut self, member: usize, now: Nanos) {
+        self.keys.iter_mut().filter(|key| key.leader.0 != member).for_each(|key| key.leader = (member, now));
+    }
+
+    pub fn have_written_since(&self, time: Nanos) -> bool {
+        self.keys.iter().all(|key| key.written_at > time)
     }
 
     /// Takes a connection that has no call.
@@ -122,6 +136,7 @@ impl History {
         let (first, tokens) = seen;
         if call.token.is_some() {
             counters.hit(SOMETIMES[usize::from(!call.in_memory)]);
+            self.written_at = self.written_at.max(call.sent_at);
         }
         if call.token.is_some_and(|token| tokens.last() != Some(&token)) {
             return Err("a transaction does not see its own write".into());
@@ -137,6 +152,9 @@ impl History {
         }
         let blank = Generation { tokens: Vec::new(), first_answered_at: now, last_sent_at: call.sent_at };
         let own = self.generations.entry(first).or_insert(blank);
+        if call.in_memory && own.first_answered_at < self.leader.1 && self.leader.1 < call.sent_at {
+            counters.hit("memory class handed over");
+        }
         own.last_sent_at = own.last_sent_at.max(call.sent_at);
         if !own.tokens.iter().zip(&tokens).all(|(known, token)| known == token) {
             return Err(format!("the value differs from {:?}", own.tokens));
@@ -155,8 +173,10 @@ impl History {
     }
 
     fn check_refused(&self) -> Result<(), String> {
-        let mut seen = self.refused.clone();
-        let twice = self.generations.values().flat_map(|it| &it.tokens).find(|token| !seen.insert(**token));
+        let twice = self.generations.values().find_map(|generation| {
+            let mut seen = self.refused.clone();
+            generation.tokens.iter().find(|token| !seen.insert(**token))
+        });
         twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was refused")))
     }
 }

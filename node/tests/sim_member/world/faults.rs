@@ -11,7 +11,7 @@ use triune_member::api::{Call, Request, RequestId};
 use triune_sim::{DiskOp, Fault};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, Workload, World};
+use super::{Ev, World};
 use crate::node::Node;
 
 impl World {
@@ -51,9 +51,7 @@ impl World {
         let mut out = Vec::new();
         self.net.start(now, self.nodes[n].id, &mut out);
         self.deliveries(out);
-        if self.workload != Workload::WithoutPipelines {
-            self.start_server(n);
-        }
+        self.start_server(n);
         let stream = self.nodes[n].stream;
         let seen = self.orders[n].last().map_or(1, |r| r.revision);
         if seen > 1 {

@@ -113,13 +113,11 @@ const OPERATORS: usize = 2;
 /// How often an operator looks.
 const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 
-/// Which clients call the members.
+/// How the clients call the members.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Workload {
-    All,
-    /// Without the Redis servers, and the clients of share groups and delay topics.
-    WithoutPipelines,
-    /// All, but Kafka's requests carry no fences. Some seeds must fail.
+    Normal,
+    /// Kafka's requests carry no fences. Some seeds must fail.
     Unfenced,
 }
 
@@ -158,7 +156,6 @@ struct World {
     sync_mean: Nanos,
     clients: Clients,
     cache: CacheClients,
-    workload: Workload,
     /// By member.
     servers: BTreeMap<usize, CacheThread>,
     server_calls: BTreeMap<RequestId, ServerCall>,
@@ -230,7 +227,6 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         damage: Damage::new(&rng, !allowed_tasks.removes),
         clients: Clients::new(&rng),
         cache: CacheClients::new(&rng, groups),
-        workload,
         servers: BTreeMap::new(),
         server_calls: BTreeMap::new(),
         redis: RedisClients::default(),
@@ -288,10 +284,8 @@ impl World {
         }
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
-        if self.workload != Workload::WithoutPipelines {
-            self.events.push(Nanos::ZERO, Ev::RedisClient);
-            self.events.push(Nanos::ZERO, Ev::PipelineClient);
-        }
+        self.events.push(Nanos::ZERO, Ev::RedisClient);
+        self.events.push(Nanos::ZERO, Ev::PipelineClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.events.push(Nanos::ZERO, Ev::Damage);
         self.plan_chaos();

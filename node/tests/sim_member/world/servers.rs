@@ -42,7 +42,7 @@ impl World {
     pub(super) fn start_server(&mut self, n: usize) {
         let settings = Settings {
             node: self.nodes[n].id,
-            seed: self.boots,
+            seed: self.rng.below(u64::MAX),
             groups: self.groups,
             keeps_values: true,
             classes: Some("0-7".parse().unwrap()),
@@ -79,9 +79,6 @@ impl World {
         match output {
             Output::Reply { id, result, .. } if self.server_calls.contains_key(&id) => {
                 self.durable_answered(id, result)
-            }
-            Output::HandOver { group, epoch, candidates } if !self.servers.contains_key(&n) => {
-                self.tell_member(n, Request::HandedOver { group, epoch, to: candidates.first().copied() });
             }
             Output::Lease { .. } => {
                 self.tell_server(n, Input::Wake);
@@ -174,9 +171,6 @@ impl World {
             }
             Effect::Prepared(id, txn) => self.tell_member(n, hosting::prepared(id, txn)),
             Effect::HandedOver(group, epoch, to) => {
-                if to.is_some() {
-                    self.counters.hit("memory class handed over");
-                }
                 self.tell_member(n, Request::HandedOver { group, epoch, to });
             }
             Effect::Resign(group) => self.tell_member(n, Request::Resign(group)),

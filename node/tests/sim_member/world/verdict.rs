@@ -64,6 +64,9 @@ impl World {
         (self.shares.is_finishing, self.delays.is_finishing) = (true, true);
         let all: Vec<usize> = (0..self.nodes.len()).filter(|n| !self.nodes[*n].gone).collect();
         self.expect("every member serves", Nanos::from_secs(20), |w| w.each_answers(&all))?;
+        self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
+            Ok(w.redis.have_written_since(w.phase_at))
+        })?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {

@@ -1,4 +1,4 @@
-//! The members as Cluster and Sentinel clients see them: who is a master, and of which groups.
+//! The members as Cluster and Sentinel clients see them: the masters and their groups.
 
 use triune_transport::{GroupId, NodeId};
 

@@ -17,7 +17,7 @@ use crate::login::Logins;
 pub enum Audience {
     /// The handler deals with callers that are not logged in.
     Anyone,
-    /// Every user who has logged in.
+    /// Every logged-in user.
     Users,
     /// Only users with the role `root`.
     Root,

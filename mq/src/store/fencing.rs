@@ -1,4 +1,4 @@
-//! Gives each write of a connection its [`Fence`](crate::Fence).
+//! Gives each write of a connection its [`Fence`].
 //!
 //! The fence needs the number of marks at a moment when the client had not given up on the request. There are two:
 //!

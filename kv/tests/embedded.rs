@@ -3,10 +3,11 @@
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
-use triune_kv::member::Handle;
 use triune_kv::member::api::Refusal;
+use triune_kv::member::host::recover::{Recover, recover};
 use triune_kv::member::host::{Host, LocalCluster, Settings};
 use triune_kv::member::transport::mem::MemNetwork;
+use triune_kv::member::{Handle, StoreList};
 use triune_kv::mvcc::{PutOp, RangeOp};
 use triune_kv::store::{KvReply, KvStore, Limits, Op, Query, Request};
 
@@ -41,6 +42,9 @@ async fn a_directory_does_not_start_without_its_store() {
     host.add_store::<KvStore>(Limits::default());
     host.start(MemNetwork::default()).ready().await.unwrap().stop().await;
     let end = open().await.start(MemNetwork::default()).ready().await.unwrap_err();
-    assert!(end.to_string().contains("first started with the stores"), "{end}");
+    assert!(end.to_string().contains("first started with more stores"), "{end}");
+    let options = Recover { data_dir: dir.clone().into(), name: None, dry_run: true };
+    let error = recover(&options, &StoreList::default()).unwrap_err();
+    assert!(format!("{error:#}").contains("first started with more stores"), "{error:#}");
     std::fs::remove_dir_all(&dir).unwrap();
 }

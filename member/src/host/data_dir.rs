@@ -162,19 +162,27 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
-    let ids = stores.ids();
-    if ids == identity.stores {
-        Ok(())
-    } else if is_new(identity) || identity.stores.is_empty() {
-        identity.stores = ids;
-        identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
-    } else {
-        Err(End::refused(format!(
-            "the data directory was first started with the stores {:?}, but this member has {ids:?}. The stores of a \
-             cluster cannot change; add the original ones, or use an empty directory",
-            identity.stores
-        )))
+    if !is_new(identity) {
+        check_stores(identity, stores).map_err(End::Refused)?;
     }
+    if identity.stores == stores.ids() {
+        return Ok(());
+    }
+    identity.stores = stores.ids();
+    identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
+}
+
+/// Fails if the directory has recorded other stores than these.
+pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::Result<()> {
+    let difference = match stores.names_except(&identity.stores).join(", ") {
+        _ if identity.stores.is_empty() || identity.stores == stores.ids() => return Ok(()),
+        added if added.is_empty() => "with more stores than this program has".to_owned(),
+        added => format!("without these stores: {added}"),
+    };
+    anyhow::bail!(
+        "the data directory was first started {difference}. The stores of a cluster cannot change; use a program with \
+         the original ones, or an empty directory"
+    )
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.

@@ -109,6 +109,7 @@ fn force_log(
     node: NodeId,
     begin: impl FnOnce() -> Result<(), DiskError>,
 ) -> anyhow::Result<(Groups, Vec<MemberRecord>)> {
+    data_dir::check_stores(identity, stores)?;
     let config = WalConfig { segment_bytes: SEGMENT_BYTES, salt: identity.log_salt(), ..WalConfig::default() };
     let opened = Wal::open(Arc::clone(disk), layout::WAL, config);
     let (mut wal, found) = opened.map_err(|error: OpenError| anyhow::anyhow!("the log cannot be opened: {error}"))?;

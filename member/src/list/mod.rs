@@ -89,6 +89,11 @@ impl StoreList {
         self.facts().map(|facts| facts.id).collect()
     }
 
+    /// Names the stores that are not among `ids`.
+    pub(crate) fn names_except(&self, ids: &[u32]) -> Vec<&'static str> {
+        self.facts().filter(|facts| !ids.contains(&facts.id)).map(|facts| facts.name).collect()
+    }
+
     pub(crate) fn require(&self, store: u32) -> Result<(), Refusal> {
         self.kind(store).map(drop)
     }

@@ -104,6 +104,10 @@ fn print_settings(resolved: &Resolved) {
 /// A key-value store (etcd), a cache (Redis) and a queue (Kafka), with one transaction across them
 #[derive(Debug, Parser)]
 #[command(name = "triune", version, max_term_width = 100)]
+#[cfg_attr(
+    not(feature = "all-stores"),
+    command(about = format!("Triune, built with only these interfaces: {}", crate::config::Api::built()))
+)]
 struct Cli {
     #[command(subcommand)]
     command: Action,

@@ -23,8 +23,11 @@ pub enum ConfigError {
     /// Add the second setting, or remove the first.
     #[error("{key} requires {required}; set both or neither")]
     Requires { key: &'static str, required: &'static str },
-    /// Write a string, an integer, a boolean or a list of strings.
-    #[error("{key} ({origin}) must be a string, an integer, a boolean or a list of strings")]
+    /// Use a binary that has the store, or remove the setting.
+    #[error("{key} ({origin}) is a setting of a store that this binary was built without")]
+    StoreNotBuilt { key: String, origin: Origin },
+    /// Write the value as `--help` describes it.
+    #[error("{key} ({origin}) has the wrong type; `triune start --help` describes its values")]
     BadForm { key: String, origin: Origin },
     /// Write what is expected.
     #[error("{key} = {value:?} ({origin}): expected {expected}")]

@@ -68,8 +68,21 @@ pub fn heading(key: &Key) -> &'static str {
     }
 }
 
-/// The path most similar to `written`, if it is close enough to be a typing mistake.
+/// Whether `path` is in a section of a store that this binary was built without.
+pub fn is_left_out(path: &str) -> bool {
+    match path.split('.').next() {
+        Some("etcd") => !cfg!(feature = "kv"),
+        Some("redis" | "cache") => !cfg!(feature = "cache"),
+        Some("kafka" | "mq") => !cfg!(feature = "mq"),
+        _ => false,
+    }
+}
+
+/// The path most similar to `written`, if it only lacks its section or is close enough to be a typing mistake.
 pub fn nearest(written: &str) -> Option<&'static str> {
+    if let Some(key) = KEYS.iter().find(|key| key.name() == written) {
+        return Some(key.path);
+    }
     let (distance, path) = KEYS.iter().map(|key| (strsim::levenshtein(written, key.path), key.path)).min()?;
     (distance <= path.len().max(written.len()) / 2).then_some(path)
 }

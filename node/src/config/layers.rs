@@ -102,6 +102,9 @@ impl Layers {
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {
+    if keys::is_left_out(written) {
+        return ConfigError::StoreNotBuilt { key: written.to_owned(), origin };
+    }
     ConfigError::UnknownKey { key: written.to_owned(), origin, nearest: keys::nearest(written) }
 }
 
@@ -167,7 +170,7 @@ mod tests {
     fn an_unknown_key_names_the_nearest() {
         assert!(refused("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
-        assert!(refused("top", "name = 'x'\n").contains("unknown setting name"));
+        assert!(refused("top", "name = 'x'\n").contains("did you mean node.name?"));
     }
 
     #[test]

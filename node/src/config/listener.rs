@@ -1,6 +1,7 @@
 //! The ports of a member: their names, settings and default numbers.
 
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::LazyLock;
 
 use triune_listener::HostPort;
 use triune_member::settings::{Key, Parsed, local};
@@ -43,10 +44,11 @@ impl Api {
 
     /// Parses the value of `--listeners`.
     pub(crate) fn parse_list(text: &str) -> Parsed<Vec<Self>> {
+        static EXPECTED: LazyLock<String> =
+            LazyLock::new(|| format!("a comma-separated list of: {}", Api::built().replace(',', ", ")));
         let parse = |written| match Self::NAMES.iter().find(|(_, name, _)| *name == written) {
             Some((api, _, true)) => Ok(*api),
-            Some(_) => Err("only the interfaces of the stores that this binary was built with"),
-            None => Err("a comma-separated list of: etcd, redis, kafka, admin"),
+            _ => Err(EXPECTED.as_str()),
         };
         text.split(',').filter(|name| !name.is_empty()).map(parse).collect()
     }

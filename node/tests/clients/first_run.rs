@@ -57,7 +57,10 @@ fn run_printed_commands(flags: &str) {
     let dir = scratch();
     fs::write(dir.join("password"), "two words\n").unwrap();
     let dev = Dev::run(&dir, "log", &format!("'{TRIUNE}' dev {flags} --port-offset {}", free_ports_offset()));
-    assert!(dev.stderr().starts_with("Cache databases 8-15 ") && dev.stderr().lines().count() == 1, "{}", dev.stderr());
+    let notes = dev.stderr();
+    assert!(notes.starts_with("Cache databases 8-15 "), "{notes}");
+    assert_eq!(notes.contains("not for measuring"), cfg!(debug_assertions), "{notes}");
+    assert_eq!(notes.lines().count(), 1 + usize::from(cfg!(debug_assertions)), "{notes}");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");
         let output = shell.args(["90", "sh", "-c", line]).env("ETCDCTL_COMMAND_TIMEOUT", "60s").output().unwrap();

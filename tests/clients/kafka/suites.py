@@ -98,7 +98,12 @@ def librdkafka_run(home, cluster, scenario, number):
 
 def librdkafka(selected):
     numbers = selected or LIBRDKAFKA_TESTS
-    with started() as usual, started("--mq-auto-create-topics=false") as strict, ThreadPoolExecutor(PARALLEL) as pool:
+    # Test 0052 writes records from 1970, which the frequent cleanup would delete before they are read.
+    with (
+        started("--mq-retention-ms=0") as usual,
+        started("--mq-auto-create-topics=false") as strict,
+        ThreadPoolExecutor(PARALLEL) as pool,
+    ):
 
         def test(number):
             return number, librdkafka_test({"default": usual, "noautocreate": strict}, number)

@@ -83,6 +83,7 @@
 //! | `paxos-commit` | `paxos_commit`: classic and faster, with acceptors |
 //! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
 //! | `global` | `global`: one transaction across the stores of a `triune-member` |
+//! | `source` | `source`: applies what the transactions of a SQL database name, exactly once |
 //! | `mutants` | known bugs, for tests of tests; never in production |
 
 #![forbid(unsafe_code)]
@@ -97,6 +98,8 @@ pub mod e3pc;
 pub mod global;
 #[cfg(feature = "paxos-commit")]
 pub mod paxos_commit;
+#[cfg(feature = "source")]
+pub mod source;
 #[cfg(feature = "three-phase")]
 pub mod three_phase;
 #[cfg(feature = "two-phase")]

@@ -1,0 +1,114 @@
+//! The database's side of a source: the tables in which committed calls wait, as a round sees them.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+
+/// The outbox tables of one database.
+///
+/// After an error, and after a call that was cancelled, the next call connects again.
+#[async_trait]
+pub trait Outbox: Send {
+    /// Reads the mark and the first transactions by `seq`, in one snapshot of the primary. It writes nothing.
+    ///
+    /// The page is a prefix of all that the snapshot sees, and has whole transactions only: at most `transactions_max`,
+    /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
+    async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
+
+    /// In one durable SQL transaction: locks the mark and, if it equals `from`, deletes `applied`, moves `rejected` to
+    /// the table of rejections with their reasons, and sets the mark to `to`. Returns whether it did.
+    ///
+    /// Ids that are not in the outbox are skipped. `applied` can have 100,000 ids.
+    async fn settle(
+        &mut self,
+        from: &Mark,
+        to: &Mark,
+        applied: &[TxnId],
+        rejected: &[(TxnId, String)],
+    ) -> Result<bool, Error>;
+
+    /// Counts what waits and what was rejected. It writes nothing.
+    async fn backlog(&mut self) -> Result<Backlog, Error>;
+}
+
+/// Identifies a transaction: a random UUID. A database can issue its own numbers again after a failover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TxnId(pub u128);
+
+impl fmt::Display for TxnId {
+    /// Writes the usual form of a UUID.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let digits = format!("{:032x}", self.0);
+        let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|range| digits.get(range).unwrap_or_default());
+        f.write_str(&groups.join("-"))
+    }
+}
+
+/// One effect that a transaction names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Call {
+    /// The cache's database. Only Redis commands use it.
+    pub db: u8,
+    /// A Redis data command, `KV.PUT key value`, `KV.DEL key` or `MQ.PRODUCE …`, with its name first.
+    pub args: Vec<Bytes>,
+    /// Whether this is a `DEL` of `triune.track`, which runs even if the transaction is rejected.
+    pub invalidates: bool,
+}
+
+/// How far the database has been cleaned, and for whom: the row of `triune.state`. The default is a new database's.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// The reader that owns the outbox, as text that only Triune interprets. `None` until one has claimed it.
+    pub cluster: Option<String>,
+    /// The transactions of all batches up to this one are gone from the outbox.
+    pub batch: u64,
+}
+
+/// A committed transaction in the outbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Waiting {
+    /// It is the same after a failover or a restore.
+    pub id: TxnId,
+    /// The number that it drew at its commit. A higher one can become visible before a lower one.
+    pub seq: u64,
+    /// In the order in which they were made.
+    pub calls: Vec<Call>,
+}
+
+/// What one snapshot of the database shows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Page {
+    /// The mark in that snapshot.
+    pub mark: Mark,
+    /// In the order of `seq`.
+    pub transactions: Vec<Waiting>,
+    /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
+    pub more_until: Option<u64>,
+}
+
+/// What an operator wants to know about an outbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The number of transactions that wait.
+    pub transactions: u64,
+    /// The age of the oldest of them by the database's clock, or 0 if there is none.
+    pub oldest_ms: u64,
+    /// The number of transactions in the table of rejections.
+    pub rejected: u64,
+}
+
+/// Why a call to the database failed. A source tries again in every case. No text may contain a password.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// No primary answered, or the connection broke. A write may have been committed.
+    #[error("the database is unavailable: {0}")]
+    Unavailable(String),
+    /// The outbox tables are missing, or are not those of this version. An operator must run the migration.
+    #[error("the database has no usable outbox: {0}; run the migration that `triune source sql` prints")]
+    NotInstalled(String),
+    /// The database refused the login or a statement. An operator must correct the URL or grant the right.
+    #[error("the database denied access: {0}; check the source's URL and the rights of its role")]
+    Denied(String),
+}

@@ -38,7 +38,10 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
 
 /// Returns what the member must be told for [`Effect::Prepared`](crate::server::Effect::Prepared).
 pub fn prepared(id: TxnId, txn: Txn) -> Request {
-    Request::Store { group: FIRST_GROUP, input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, txn)) }
+    Request::Store {
+        group: FIRST_GROUP,
+        input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, Box::new(txn))),
+    }
 }
 
 /// A request of the durable class on its way through the member.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 
 use crate::acl::Rules;
 use crate::classes::{Class, Classes, DATABASES};
+use crate::command::Command;
 use crate::durable::{Durable, KEY, Stamp, removal_cost};
 use crate::error::Error;
 use crate::keyspace::{Access, Entry, Keyspace};
@@ -36,6 +37,15 @@ pub struct Txn {
     /// The leader's results. Required if a key is in the memory class.
     #[prost(message, optional, tag = "5")]
     pub memory: Option<Evaluation>,
+    /// Whether the replies to [commands](Step::command) use RESP3.
+    #[prost(bool, tag = "6")]
+    pub resp3: bool,
+    /// A key that has changed counts as a failed compare.
+    #[prost(message, repeated, tag = "7")]
+    pub watches: Vec<Watched>,
+    /// See [`Batch::tracker`](crate::Batch::tracker).
+    #[prost(fixed64, optional, tag = "8")]
+    pub tracker: Option<u64>,
     /// See [`Self::with_classes`].
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
@@ -71,7 +81,27 @@ pub enum Test {
     Greater = 5,
 }
 
-/// A `GET`, `SET` or `DEL` of one key.
+/// A key as `WATCH` saw it, and where. Versions from different places are not comparable.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Watched {
+    /// The database that was selected at the time.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// It need not exist.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// See [`Keyspace::version`].
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The group that gave the version.
+    #[prost(uint32, tag = "4")]
+    pub group: u32,
+    /// The term of the owner that gave it. `None` in the durable class.
+    #[prost(uint64, optional, tag = "5")]
+    pub epoch: Option<u64>,
+}
+
+/// A `GET`, `SET` or `DEL` of one key, or a Redis command.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Step {
     #[prost(uint32, tag = "1")]
@@ -87,9 +117,12 @@ pub struct Step {
     value: Option<Bytes>,
     #[prost(uint64, optional, tag = "6")]
     ttl_ms: Option<u64>,
+    /// A Redis command with its name. Of the other fields, only `db` is set then.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    args: Vec<Bytes>,
 }
 
-/// The state of a key just before a [`Step`].
+/// The state of a key just before a [`Step`], or the reply to a command.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct StepResult {
     /// True for a value of any type.
@@ -98,6 +131,9 @@ pub struct StepResult {
     /// Set if the key existed and the step asked for its value.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
+    /// The RESP reply to a [command](Step::command), which may be an error. Empty for other steps.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub reply: Bytes,
 }
 
 /// What the compares and both branches yield for the keys of the memory class.
@@ -239,6 +275,25 @@ impl Step {
         Self { db: db.into(), key, writes: true, ..Self::default() }
     }
 
+    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
+    ///
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`.
+    ///
+    /// # Errors
+    /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
+    pub fn command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
+        let command = Command::resolve(&args.iter().map(|arg| &**arg).collect::<Vec<_>>())?;
+        if !command.is_data() {
+            return Err(
+                format!("ERR '{}' cannot be part of a transaction across stores or groups", command.name).into()
+            );
+        }
+        if db >= DATABASES {
+            return Err(Error::NO_SUCH_DB);
+        }
+        Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() })
+    }
+
     /// Makes a write return the string that it replaces.
     #[must_use]
     pub fn with_previous(self, wanted: bool) -> Self {
@@ -347,7 +402,7 @@ impl Part<'_> {
             if bytes_read > bytes_max {
                 return Err(TxnError::TooLarge);
             }
-            results.push(StepResult { existed, value: value.map(Bytes::copy_from_slice) });
+            results.push(StepResult { existed, value: value.map(Bytes::copy_from_slice), reply: Bytes::new() });
             if step.writes {
                 written.insert((db, &step.key), step.value.as_deref());
             }

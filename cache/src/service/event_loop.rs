@@ -16,6 +16,7 @@ use triune_member::Bridge;
 use triune_member::api::{FIRST_GROUP, Request};
 use triune_transport::Nanos;
 
+use super::commits::Commits;
 use super::connection::{self, Redis};
 use super::handle::{Figures, Inbox, Message, Port};
 use super::scripts::{Asked, Host};
@@ -30,6 +31,7 @@ pub(super) struct EventLoop {
     bridge: Arc<Bridge>,
     logins: Logins,
     source: Option<Arc<dyn Source>>,
+    commits: Option<Arc<dyn Commits>>,
     /// A task that fails or panics ends the service, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
     calls: HashMap<u64, AbortHandle>,
@@ -46,6 +48,7 @@ impl EventLoop {
             bridge,
             logins,
             source,
+            commits: None,
             tasks: JoinSet::new(),
             calls: HashMap::new(),
             questions: mpsc::unbounded_channel(),
@@ -84,6 +87,7 @@ impl EventLoop {
                 match message {
                     Message::Input(input) => self.step(input),
                     Message::Listen(port) => drop(self.tasks.spawn_local(accept(Rc::clone(&self.redis), port))),
+                    Message::Commits(commits) => self.commits = Some(commits),
                     Message::Departure(sender) => _ = sender.send(self.redis.server.borrow().departure()),
                     Message::Load(disk, done) => {
                         saved::load(&*disk, &mut self.redis.server.borrow_mut());

@@ -15,6 +15,7 @@ use triune_member::clock::SharedClock;
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 
+use super::commits::Commits;
 use crate::partition::GROUPS_MAX;
 use crate::server::{Capacities, Clock, Counters, Departure, Input, Lease, Mode, Reading, SourceEvent};
 use crate::{Stats, hosting};
@@ -49,6 +50,7 @@ pub(super) struct Shared {
 pub(super) enum Message {
     Input(Input),
     Listen(Port),
+    Commits(Arc<dyn Commits>),
     Departure(oneshot::Sender<Departure>),
     Load(Arc<dyn Disk>, oneshot::Sender<()>),
     Save(Arc<dyn Disk>),
@@ -139,6 +141,13 @@ impl CacheService {
 
     pub(crate) fn listen(&self, port: Port) {
         self.send(Message::Listen(port));
+    }
+
+    /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
+    ///
+    /// The service drops `commits` when it ends, so that may hold a clone of `self`.
+    pub fn set_commits(&self, commits: Arc<dyn Commits>) {
+        self.send(Message::Commits(commits));
     }
 
     /// Returns the last figures.

@@ -8,6 +8,7 @@
 //! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
 //! because any member can become the owner.
 
+mod commits;
 mod connection;
 mod durable;
 mod event_loop;
@@ -33,6 +34,7 @@ use triune_member::host::{Departure, Host, Resident};
 use triune_storage::Disk;
 use triune_transport::Nanos;
 
+pub use self::commits::{Commits, Exec, ExecError};
 use self::event_loop::EventLoop;
 use self::handle::Port;
 pub use self::handle::{CacheService, Figures};

@@ -47,7 +47,7 @@ pub enum CacheReply {
 #[derive(Debug)]
 pub enum Input {
     /// Answers [`Event::Prepare`].
-    Prepared(TxnId, Txn),
+    Prepared(TxnId, Box<Txn>),
     /// The result of work on another thread.
     Finished(Box<Finished>),
 }

@@ -225,7 +225,7 @@ impl Engine for CacheStore {
         match input {
             Input::Prepared(id, txn) => {
                 if let Some(command) = self.preparations.evaluated(id) {
-                    cx.prepared(command, Op::Txn(txn));
+                    cx.prepared(command, Op::Txn(*txn));
                 }
             }
             // These bypass the inbox, so another job may hold the keyspace.

@@ -172,12 +172,12 @@ impl Layout {
                     OpResult::Put(PutResult { revision, prev_kv: pair(key, cached.next()?.value) })
                 }
                 Source::CacheDelete { key } => {
-                    let cache_txn::StepResult { existed, value } = cached.next()?;
+                    let cache_txn::StepResult { existed, value, .. } = cached.next()?;
                     let prev_kvs = Vec::from_iter(pair(key, value));
                     OpResult::DeleteRange(DeleteRangeResult { revision, deleted: existed.into(), prev_kvs })
                 }
                 Source::CacheGet { key, keys_only, count_only } => {
-                    let cache_txn::StepResult { existed, value } = cached.next()?;
+                    let cache_txn::StepResult { existed, value, .. } = cached.next()?;
                     let value = value.filter(|_| !count_only).map(|value| if keys_only { Bytes::new() } else { value });
                     let kvs = Vec::from_iter(pair(key, value));
                     OpResult::Range(RangeResult { revision, kvs, more: false, count: existed.into() })

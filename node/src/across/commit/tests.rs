@@ -69,7 +69,11 @@ fn responses_follow_the_steps_of_the_branch_taken() {
         split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new(), 0).unwrap();
     let row = OpResult::Put(PutResult { revision: 9, prev_kv: Some(KeyValue::default()) });
     let kv = kv::KvReply::Txn(TxnResult { revision: 9, succeeded: false, responses: vec![row.clone()] });
-    let cached = cache::CacheReply::Txn(vec![StepResult { existed: true, value: Some("cached".into()) }]);
+    let cached = cache::CacheReply::Txn(vec![StepResult {
+        existed: true,
+        value: Some("cached".into()),
+        ..StepResult::default()
+    }]);
     let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Vec::new()))];
     let committed = transaction.into_call().1.finish(Reply::Commit { succeeded: false, replies }).unwrap();
     let merged = layout.merge(committed).unwrap();

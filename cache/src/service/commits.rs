@@ -1,0 +1,46 @@
+//! Hands a transaction across stores or groups to the program that has those stores.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use triune_member::users::Principal;
+
+use crate::txn::Watched;
+
+/// Commits what the cache cannot commit alone. See [`CacheService::set_commits`](super::CacheService::set_commits).
+#[async_trait]
+pub trait Commits: fmt::Debug + Send + Sync {
+    /// Runs all commands in one commit, and returns a RESP reply for each. `None` means that a guard or a watch has
+    /// failed, and that nothing has changed.
+    ///
+    /// # Cancel safety
+    /// The future is dropped if the client hangs up. The transaction must still take effect whole or not at all.
+    async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError>;
+}
+
+/// The body of a `MULTI`, or a single `KV.*`, `MQ.*`, `TXN.*` or `SOURCE.WAIT`.
+#[derive(Clone, Debug, Default)]
+pub struct Exec {
+    /// The client's user, if it has shown a password or a certificate.
+    pub principal: Option<Principal>,
+    /// Whether the replies must use RESP3. Write them with [`Writer`](crate::Writer).
+    pub resp3: bool,
+    /// For [`Txn::watches`](crate::txn::Txn::watches).
+    pub watches: Vec<Watched>,
+    /// For [`Txn::tracker`](crate::txn::Txn::tracker).
+    pub tracker: Option<u64>,
+    /// Each with the database that is selected for it. The list is empty if the transaction only has watches.
+    pub commands: Vec<(u8, Vec<Bytes>)>,
+}
+
+/// Why an [`Exec`] has no replies.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExecError {
+    /// Nothing has changed. The client gets this text, which begins with an error code such as `ERR` or `NOPERM`.
+    #[error("{0}")]
+    Refused(String),
+    /// The transaction may have taken effect. An error would be a lie, so the connection is closed.
+    #[error("the outcome of the transaction is unknown")]
+    Unknown,
+}

@@ -147,7 +147,7 @@ impl Call {
 
 /// The actions of etcd's `AlarmRequest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "etcd's names")]
+#[expect(missing_docs, reason = "the names say it")]
 pub enum AlarmAction {
     Get,
     Activate,

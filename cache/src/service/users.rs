@@ -73,7 +73,7 @@ async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<
     if old.revision != revision {
         return Ok(UserResult::Conflict);
     }
-    let user = User { name, disabled: !enabled, redis_rules: rules.to_string(), ..old };
+    let user = User { name, disabled: !enabled, rules: rules.to_string(), ..old };
     match logins.blocking(move || changes.iter().try_fold(user, change_password)).await {
         Ok(user) => logins.change(by, Op::PutUser(user.into())).await.map(|_| UserResult::Changed(1)),
         Err(error) => Ok(UserResult::Refused(error)),

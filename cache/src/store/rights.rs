@@ -1,6 +1,6 @@
 //! A user's rights in the cache, as Redis' ACL rules.
 
-use triune_member::users::{Access, Account, Namespace};
+use triune_member::users::{Access, Account, Names};
 
 use crate::acl::{Grant, RuleSource, Rules};
 
@@ -8,15 +8,22 @@ use crate::acl::{Grant, RuleSource, Rules};
 pub fn rules_of(account: &Account) -> &Rules {
     account.derived(|account| {
         // Only damaged text fails to parse. It allows nothing.
-        let mut rules: Rules = account.user.redis_rules.parse().unwrap_or_default();
-        for (namespace, channels) in [(Namespace::Cache, false), (Namespace::Channel, true)] {
+        let mut rules: Rules = account.user.rules.parse().unwrap_or_default();
+        for (namespace, channels) in [("cache", false), ("channel", true)] {
             for (access, read) in [(Access::Read, true), (Access::Write, false)] {
-                let patterns = account.patterns(access, namespace);
-                patterns.for_each(|pattern| rules.grant(Grant { pattern, channels, read, write: !read }));
+                for pattern in account.names(access, namespace).filter_map(|names| pattern_of(names, channels)) {
+                    rules.grant(Grant { pattern: &pattern, channels, read, write: !read });
+                }
             }
         }
         rules
     })
+}
+
+/// A permission for keys is `.triune/cache/*/<pattern>`: it applies to every database. Any other grants nothing.
+fn pattern_of(names: &Names, is_for_channels: bool) -> Option<Vec<u8>> {
+    let pattern = if is_for_channels { &names.name } else { names.name.strip_prefix(b"*/")? };
+    Some([pattern, if names.is_prefix { b"*" } else { b"" }].concat())
 }
 
 impl RuleSource for Account {

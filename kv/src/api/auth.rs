@@ -181,6 +181,7 @@ fn operation(method: &str, request: Request<Bytes>) -> Result<Op, Status> {
         "RoleGrantPermission" => {
             let pb::AuthRoleGrantPermissionRequest { name, perm } = parse(request)?;
             let perm = perm.ok_or_else(|| Status::invalid_argument("etcdserver: permission not given"))?;
+            check_named(&perm.key).map_err(|reason| status(Refusal::Invalid(reason.into())))?;
             let permission =
                 Permission { kind: perm.perm_type, key: perm.key.into(), range_end: perm.range_end.into() };
             Op::Grant(Role { name, permissions: vec![permission] })
@@ -203,3 +204,34 @@ fn respond(message: impl Message) -> Result<http::Response<Body>, Status> {
 }
 
 const REQUIRED: &str = "etcdserver: authentication is required; restart the members without --root-password-file first";
+
+/// Refuses a permission under `.triune/` that no store would understand. It would grant nothing.
+fn check_named(key: &[u8]) -> Result<(), &'static str> {
+    let Some(rest) = key.strip_prefix(b".triune/") else { return Ok(()) };
+    let mut parts = rest.splitn(2, |byte| *byte == b'/');
+    match (parts.next().unwrap_or_default(), parts.next()) {
+        (b"cache", Some(name)) if !name.starts_with(b"*/") => {
+            Err("rights in the cache apply to all databases: use .triune/cache/*/<pattern>")
+        }
+        (b"mq", Some(name)) if name.contains(&b'/') || name.contains(&b'*') => {
+            Err("rights in the queue apply to whole topics: use .triune/mq/<topic>, or a prefix")
+        }
+        (b"cache" | b"channel" | b"mq" | b"group" | b"transaction" | b"cursor", Some(_)) => Ok(()),
+        _ => Err("expected cache/, channel/, mq/, group/, transaction/ or cursor/ after .triune/"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_permission_that_no_store_understands_is_rejected() {
+        for key in [".triune/topic/t", ".triune/cache/8/k", ".triune/mq/t/0", ".triune/mq"] {
+            assert!(check_named(key.as_bytes()).is_err(), "{key}");
+        }
+        for key in ["plain", ".triune/cache/*/k", ".triune/mq/t", ".triune/cursor/"] {
+            assert_eq!(check_named(key.as_bytes()), Ok(()), "{key}");
+        }
+    }
+}

@@ -6,7 +6,7 @@ mod rows;
 mod table;
 
 pub use self::records::{Op, Password, Permission, Principal, ROOT, Role, Scram, Token, User};
-pub use self::rights::{Access, Namespace, Resource};
+pub use self::rights::{Access, Names, Resource};
 pub use self::rows::TABLE;
 pub(crate) use self::table::RowKey;
 pub use self::table::{Account, Accounts};

@@ -23,9 +23,9 @@ pub struct User {
     /// A disabled user cannot log in and has no rights.
     #[prost(bool, tag = "4")]
     pub disabled: bool,
-    /// The user's own rights in the cache, in the syntax of `ACL SETUSER`.
+    /// Rights beyond those of the roles, as text that a store interprets.
     #[prost(string, tag = "5")]
-    pub redis_rules: String,
+    pub rules: String,
     /// The table's revision at the last change of this user. The table sets it.
     #[prost(uint64, tag = "6")]
     pub revision: u64,
@@ -38,7 +38,7 @@ pub struct User {
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct Password {
-    /// etcd's verifier, in the modular crypt format, or empty.
+    /// In the modular crypt format, or empty.
     #[prost(string, tag = "1")]
     pub bcrypt: String,
     /// For SCRAM-SHA-256.
@@ -47,7 +47,7 @@ pub struct Password {
     /// For SCRAM-SHA-512.
     #[prost(message, optional, tag = "3")]
     pub scram_sha512: Option<Scram>,
-    /// A SCRAM-SHA-256 verifier of the password's SHA-256 digest, which is how Redis clients may name a password.
+    /// A SCRAM-SHA-256 verifier of the password's SHA-256 digest, for clients that set a password by its digest.
     #[prost(message, optional, tag = "4")]
     pub digest: Option<Scram>,
 }
@@ -97,7 +97,7 @@ pub struct Permission {
     pub range_end: Vec<u8>,
 }
 
-#[expect(missing_docs, reason = "etcd's numbers")]
+#[expect(missing_docs, reason = "the names say it")]
 impl Permission {
     pub const READ: i32 = 0;
     pub const WRITE: i32 = 1;
@@ -154,7 +154,7 @@ pub enum Op {
     IssueToken(Token),
 }
 
-/// A simple token of the etcd port. The log holds only its digest.
+/// A token that a port has issued for a login. The log holds only its digest.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Token {
     /// SHA-256.

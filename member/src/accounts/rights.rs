@@ -1,16 +1,12 @@
 //! What a role's permissions allow.
 //!
-//! | key of the permission            | resource                                       |
-//! |----------------------------------|------------------------------------------------|
-//! | `.triune/cache/*/<pattern>`      | cache keys that match, in every database       |
-//! | `.triune/channel/<pattern>`      | Redis channels that match                      |
-//! | `.triune/mq/<topic>`             | a topic                                        |
-//! | `.triune/group/<name>`           | a consumer group                               |
-//! | `.triune/transaction/<id>`       | a Kafka transactional id                       |
-//! | any other                        | a range of the key-value store                 |
+//! | key of the permission        | resource                                                  |
+//! |------------------------------|-----------------------------------------------------------|
+//! | `.triune/<namespace>/<name>` | one [named](Resource::Named) resource, or a prefix of names |
+//! | any other                    | a range of [keys](Resource::Keys)                         |
 //!
-//! The first five name one resource or a prefix. A range that merely contains such keys grants nothing in the other
-//! stores, so a role that was imported from etcd gains no rights.
+//! Each store chooses its namespaces. A range that merely contains such keys grants no names, so a role that was
+//! imported from etcd gains no rights.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
@@ -28,26 +24,23 @@ pub enum Access {
     Write,
 }
 
-/// Something that a permission can cover. The other namespaces have only [patterns](super::Account::patterns).
+/// Something that a permission can cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each holds a name")]
 pub enum Resource<'a> {
-    /// A key and a range end, as in etcd's requests.
+    /// A key and a range end, as in a [`Permission`].
     Keys(&'a [u8], &'a [u8]),
-    Topic(&'a str),
-    Group(&'a str),
-    TransactionalId(&'a str),
+    /// A store's namespace, and a name in it.
+    Named(&'a str, &'a str),
 }
 
-/// The kinds of resources outside the key-value store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "see `Resource`")]
-pub enum Namespace {
-    Cache,
-    Channel,
-    Topic,
-    Group,
-    TransactionalId,
+/// What one permission grants in a namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Names {
+    namespace: Vec<u8>,
+    /// The rest of the permission's key.
+    pub name: Vec<u8>,
+    /// Whether all names that begin with it are granted too.
+    pub is_prefix: bool,
 }
 
 /// A role, prepared for checks.
@@ -62,8 +55,7 @@ pub(crate) struct Rights {
 pub(crate) struct Grants {
     /// Sorted and disjoint.
     ranges: Vec<(Vec<u8>, End<Vec<u8>>)>,
-    /// In the syntax of Redis' patterns.
-    pub(crate) patterns: Vec<(Namespace, Vec<u8>)>,
+    names: Vec<Names>,
 }
 
 /// The exclusive end of a range.
@@ -94,14 +86,18 @@ impl Grants {
         permissions.sort_by_key(|permission| &permission.key);
         let mut grants = Self::default();
         for permission in permissions {
-            match pattern_of(permission) {
+            match Names::of(permission) {
                 Ok(None) => grants.add_range(permission),
-                Ok(Some(pattern)) => grants.patterns.push(pattern),
+                Ok(Some(names)) => grants.names.push(names),
                 // Only an imported role can have an invalid permission. It grants nothing.
                 Err(_) => {}
             }
         }
         grants
+    }
+
+    pub(crate) fn names(&self, namespace: &str) -> impl Iterator<Item = &Names> {
+        self.names.iter().filter(move |names| names.namespace == namespace.as_bytes())
     }
 
     fn add_range(&mut self, Permission { key, range_end, .. }: &Permission) {
@@ -157,51 +153,27 @@ pub(crate) fn contain<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, keys
     true
 }
 
-/// Matches a pattern that [`pattern_of`] has made from a name: each byte is escaped, and a prefix ends with `*`.
-pub(crate) fn names(pattern: &[u8], name: &[u8]) -> bool {
-    let (bytes, star) = pattern.as_chunks::<2>();
-    let is_long_enough = if star.is_empty() { name.len() == bytes.len() } else { name.len() >= bytes.len() };
-    is_long_enough && bytes.iter().zip(name).all(|([_, byte], own)| byte == own)
-}
-
-/// Validates a permission. Returns `None` if it concerns the key-value store.
-pub(crate) fn pattern_of(permission: &Permission) -> Result<Option<(Namespace, Vec<u8>)>, Refusal> {
-    let Permission { kind, key, range_end } = permission;
-    let is_range = matches!(range_end[..], [] | [0]) || key < range_end;
-    if key.is_empty() || !is_range || !(Permission::READ..=Permission::READ_WRITE).contains(kind) {
-        return Err(AuthError::InvalidChange.into());
-    }
-    let named = PREFIXES.iter().find_map(|(space, prefix)| Some((*space, key.strip_prefix(prefix.as_bytes())?)));
-    let invalid = |reason: &str| Refusal::Invalid(reason.into());
-    let Some((namespace, name)) = named else {
-        let unknown = || invalid("expected cache/, channel/, mq/, group/ or transaction/ after .triune/");
-        return if key.starts_with(b".triune/") { Err(unknown()) } else { Ok(None) };
-    };
-    let mut pattern = match namespace {
-        Namespace::Cache => name
-            .strip_prefix(b"*/")
-            .ok_or_else(|| invalid("rights in the cache apply to all databases: use .triune/cache/*/<pattern>"))?
-            .to_vec(),
-        Namespace::Channel => name.to_vec(),
-        Namespace::Topic if name.contains(&b'/') || name.contains(&b'*') => {
-            return Err(invalid("rights in the queue apply to whole topics: use .triune/mq/<topic>, or a prefix"));
+impl Names {
+    /// Validates a permission. Returns `None` if it is a range of keys.
+    pub(crate) fn of(Permission { kind, key, range_end }: &Permission) -> Result<Option<Self>, Refusal> {
+        let is_range = matches!(range_end[..], [] | [0]) || key < range_end;
+        if key.is_empty() || !is_range || !(Permission::READ..=Permission::READ_WRITE).contains(kind) {
+            return Err(AuthError::InvalidChange.into());
         }
-        _ => name.iter().flat_map(|byte| [b'\\', *byte]).collect(),
-    };
-    if !range_end.is_empty() {
+        let Some(rest) = key.strip_prefix(b".triune/") else { return Ok(None) };
+        let mut parts = rest.splitn(2, |byte| *byte == b'/');
+        let (Some(namespace), Some(name)) = (parts.next(), parts.next()) else {
+            return Err(Refusal::Invalid("expected <namespace>/<name> after .triune/".into()));
+        };
         let successor = key.split_last().and_then(|(last, rest)| Some([rest, &[last.checked_add(1)?]].concat()));
-        if successor.as_ref() != Some(range_end) {
-            return Err(invalid("a permission for the cache or the queue has one name or a prefix, not a range"));
+        let is_prefix = !range_end.is_empty();
+        if is_prefix && successor.as_ref() != Some(range_end) {
+            return Err(Refusal::Invalid("a permission under .triune/ has one name or a prefix, not a range".into()));
         }
-        pattern.push(b'*');
+        Ok(Some(Self { namespace: namespace.into(), name: name.into(), is_prefix }))
     }
-    Ok(Some((namespace, pattern)))
-}
 
-const PREFIXES: [(Namespace, &str); 5] = [
-    (Namespace::Cache, ".triune/cache/"),
-    (Namespace::Channel, ".triune/channel/"),
-    (Namespace::Topic, ".triune/mq/"),
-    (Namespace::Group, ".triune/group/"),
-    (Namespace::TransactionalId, ".triune/transaction/"),
-];
+    pub(crate) fn contain(&self, name: &[u8]) -> bool {
+        if self.is_prefix { name.starts_with(&self.name) } else { name == self.name }
+    }
+}

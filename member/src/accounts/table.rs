@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::records::{Op, Password, Permission, Principal, ROOT, Role, User};
-use super::rights::{self, Access, Namespace, Resource, Rights};
+use super::rights::{self, Access, Names, Resource, Rights};
 use crate::error::{AuthError, Refusal};
 
 /// All users and roles at one revision. A clone shares them with the original.
@@ -64,14 +64,11 @@ impl Account {
 
     /// Checks a right. The cost is logarithmic in the key ranges of each role, and linear in its other permissions.
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
-        let (namespace, name) = match resource {
-            _ if self.is_root => return true,
-            Resource::Keys(key, end) => return rights::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
-            Resource::Topic(name) => (Namespace::Topic, name.as_bytes()),
-            Resource::Group(name) => (Namespace::Group, name.as_bytes()),
-            Resource::TransactionalId(name) => (Namespace::TransactionalId, name.as_bytes()),
-        };
-        self.patterns(access, namespace).any(|pattern| rights::names(pattern, name))
+        match resource {
+            _ if self.is_root => true,
+            Resource::Keys(key, end) => rights::cover(self.rights.iter().map(|r| r.grants(access)), key, end),
+            Resource::Named(space, name) => self.names(access, space).any(|names| names.contain(name.as_bytes())),
+        }
     }
 
     /// Checks a right to each of these keys.
@@ -91,10 +88,9 @@ impl Account {
         }
     }
 
-    /// Lists what the user's roles grant, as Redis patterns. The role [`ROOT`] needs none.
-    pub fn patterns(&self, access: Access, namespace: Namespace) -> impl Iterator<Item = &[u8]> {
-        let patterns = self.rights.iter().flat_map(move |rights| &rights.grants(access).patterns);
-        patterns.filter(move |(space, _)| *space == namespace).map(|(_, pattern)| &pattern[..])
+    /// Lists what the user's roles grant in a namespace. The role [`ROOT`] needs no grants.
+    pub fn names(&self, access: Access, namespace: &str) -> impl Iterator<Item = &Names> {
+        self.rights.iter().flat_map(move |rights| rights.grants(access).names(namespace))
     }
 }
 
@@ -282,7 +278,7 @@ impl Accounts {
     }
 
     fn grant(&mut self, added: Role) -> Result<Changes, Refusal> {
-        added.permissions.iter().try_for_each(|permission| rights::pattern_of(permission).map(drop))?;
+        added.permissions.iter().try_for_each(|permission| Names::of(permission).map(drop))?;
         let mut role = self.role(&added.name).ok_or(AuthError::RoleNotFound)?.clone();
         for permission in added.permissions {
             role.permissions.retain(|old| !is_same_range(old, &permission));

@@ -30,7 +30,7 @@ pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), Sta
 /// Returns the changes that remove the old cluster's members, alarms, sessions and configuration from a group's rows.
 ///
 /// `index` is the log index of the rows. By default it is read from their mark. A store that has handed out ids since
-/// the backup must add its own changes, as the queue does with `Queue::skip_producer_ids`.
+/// the backup must add its own changes.
 ///
 /// # Errors
 /// If the rows cannot be read, or their index is unknown or 0.

@@ -15,7 +15,7 @@ pub struct MemberRecord {
     /// Unique in the cluster. Empty if the member was added without a name and has not started.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Counts members from 1 and is never reused. It is also the Kafka broker ID.
+    /// Counts members from 1 and is never reused.
     #[prost(uint32, tag = "2")]
     pub ordinal: u32,
     /// The ID under which the member votes, or 0 if it has not started.

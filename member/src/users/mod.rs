@@ -17,8 +17,8 @@ use triune_storage::{Index, OrderedStore, StoreBatch, Table};
 
 use crate::accounts::RowKey;
 pub use crate::accounts::{
-    Access, Account, Accounts, Namespace, Op, Password, Permission, Principal, ROOT, Resource, Role, Scram, TABLE,
-    Token, User,
+    Access, Account, Accounts, Names, Op, Password, Permission, Principal, ROOT, Resource, Role, Scram, TABLE, Token,
+    User,
 };
 use crate::error::{Refusal, StateError};
 use crate::format::command::{Body, CommandError, Payload};

@@ -85,15 +85,15 @@ fn rights_in_the_cache_and_the_queue_must_be_granted_by_name() {
         permission(Permission::WRITE, ".triune/mq/log-", ".triune/mq/log."),
         permission(Permission::READ, ".triune/group/a*", ""),
     ]]);
-    let patterns = [Access::Read, Access::Write].map(|access| account.patterns(access, Namespace::Cache).count());
+    let patterns = [Access::Read, Access::Write].map(|access| account.names(access, "cache").count());
     assert_eq!(patterns, [1, 0]);
     for (resource, expected) in [
         (Resource::Keys(b"", b"\0"), [true, true]),
-        (Resource::Topic("log-a"), [false, true]),
-        (Resource::Topic("log"), [false, false]),
-        (Resource::Group("a*"), [true, false]),
-        (Resource::Group("ab"), [false, false]),
-        (Resource::TransactionalId("a*"), [false, false]),
+        (Resource::Named("mq", "log-a"), [false, true]),
+        (Resource::Named("mq", "log"), [false, false]),
+        (Resource::Named("group", "a*"), [true, false]),
+        (Resource::Named("group", "ab"), [false, false]),
+        (Resource::Named("transaction", "a*"), [false, false]),
     ] {
         assert_eq!(
             [Access::Read, Access::Write].map(|access| account.allows(access, resource)),
@@ -105,15 +105,8 @@ fn rights_in_the_cache_and_the_queue_must_be_granted_by_name() {
 
 #[test]
 fn a_permission_that_would_not_mean_what_it_says_is_rejected() {
-    for (key, end) in [
-        ("", ""),
-        ("b", "a"),
-        (".triune/topic/t", ""),
-        (".triune/cache/8/k", ""),
-        (".triune/mq/t/0", ""),
-        (".triune/mq/a", "z"),
-    ] {
-        assert!(crate::accounts::rights::pattern_of(&permission(Permission::READ, key, end)).is_err(), "{key}");
+    for (key, end) in [("", ""), ("b", "a"), (".triune/mq", ""), (".triune/mq/a", "z")] {
+        assert!(Names::of(&permission(Permission::READ, key, end)).is_err(), "{key}");
     }
 }
 

@@ -4,8 +4,9 @@
 
 use std::sync::Arc;
 
-use triune_member::users::{Access, Account, Namespace, Resource};
+use triune_member::users::{Access, Account, Resource};
 
+use crate::store::rights::{GROUP, TOPIC, TRANSACTIONAL_ID};
 use crate::wire::{ApiKey, ErrorCode};
 
 #[derive(Clone, Debug)]
@@ -51,15 +52,15 @@ impl Rights {
     }
 
     pub(super) fn topic(&self, need: Need, name: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::Topic(name), ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        self.check(need, Resource::Named(TOPIC, name), ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::Group(id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+        self.check(need, Resource::Named(GROUP, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn transactional_id(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::TransactionalId(id), ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        self.check(need, Resource::Named(TRANSACTIONAL_ID, id), ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
     pub(super) const fn cluster(&self) -> Result<(), ErrorCode> {
@@ -69,7 +70,7 @@ impl Rights {
     /// An idempotent producer needs the right to write to some topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
         match self {
-            Self::Of(account) if account.patterns(Access::Write, Namespace::Topic).next().is_some() => Ok(()),
+            Self::Of(account) if account.names(Access::Write, TOPIC).next().is_some() => Ok(()),
             _ => self.cluster(),
         }
     }

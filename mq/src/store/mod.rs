@@ -13,6 +13,7 @@ mod messages;
 mod op;
 mod participant;
 mod relay;
+pub(crate) mod rights;
 pub mod routing;
 mod shards;
 mod shares;
@@ -174,7 +175,10 @@ impl Engine for MqStore {
     /// The Kafka API checks rights itself. Only a transaction across stores names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> bool {
         let Op::Txn(txn) = op else { return false };
-        txn.success.iter().chain(&txn.failure).all(|step| account.allows(Access::Write, Resource::Topic(&step.topic)))
+        txn.success
+            .iter()
+            .chain(&txn.failure)
+            .all(|step| account.allows(Access::Write, Resource::Named(rights::TOPIC, &step.topic)))
     }
 
     fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {

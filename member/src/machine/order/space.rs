@@ -184,7 +184,7 @@ fn log_change(before: Room, now: Room) {
     match now.quorum {
         level if level == before.quorum => {}
         DiskLevel::Ample => tracing::info!("a quorum has enough disk space again: accepting all writes"),
-        DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing new records for the queue"),
+        DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing writes that need spare space"),
         _ => tracing::error!("too many disks are full: refusing writes that add data"),
     }
 }

@@ -162,11 +162,8 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
 /// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
-    if !is_new(identity) {
-        check_stores(identity, stores).map_err(End::Refused)?;
-    }
-    if identity.stores == stores.ids() {
-        return Ok(());
+    if !is_new(identity) && !identity.stores.is_empty() {
+        return check_stores(identity, stores).map_err(End::Refused);
     }
     identity.stores = stores.ids();
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
@@ -174,15 +171,14 @@ pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &S
 
 /// Fails if the directory has recorded other stores than these.
 pub(super) fn check_stores(identity: &Identity, stores: &StoreList) -> anyhow::Result<()> {
-    let difference = match stores.names_except(&identity.stores).join(", ") {
-        _ if identity.stores.is_empty() || identity.stores == stores.ids() => return Ok(()),
-        added if added.is_empty() => "with more stores than this program has".to_owned(),
-        added => format!("without these stores: {added}"),
-    };
-    anyhow::bail!(
-        "the data directory was first started {difference}. The stores of a cluster cannot change; use a program with \
-         the original ones, or an empty directory"
-    )
+    let (recorded, own) = (&identity.stores, stores.ids());
+    let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
+    anyhow::ensure!(
+        recorded.is_empty() || *recorded == own,
+        "the data directory was first started with {difference} stores than this program has. The stores of a cluster \
+         cannot change; use a program with the original ones, or an empty directory"
+    );
+    Ok(())
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.

@@ -29,6 +29,7 @@ pub(super) struct Facts {
     pub(super) in_every_group: bool,
     pub(super) wait_max: Nanos,
     pub(super) is_multiplexed: bool,
+    pub(super) can_be_added: bool,
     pub(super) defers_only_reads: bool,
     pub(super) leased_groups: u32,
 }
@@ -68,6 +69,7 @@ impl<E: LeaderState> Typed<E> {
             in_every_group: E::IN_EVERY_GROUP,
             wait_max: E::WAIT_MAX,
             is_multiplexed: E::IS_MULTIPLEXED,
+            can_be_added: E::CAN_BE_ADDED,
             defers_only_reads: E::DEFERS_ONLY_READS,
             leased_groups: E::LEASED_GROUPS,
         };

@@ -84,14 +84,9 @@ impl StoreList {
         own.unwrap_or_else(|| Ok(Arc::new(PlainFile::new(rows))))
     }
 
-    /// Lists the first operation number of each store.
+    /// Lists the first operation number of each store that is fixed when a cluster forms.
     pub(crate) fn ids(&self) -> Vec<u32> {
-        self.facts().map(|facts| facts.id).collect()
-    }
-
-    /// Names the stores that are not among `ids`.
-    pub(crate) fn names_except(&self, ids: &[u32]) -> Vec<&'static str> {
-        self.facts().filter(|facts| !ids.contains(&facts.id)).map(|facts| facts.name).collect()
+        self.facts().filter(|facts| !facts.can_be_added).map(|facts| facts.id).collect()
     }
 
     pub(crate) fn require(&self, store: u32) -> Result<(), Refusal> {

@@ -51,6 +51,9 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     const TABLES: &'static [Table];
     /// If false, only group 0 has this store.
     const IN_EVERY_GROUP: bool = true;
+    /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
+    /// uses it, because a member that still lacks it stops at its first operation.
+    const CAN_BE_ADDED: bool = false;
     /// The longest that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     const WAIT_MAX: Nanos = Nanos::from_secs(5);
     /// Whether one connection can make any number of calls at once. They then get only a part of the member's room.

@@ -76,6 +76,14 @@ pub fn check_txn(op: &TxnOp, limits: &RequestLimits) -> Result<(), RequestError>
     Ok(())
 }
 
+/// Checks the steps of a transaction that may be of any length and write a key several times, but is not nested.
+///
+/// # Errors
+/// Each of [`RequestError`] but [`RequestError::DuplicateKey`].
+pub fn check_sequence(op: &TxnOp) -> Result<(), RequestError> {
+    check_txn_steps(op, usize::MAX, 1)
+}
+
 /// Raises a lease's TTL to the minimum. The proposer does this, so that members with different settings apply the same
 /// value.
 pub fn floor_ttl(op: &mut LeaseGrantOp, limits: &RequestLimits) {

@@ -56,7 +56,9 @@ mod write;
 pub use self::rows::Tables;
 pub use apply::ApplyResult;
 pub use budget::Budget;
-pub use check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn, floor_ttl};
+pub use check_request::{
+    RequestLimits, check_delete_range, check_put, check_range, check_sequence, check_txn, floor_ttl,
+};
 pub use error::{
     ApplyError, CompactError, LeaseGrantError, LeaseRevokeError, NoRefusal, OpenError, PutError, RangeError,
     RequestError, TxnError,

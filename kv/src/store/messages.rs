@@ -17,7 +17,7 @@ pub const CACHE_PREFIX: &str = ".triune/cache/";
 /// Keys with this prefix address the queue. The key-value store never holds them.
 pub const QUEUE_PREFIX: &str = ".triune/mq/";
 
-/// A write. Only `Txn` can share an entry with operations of other stores.
+/// A write. Only transactions can share an entry with operations of other stores.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "`mvcc` documents each operation")]
 pub enum Op {
@@ -26,6 +26,8 @@ pub enum Op {
     Txn(mvcc::TxnOp),
     /// A transaction from before the limit on work. Only old logs have it.
     UnlimitedTxn(mvcc::TxnOp),
+    /// A transaction without etcd's rules on its steps: any number of them, and a key may be written several times.
+    Sequence(mvcc::TxnOp),
     Compact(mvcc::CompactOp),
     /// For id 0, the member draws an id.
     LeaseGrant(mvcc::LeaseGrantOp),
@@ -164,6 +166,7 @@ impl Operation for Op {
             Self::LeaseRevoke(op) => body.put_field(37, op),
             Self::LeaseCheckpoint(op) => body.put_field(38, op),
             Self::Txn(op) => body.put_field(48, op),
+            Self::Sequence(op) => body.put_field(49, op),
         }
     }
 
@@ -177,6 +180,7 @@ impl Operation for Op {
             37 => Self::LeaseRevoke(Message::decode(field)?),
             38 => Self::LeaseCheckpoint(Message::decode(field)?),
             48 => Self::Txn(Message::decode(field)?),
+            49 => Self::Sequence(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
     }
@@ -184,7 +188,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,
-            Self::Txn(txn) | Self::UnlimitedTxn(txn) if has_put(txn) => Weight::Growing,
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) | Self::Sequence(txn) if has_put(txn) => Weight::Growing,
             _ => Weight::Neutral,
         }
     }
@@ -200,6 +204,7 @@ impl Op {
             Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
             Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
             Self::Txn(op) | Self::UnlimitedTxn(op) => check_txn(op, limits),
+            Self::Sequence(op) => mvcc::check_sequence(op).map_err(refusal).and_then(|()| check_txn_keys(op)),
             Self::LeaseGrant(op) => {
                 while op.id == 0 {
                     op.id = (rng.draw() >> 1).cast_signed();
@@ -213,7 +218,7 @@ impl Op {
 
     pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, Refusal> {
         match self {
-            Self::Txn(txn) | Self::UnlimitedTxn(txn) => Ok(txn),
+            Self::Txn(txn) | Self::UnlimitedTxn(txn) | Self::Sequence(txn) => Ok(txn),
             _ => Err(Refusal::Invalid("only a transaction can commit together with other stores".into())),
         }
     }

@@ -31,6 +31,7 @@ use crate::mvcc::{self, Budget};
 pub use error::KvError;
 pub use lease::{Request, Response};
 pub use messages::{CACHE_PREFIX, KvReply, Limits, Op, QUEUE_PREFIX, Query, RangeRest};
+pub use participant::Sequence;
 use reads::Reads;
 use watch::Watches;
 pub use watch::{Event, Input, StreamId, WATCH_CREDIT_BYTES, WatchRequest};
@@ -169,7 +170,9 @@ impl Engine for KvStore {
         self.watches.on_write(cx.now);
         let sliced = match op {
             Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(store, index, op)),
-            Op::Txn(op) | Op::UnlimitedTxn(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
+            Op::Txn(op) | Op::UnlimitedTxn(op) | Op::Sequence(op) => {
+                SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op))
+            }
             Op::LeaseRevoke(op) => SlicedWrite::Revoke(mvcc::RevokeWrite::new(store, index, op), op.id),
             Op::Put(op) => {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
@@ -202,7 +205,9 @@ impl Engine for KvStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<KvReply> {
-        let (Op::Txn(txn) | Op::UnlimitedTxn(txn)) = op else { unreachable!("`check` accepts only transactions") };
+        let (Op::Txn(txn) | Op::UnlimitedTxn(txn) | Op::Sequence(txn)) = op else {
+            unreachable!("`check` accepts only transactions")
+        };
         self.watches.on_write(cx.now);
         self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
     }
@@ -301,7 +306,7 @@ impl Engine for KvStore {
 impl KvStore {
     /// A transaction that writes holds up the log while it reads.
     fn check_work(&self, op: &Op) -> Result<(), Refusal> {
-        let Op::Txn(txn) = op else { return Ok(()) };
+        let (Op::Txn(txn) | Op::Sequence(txn)) = op else { return Ok(()) };
         let work =
             self.store.reading_work(txn, self.work_max.saturating_mul(UNITS_PER_LIMIT)).div_ceil(UNITS_PER_LIMIT);
         self.peak_work.update(|peak| peak.max(work));
@@ -365,12 +370,17 @@ mod tests {
         let put = mvcc::PutOp { key: key(below(6)), value: key(below(99)), lease: below(3), ..Default::default() };
         let delete = mvcc::DeleteRangeOp { key: key(below(6)), range_end: key(below(6)), prev_kv: true };
         let absent = mvcc::Compare { key: key(below(6)), ..Default::default() };
-        match below(8) {
+        match below(9) {
             0 | 1 => Op::Put(put),
             2 => Op::DeleteRange(delete),
             3 => Op::LeaseGrant(mvcc::LeaseGrantOp { id: 1 + below(2), ttl_s: 5 }),
             4 => Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: 1 + below(2), granted: 0 }),
             5 => Op::Compact(mvcc::CompactOp { revision: below(40), physical: false }),
+            6 => {
+                let (put, delete) = (mvcc::Request::Put(put), mvcc::Request::DeleteRange(delete));
+                let success = [put.clone(), put.clone(), delete, put].map(Into::into).into();
+                Op::Sequence(mvcc::TxnOp { success, ..Default::default() })
+            }
             _ => Op::Txn(mvcc::TxnOp {
                 compares: vec![absent],
                 success: vec![mvcc::Request::Put(put).into()],

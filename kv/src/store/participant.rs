@@ -25,3 +25,24 @@ impl Participant for TxnOp {
         if let KvReply::Txn(results) = reply.answer()? { Some(results) } else { None }
     }
 }
+
+/// A part without etcd's rules on its steps. See [`Op::Sequence`].
+#[derive(Debug, Default)]
+pub struct Sequence(pub TxnOp);
+
+impl Participant for Sequence {
+    type Step = RequestOp;
+    type Results = TxnResult;
+
+    fn steps(&mut self, branch: Branch) -> &mut Vec<RequestOp> {
+        self.0.steps(branch)
+    }
+
+    fn into_op(self) -> store::Op {
+        Op::Sequence(self.0).into()
+    }
+
+    fn results(reply: Reply) -> Option<Self::Results> {
+        TxnOp::results(reply)
+    }
+}

@@ -18,7 +18,7 @@ impl Checker<'_> {
         match op {
             Op::Put(op) => self.put(op),
             Op::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
-            Op::Txn(op) | Op::UnlimitedTxn(op) => self.txn(op),
+            Op::Txn(op) | Op::UnlimitedTxn(op) | Op::Sequence(op) => self.txn(op),
             Op::LeaseGrant(_) => true,
             Op::LeaseRevoke(op) => self.lease(Write, op.id),
             Op::Compact(_) | Op::LeaseCheckpoint(_) => false,

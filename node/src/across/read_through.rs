@@ -39,7 +39,7 @@ impl BoundKeys {
             writes |= match op.get() {
                 Some(kv::Op::Put(put)) => self.bindings.covers_source(&put.key, &[]),
                 Some(kv::Op::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
-                Some(kv::Op::Txn(txn)) => self.are_written_by_txn(txn),
+                Some(kv::Op::Txn(txn) | kv::Op::Sequence(txn)) => self.are_written_by_txn(txn),
                 Some(kv::Op::LeaseRevoke(_)) => true,
                 _ => false,
             };

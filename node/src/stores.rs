@@ -12,6 +12,8 @@ pub fn list() -> StoreList {
     let list = list.with::<triune_mq::store::MqStore>(Default::default());
     #[cfg(feature = "cache")]
     let list = list.with::<triune_cache::store::CacheStore>(Default::default());
+    #[cfg(feature = "all-stores")]
+    let list = list.with::<triune_txn::global::Cursors>(());
     list
 }
 
@@ -26,6 +28,8 @@ pub fn limits() -> impl Iterator<Item = &'static Limit> {
         triune_cache::store::limits::ALL,
         #[cfg(feature = "mq")]
         triune_mq::store::limits::ALL,
+        #[cfg(feature = "all-stores")]
+        triune_txn::global::limits::ALL,
     ];
     lists.into_iter().flatten()
 }

@@ -33,7 +33,8 @@ struct AllStores {
 }
 
 /// Lets the cache follow the keys that it reads through, and returns what the etcd port gains from the other stores.
-pub(crate) fn connect(host: &Host, config: &Resolved, cache: CacheService) -> Arc<dyn Extension> {
+pub(crate) fn connect(host: &mut Host, config: &Resolved, cache: CacheService) -> Arc<dyn Extension> {
+    host.add_store::<triune_txn::global::Cursors>(());
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
     }

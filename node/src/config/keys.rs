@@ -58,23 +58,24 @@ pub fn value_name(key: &Key) -> &'static str {
 
 /// The heading under which `--help` lists a key.
 pub fn heading(key: &Key) -> &'static str {
-    match key.path.split('.').next() {
-        Some("etcd") => "Key-value store",
-        Some("redis" | "cache") => "Cache",
-        Some("kafka" | "mq") => "Queue",
-        Some("storage" | "consensus") => "Storage and replication",
-        Some("tls" | "auth") => "Security",
-        _ => "Member",
-    }
+    part_of(key.path).0
 }
 
 /// Whether `path` is in a section of a store that this binary was built without.
 pub fn is_left_out(path: &str) -> bool {
+    !part_of(path).1
+}
+
+/// Returns the part of the program that a path's section belongs to, and whether this binary has it.
+fn part_of(path: &str) -> (&'static str, bool) {
     match path.split('.').next() {
-        Some("etcd") => !cfg!(feature = "kv"),
-        Some("redis" | "cache") => !cfg!(feature = "cache"),
-        Some("kafka" | "mq") => !cfg!(feature = "mq"),
-        _ => false,
+        Some("etcd") => ("Key-value store", cfg!(feature = "kv")),
+        Some("redis" | "cache") => ("Cache", cfg!(feature = "cache")),
+        Some("kafka" | "mq") => ("Queue", cfg!(feature = "mq")),
+        Some("txn" | "source") => ("One commit", cfg!(feature = "all-stores")),
+        Some("storage" | "consensus") => ("Storage and replication", true),
+        Some("tls" | "auth") => ("Security", true),
+        _ => ("Member", true),
     }
 }
 

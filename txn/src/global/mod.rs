@@ -14,11 +14,16 @@
 //!
 //! `examples/one_commit.rs` of `triune-node` runs one.
 
+mod cursors;
+pub mod limits;
+
 use std::any::{Any, TypeId};
 use std::fmt;
 
 use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
+
+pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
 
 /// One store's part of a transaction. The default has no compares and no steps.
 pub trait Participant: Any + fmt::Debug + Default + Send {

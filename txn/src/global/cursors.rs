@@ -1,0 +1,386 @@
+//! Named counters that make a transaction safe to repeat.
+//!
+//! A consumer keeps its position in a cursor, and guards each commit with "the cursor is at most where I began". An
+//! idempotency key is a cursor that goes from 0 to 1 and expires. Unlike a key of the key-value store, a cursor has no
+//! history and needs no lease.
+//!
+//! 1. A cursor that is missing or has expired is 0.
+//! 2. Expiry depends only on log time, so all members agree on it. Each operation removes some expired cursors.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::mem;
+use std::ops::Bound::Unbounded;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::{Refusal, Reply, Status};
+use triune_member::limits::LimitValues;
+use triune_member::store::{
+    Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Notice, Op, Operation, Origin, Outcome,
+    Payload, Rng, Setup, StateError, Step, Ticket, Weight,
+};
+use triune_member::users::{Access, Account, Resource};
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+use super::{Branch, Participant, limits};
+
+/// The cursors' part of a transaction. Its result is the value of each step's cursor just before the step.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CursorTxn {
+    /// All must hold for the success branch. They see the cursors as they were before the transaction.
+    #[prost(message, repeated, tag = "1")]
+    pub guards: Vec<CursorGuard>,
+    #[prost(message, repeated, tag = "2")]
+    success: Vec<CursorStep>,
+    #[prost(message, repeated, tag = "3")]
+    failure: Vec<CursorStep>,
+}
+
+/// Holds if a cursor has not passed a value.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CursorGuard {
+    /// From 1 to 512 bytes.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The highest value that passes.
+    #[prost(uint64, tag = "2")]
+    pub at_most: u64,
+}
+
+/// Reads a cursor, and may replace it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct CursorStep {
+    /// From 1 to 512 bytes.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The new value. 0 deletes the cursor, and `None` leaves it.
+    #[prost(uint64, optional, tag = "2")]
+    pub value: Option<u64>,
+    /// The new value expires after this long. Without it, it stays.
+    #[prost(uint64, optional, tag = "3")]
+    pub ttl_ms: Option<u64>,
+}
+
+/// The store of cursors, in group 0. Its query is a name and a log time in ms.
+///
+/// Rights are granted as `.triune/cursor/<name>`. A guard needs the right to write, because it is useless without.
+#[derive(Debug, Default)]
+pub struct Cursors {
+    cursors: BTreeMap<Arc<str>, Cursor>,
+    deadlines: BTreeSet<(u64, Arc<str>)>,
+    /// The sum of all jumps of log time. Deadlines are stored without it, so a jump moves none of them.
+    jumped_ms: u64,
+    bytes: u64,
+    bytes_max: u64,
+    digest: u64,
+    changed: BTreeSet<Arc<str>>,
+}
+
+/// A row of [`TABLE`], under the cursor's name. The row with the empty name has `Cursors::jumped_ms` as its value.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Cursor {
+    #[prost(uint64, tag = "1")]
+    value: u64,
+    #[prost(uint64, optional, tag = "2")]
+    deadline_ms: Option<u64>,
+}
+
+impl Engine for Cursors {
+    type Op = CursorTxn;
+    type Query = (String, u64);
+    type Answer = Vec<u64>;
+    type Input = Infallible;
+    type Event = Infallible;
+    type Settings = ();
+    type Stored = Self;
+
+    const TABLES: &'static [Table] = &[TABLE];
+    const IN_EVERY_GROUP: bool = false;
+    const CAN_BE_ADDED: bool = true;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
+        let (mut cursors, mut damaged) = (Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() }, None);
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+            match (str::from_utf8(key), Cursor::decode(row)) {
+                (Ok(""), Ok(row)) => cursors.jumped_ms = row.value,
+                (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
+                _ => damaged = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
+            }
+            damaged.is_none()
+        })?;
+        damaged.map_or(Ok(cursors), Err)
+    }
+
+    fn new(stored: Self, (): &(), _: &Setup) -> Self {
+        stored
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, stored: Self) {
+        *self = stored;
+    }
+
+    fn set_limits(&mut self, limits: &LimitValues) {
+        self.bytes_max = limits.get(limits::CURSOR_BYTES);
+    }
+
+    fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), Refusal> {
+        let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
+        if is_valid { Ok(()) } else { Err(Refusal::Invalid("the name of a cursor has 1 to 512 bytes".into())) }
+    }
+
+    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> bool {
+        txn.uses().all(|(name, access)| account.allows(access, Resource::Named(NAMESPACE, name)))
+    }
+
+    fn may_read(&self, account: &Account, (name, _): &(String, u64)) -> bool {
+        account.allows(Access::Read, Resource::Named(NAMESPACE, name))
+    }
+
+    fn compares_hold(&self, origin: &Origin, txn: &CursorTxn) -> Result<bool, Failure> {
+        Ok(txn.guards.iter().all(|guard| self.value(&guard.name, origin.stamp_ms) <= guard.at_most))
+    }
+
+    fn check(&self, origin: &Origin, txn: &CursorTxn, held: bool) -> Result<(), Failure> {
+        let creates = |step: &CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
+        // Only an executed operation removes expired cursors. Refusing beside one would leave the store full for good.
+        let is_full = self.bytes >= self.bytes_max && self.first_expired(origin.stamp_ms).is_none();
+        if is_full && txn.branch(held).iter().any(creates) {
+            return Err(Refusal::Exhausted(FULL.into()).into());
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, held: bool) -> Outcome<Vec<u64>> {
+        let (steps, now_ms) = (txn.branch(held), origin.stamp_ms);
+        // More than the operation can add, so that expired cursors do not pile up.
+        for _ in 0..2 * steps.len() + 16 {
+            let Some(name) = self.first_expired(now_ms) else { break };
+            self.remove(&name);
+        }
+        Ok(Step::Done(steps.iter().map(|step| self.run(step, now_ms)).collect()))
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, (name, now_ms): (String, u64)) -> Deferrable<Vec<u64>> {
+        Ok(Some(vec![self.value(&name, now_ms)]))
+    }
+
+    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
+        // Without deadlines nothing needs to move, and an unused store stays without rows.
+        if let Notice::TimeJump(by_ms) = notice
+            && !self.deadlines.is_empty()
+        {
+            self.jumped_ms += by_ms;
+            self.changed.insert("".into());
+        }
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        for name in mem::take(&mut self.changed) {
+            let jumps = name.is_empty().then_some(Cursor { value: self.jumped_ms, deadline_ms: None });
+            let row = jumps.or_else(|| self.cursors.get(&name).copied());
+            batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row.map(|row| row.encode_to_vec().into())));
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.digest ^ self.jumped_ms
+    }
+
+    fn check_invariants(&self) {
+        let deadlines = self.cursors.iter().filter_map(|(name, it)| Some((it.deadline_ms?, Arc::clone(name))));
+        assert_eq!(deadlines.collect::<BTreeSet<_>>(), self.deadlines, "the deadlines differ from the cursors");
+        assert_eq!(self.cursors.keys().map(|name| cost(name)).sum::<u64>(), self.bytes, "the cursors are miscounted");
+    }
+
+    fn report(&self, status: &mut Status) {
+        status.usage.record(limits::CURSOR_BYTES.setting, self.bytes, self.bytes_max);
+    }
+}
+
+impl LeaderState for Cursors {
+    type Request = ();
+    type Response = NoResponse;
+}
+
+/// The leader of the cursors is asked nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct NoResponse {}
+
+impl From<NoResponse> for Vec<u64> {
+    fn from(_: NoResponse) -> Self {
+        Self::new()
+    }
+}
+
+impl Cursors {
+    fn value(&self, name: &str, now_ms: u64) -> u64 {
+        let is_live = |cursor: &&Cursor| cursor.deadline_ms.is_none_or(|at_ms| at_ms > self.own_time(now_ms));
+        self.cursors.get(name).filter(is_live).map_or(0, |cursor| cursor.value)
+    }
+
+    fn run(&mut self, step: &CursorStep, now_ms: u64) -> u64 {
+        let before = self.value(&step.name, now_ms);
+        if let Some(value) = step.value {
+            self.remove(&step.name);
+            if value > 0 {
+                let name: Arc<str> = step.name.as_str().into();
+                let deadline_ms = step.ttl_ms.map(|ttl_ms| self.own_time(now_ms).saturating_add(ttl_ms));
+                self.changed.insert(Arc::clone(&name));
+                self.insert(name, Cursor { value, deadline_ms });
+            }
+        }
+        before
+    }
+
+    fn insert(&mut self, name: Arc<str>, cursor: Cursor) {
+        (self.bytes, self.digest) = (self.bytes + cost(&name), self.digest ^ cursor.hash(&name));
+        self.deadlines.extend(cursor.deadline_ms.map(|at_ms| (at_ms, Arc::clone(&name))));
+        self.cursors.insert(name, cursor);
+    }
+
+    fn remove(&mut self, name: &str) {
+        let Some((name, cursor)) = self.cursors.remove_entry(name) else { return };
+        (self.bytes, self.digest) = (self.bytes - cost(&name), self.digest ^ cursor.hash(&name));
+        if let Some(at_ms) = cursor.deadline_ms {
+            self.deadlines.remove(&(at_ms, Arc::clone(&name)));
+        }
+        self.changed.insert(name);
+    }
+
+    fn first_expired(&self, now_ms: u64) -> Option<Arc<str>> {
+        self.deadlines.first().filter(|(at_ms, _)| *at_ms <= self.own_time(now_ms)).map(|(_, name)| Arc::clone(name))
+    }
+
+    const fn own_time(&self, log_ms: u64) -> u64 {
+        log_ms.saturating_sub(self.jumped_ms)
+    }
+}
+
+impl Cursor {
+    fn hash(self, name: &str) -> u64 {
+        let seed = u64::from(crc32c::crc32c(name.as_bytes()));
+        [self.value, self.deadline_ms.unwrap_or(0)].into_iter().fold(seed, |hash, word| Rng::new(hash ^ word).draw())
+    }
+}
+
+impl CursorTxn {
+    fn branch(&self, held: bool) -> &[CursorStep] {
+        if held { &self.success } else { &self.failure }
+    }
+
+    /// Lists the cursors of the guards and both branches, each with the right that it needs.
+    fn uses(&self) -> impl Iterator<Item = (&str, Access)> {
+        let access = |step: &CursorStep| if step.value.is_some() { Access::Write } else { Access::Read };
+        let steps = self.success.iter().chain(&self.failure).map(move |step| (step.name.as_str(), access(step)));
+        self.guards.iter().map(|guard| (guard.name.as_str(), Access::Write)).chain(steps)
+    }
+}
+
+impl Operation for CursorTxn {
+    const NUMBERS: RangeInclusive<u32> = TXN..=133;
+
+    fn encode(self, body: &mut Body) {
+        body.put_field(TXN, &self);
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        if number == TXN { Ok(Message::decode(field)?) } else { Err(CommandError::Unknown { op: number }) }
+    }
+
+    fn weight(&self) -> Weight {
+        let adds = self.success.iter().chain(&self.failure).any(|step| step.value > Some(0));
+        if adds { Weight::Growing } else { Weight::Neutral }
+    }
+}
+
+impl Participant for CursorTxn {
+    type Step = CursorStep;
+    type Results = Vec<u64>;
+
+    fn steps(&mut self, branch: Branch) -> &mut Vec<CursorStep> {
+        match branch {
+            Branch::Success => &mut self.success,
+            Branch::Failure => &mut self.failure,
+        }
+    }
+
+    fn into_op(self) -> Op {
+        self.into()
+    }
+
+    fn results(reply: Reply) -> Option<Vec<u64>> {
+        reply.answer()
+    }
+}
+
+/// The memory of one cursor, with its share of both trees.
+const fn cost(name: &str) -> u64 {
+    name.len() as u64 + 128
+}
+
+const TXN: u32 = 130;
+const TABLE: Table = Table(40);
+const NAMESPACE: &str = "cursor";
+const NAME_BYTES_MAX: usize = 512;
+const FULL: &str =
+    "the cursors are at their limit; use shorter expiries, delete some, or raise --txn-cursors-bytes-max";
+
+#[cfg(test)]
+mod tests {
+    use triune_member::api::CommandId;
+    use triune_member::store::conformance;
+    use triune_transport::Nanos;
+
+    use super::*;
+
+    fn once(name: &str, ttl_ms: u64) -> CursorTxn {
+        CursorTxn {
+            guards: vec![CursorGuard { name: name.into(), at_most: 0 }],
+            success: vec![CursorStep { name: name.into(), value: Some(1), ttl_ms: Some(ttl_ms) }],
+            failure: Vec::new(),
+        }
+    }
+
+    /// Returns whether the guard held, or `None` if the operation was refused.
+    fn apply(cursors: &mut Cursors, stamp_ms: u64, txn: CursorTxn) -> Option<bool> {
+        let command = CommandId { session: 1, seq: 1 };
+        let origin = Origin { index: Index(1), stamp_ms, seed: 0, command, ticket: None };
+        let outcome = cursors.apply(&mut Context::new(Nanos::ZERO), &origin, txn).ok();
+        cursors.check_invariants();
+        outcome.map(|step| step == Step::Done(vec![0]))
+    }
+
+    #[test]
+    fn an_idempotency_key_passes_once_until_it_expires_and_a_jump_of_log_time_does_not_count() {
+        let cursors = &mut Cursors { bytes_max: u64::MAX, ..Cursors::default() };
+        assert_eq!([0, 99, 100].map(|at_ms| apply(cursors, at_ms, once("a", 100))), [true, false, true].map(Some));
+        cursors.notice(&mut Context::new(Nanos::ZERO), Notice::TimeJump(5_000));
+        assert_eq!([5_199, 5_200].map(|at_ms| apply(cursors, at_ms, once("a", 100))), [false, true].map(Some));
+    }
+
+    #[test]
+    fn a_full_store_refuses_new_cursors_only_until_one_expires() {
+        let cursors = &mut Cursors { bytes_max: cost("a"), ..Cursors::default() };
+        let outcomes = [(0, "a"), (1, "b"), (2, "a"), (10, "b")].map(|(ms, name)| apply(cursors, ms, once(name, 10)));
+        assert_eq!(outcomes, [Some(true), None, Some(false), Some(true)]);
+        assert_eq!(cursors.cursors.len(), 1);
+    }
+
+    #[test]
+    fn the_cursors_conform() {
+        let draw = |rng: &mut Rng| {
+            let mut below = |bound| rng.draw() % bound;
+            let mut step = || CursorStep {
+                name: below(3).to_string(),
+                value: below(5).checked_sub(1),
+                ttl_ms: below(20).checked_sub(5),
+            };
+            let (success, failure) = (vec![step(), step()], vec![step()]);
+            CursorTxn { guards: vec![CursorGuard { name: below(3).to_string(), at_most: below(3) }], success, failure }
+        };
+        conformance::run::<Cursors>(draw, &[0, 1, 2].map(|name| (name.to_string(), 0)));
+    }
+}

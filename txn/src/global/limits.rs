@@ -1,0 +1,6 @@
+//! The limits that all transactions across stores share. Their numbers are 60 to 69.
+
+triune_member::limits! {
+    CURSOR_BYTES [60] "txn.cursors_bytes_max" "txn-cursors-bytes-max" 256 MiB,
+        "Memory for the cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE";
+}

@@ -244,6 +244,11 @@ pub enum AuthError {
 }
 
 impl Refusal {
+    /// Whether a write that ended with this refusal may still take effect, or may have already.
+    pub const fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::TimedOut | Self::Unknown | Self::Ended)
+    }
+
     /// Refuses a call with an error of a store's own type.
     pub fn own(error: impl Message + Eq + std::error::Error) -> Self {
         Self::Own(Box::new(OwnError { text: error.to_string(), value: Value::new(error) }))

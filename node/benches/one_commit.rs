@@ -37,8 +37,7 @@ fn one_commit(c: &mut Criterion) {
     let leader = cluster.members[cluster.leader().unwrap()].0.bridge();
     c.bench_function("a row, a cache key and a record", |b| {
         b.iter(|| {
-            let (call, pending) = order().into_call();
-            assert_eq!(pending.finish(runtime.block_on(leader.ask(call)).unwrap()).unwrap().branch, Branch::Success);
+            assert_eq!(runtime.block_on(order().commit(leader, None)).unwrap().branch, Branch::Success);
         });
     });
     runtime.block_on(cluster.stop());

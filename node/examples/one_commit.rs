@@ -32,8 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let event = Publish { topic: "orders".into(), partition: None, key: None, value: "paid".into() };
     order.push::<triune_mq::Txn>(Branch::Success, event);
 
-    let (call, pending) = order.into_call();
-    let mut committed = pending.finish(member.bridge().ask(call).await?).ok_or("an unexpected reply")?;
+    let mut committed = order.commit(member.bridge(), None).await?;
     println!("revision: {:?}", committed.take::<TxnOp>().map(|result| result.revision));
     println!("records: {:?}", committed.take::<triune_mq::Txn>());
     cluster.stop().await;

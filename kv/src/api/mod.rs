@@ -242,8 +242,10 @@ impl EtcdApi {
 pub struct CallOptions {
     /// The default if the caller has not logged in.
     pub principal: Principal,
-    within: Option<Nanos>,
-    needs_leader: bool,
+    /// The client's own time limit.
+    pub within: Option<Nanos>,
+    /// Whether the client would rather be refused than wait for a leader.
+    pub needs_leader: bool,
 }
 
 impl CallOptions {

@@ -7,14 +7,15 @@
 //! The sender fills in everything up to the stamp, and the leader the rest. Version 1 has no day offset.
 //! The head is a list of protobuf fields.
 //! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
-//! first and names the principal whose rights the operations need.
+//! first and names the principal whose rights the operations need. Field 14 is empty. It precedes an operation that is
+//! alone in its entry, and is still applied and answered like one of several.
 //!
 //! 1. A command keeps its `(session, seq)` when it is sent again.
 //! 2. An operation's number is never reused. A member that meets an unknown number stops instead of skipping it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, decode_key, decode_varint, message};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, message, skip_field};
 use triune_transport::GroupId;
 
 use crate::ids::CommandId;
@@ -117,6 +118,16 @@ pub(crate) fn principal<P: Message + Default>(head: &Bytes) -> Result<Option<P>,
     Ok(is_present.then(|| P::decode_length_delimited(head.slice_ref(rest))).transpose()?)
 }
 
+/// Whether field 14 precedes the first operation of a head.
+pub(crate) fn is_lone_commit(mut head: &[u8]) -> bool {
+    while let Ok((number @ ..OP_NUMBER_MIN, wire_type)) = decode_key(&mut head) {
+        if number == LONE_COMMIT || skip_field(wire_type, number, &mut head, DecodeContext::default()).is_err() {
+            return number == LONE_COMMIT;
+        }
+    }
+    false
+}
+
 /// The sections of an entry that no operation has taken yet.
 pub type Payload = std::vec::IntoIter<Bytes>;
 
@@ -213,6 +224,7 @@ pub(crate) struct Probe {
 pub(crate) const ENVELOPE_BYTES: usize = 56;
 const VERSION_1_BYTES: usize = 48;
 const VERSION: u16 = 2;
+pub(crate) const LONE_COMMIT: u32 = 14;
 pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
 const OPEN_SESSION: u32 = 16;

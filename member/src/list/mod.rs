@@ -22,7 +22,7 @@ use self::kind::{Facts, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
 use crate::accounts::Principal;
 use crate::error::Refusal;
-use crate::format::command::{CommandError, Payload, principal, take_field};
+use crate::format::command::{CommandError, Payload, is_lone_commit, principal, take_field};
 use crate::format::mark::{MARK_TABLE, SESSION_TABLE};
 use crate::rng::Rng;
 use crate::store::{LeaderState, Op, Ops, Query, Question, Reply};
@@ -114,8 +114,8 @@ impl StoreList {
         let mut admit = |op: &mut Op| self.kind(op.store())?.admit(op, rng);
         match ops {
             Ops::One(op) => admit(op),
-            Ops::All(ops) if ops.len() > 1 && are_of_distinct_stores(ops) => ops.iter_mut().try_for_each(admit),
-            Ops::All(_) => Err(Refusal::Invalid("a commit takes one operation each of two or more stores".into())),
+            Ops::All(ops) if !ops.is_empty() && are_of_distinct_stores(ops) => ops.iter_mut().try_for_each(admit),
+            Ops::All(_) => Err(Refusal::Invalid("a commit takes one operation each of one or more stores".into())),
         }
     }
 
@@ -135,9 +135,9 @@ impl StoreList {
     }
 
     pub(crate) fn decode(&self, mut head: Bytes, sections: Vec<Bytes>) -> Result<Ops, CommandError> {
-        let mut payload = sections.into_iter();
+        let (is_commit, mut payload) = (is_lone_commit(&head), sections.into_iter());
         let first = self.take_op(&mut head, &mut payload)?;
-        if head.is_empty() {
+        if head.is_empty() && !is_commit {
             return Ok(Ops::One(first));
         }
         let mut ops = vec![first];

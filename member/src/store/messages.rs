@@ -11,7 +11,7 @@ use triune_transport::Nanos;
 
 use super::engine::{Engine, LeaderState, Operation, Space, Weight};
 use crate::accounts::Principal;
-use crate::format::command::{Body, PRINCIPAL};
+use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
 use crate::status::{GroupStatus, Status};
 use crate::value::{Message, Value};
 
@@ -59,7 +59,7 @@ impl<O: Operation> From<O> for Op {
 pub enum Ops {
     /// The usual case.
     One(Op),
-    /// Two or more operations, each of a different store. If the compares of all hold, all run their success branch;
+    /// One or more operations, each of a different store. If the compares of all hold, all run their success branch;
     /// otherwise all run their failure branch. If any store refuses its branch, none changes.
     All(Vec<Op>),
 }
@@ -91,6 +91,9 @@ impl Ops {
     pub(crate) fn encode(self, principal: Option<&Principal>) -> Body {
         let mut body = Body::default();
         principal.inspect(|principal| body.put_field(PRINCIPAL, *principal));
+        if matches!(&self, Self::All(ops) if ops.len() == 1) {
+            body.put_field(LONE_COMMIT, &());
+        }
         match self {
             Self::One(op) => op.0.encode(&mut body),
             Self::All(ops) => ops.into_iter().for_each(|op| op.0.encode(&mut body)),

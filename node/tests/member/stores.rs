@@ -102,6 +102,7 @@ fn a_refusal_in_one_store_changes_no_store() {
     assert!(matches!(c.call(0, commit(".triune/queue/t//", 0, add(1))), Err(Refusal::Invalid(_))));
     assert!(matches!(c.call(0, commit("k", 0, add(-1))), Err(Refusal::Invalid(_))));
     assert!(matches!(c.call(0, Call::commit(vec![add(1).into(), add(1).into()])), Err(Refusal::Invalid(_))));
+    assert!(matches!(c.call(0, Call::commit(vec![add(0).into()])), Ok(Reply::Commit { succeeded: true, .. })));
     assert_eq!((counter(&mut c, 0, 0), c.member(0).kv().revision()), (0, 1));
 }
 

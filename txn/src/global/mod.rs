@@ -20,8 +20,11 @@ pub mod limits;
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use triune_member::api::{Call, Reply};
+use triune_member::Bridge;
+use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::store::Op;
+use triune_member::users::Principal;
+use triune_transport::Nanos;
 
 pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
 
@@ -68,17 +71,81 @@ impl Transaction {
         part.expect("the part was found or added")
     }
 
+    /// Returns a store's part, if the transaction has one.
+    pub fn get<P: Participant>(&self) -> Option<&P> {
+        self.parts.iter().find_map(|part| (&**part as &dyn Any).downcast_ref())
+    }
+
     /// Appends a step to a branch of a store's part.
     pub fn push<P: Participant>(&mut self, branch: Branch, step: P::Step) {
         self.part::<P>().steps(branch).push(step);
     }
 
-    /// Returns the call that commits the transaction, and the way to read its reply.
+    /// Commits the transaction with the rights of `principal`, or with all rights.
     ///
-    /// The member refuses the call unless there are at least two parts. For one store, write its own operation.
+    /// # Errors
+    /// [`Error`] says whether the transaction may have taken effect.
+    ///
+    /// # Cancel safety
+    /// Dropping the future ends the wait. The transaction then takes effect completely or not at all.
+    pub async fn commit(self, bridge: &Bridge, principal: Option<Principal>) -> Result<Committed, Error> {
+        self.commit_with(bridge, Options { principal, ..Options::default() }).await
+    }
+
+    /// Like [`Self::commit`], for a client that has a deadline.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn commit_with(self, bridge: &Bridge, options: Options) -> Result<Committed, Error> {
+        let Options { principal, within, needs_leader } = options;
+        if self.parts.is_empty() {
+            let (header, _) = bridge.call(Call::Health, within, needs_leader).await.map_err(|error| error.refusal)?;
+            return Ok(Committed { header, branch: Branch::Success, replies: Vec::new() });
+        }
+        let (call, pending) = self.into_call();
+        let call = principal.into_iter().fold(call, Call::by);
+        let (header, reply) = bridge.call(call, within, needs_leader).await.map_err(|error| error.refusal)?;
+        Ok(Committed { header, ..pending.finish(reply).expect("the member answers each operation of a commit") })
+    }
+
+    /// Returns one entry for group 0 with all parts, and the way to read its reply. There must be a part.
     pub fn into_call(self) -> (Call, Pending) {
         let kinds = self.parts.iter().map(|part| part.kind()).collect();
         (Call::commit(self.parts.into_iter().map(AnyPart::into_op).collect()), Pending { kinds })
+    }
+}
+
+/// On whose behalf a transaction runs, and how its client waits.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The user whose rights all parts need. `None` has all rights.
+    pub principal: Option<Principal>,
+    /// Shortens the member's own time limit.
+    pub within: Option<Nanos>,
+    /// Refuses the transaction while there is no leader, instead of waiting for one.
+    pub needs_leader: bool,
+}
+
+/// Why a transaction has no results.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// Nothing has changed, and nothing will. The refusal says whether a retry can succeed.
+    #[error(transparent)]
+    Refused(Refusal),
+    /// The transaction takes effect completely or not at all, possibly later. Retry only if it has a guard.
+    #[error(transparent)]
+    Unknown(Refusal),
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        if refusal.is_outcome_unknown() { Self::Unknown(refusal) } else { Self::Refused(refusal) }
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from((Error::Refused(refusal) | Error::Unknown(refusal)): Error) -> Self {
+        refusal
     }
 }
 
@@ -93,14 +160,19 @@ impl Pending {
     pub fn finish(self, reply: Reply) -> Option<Committed> {
         let Reply::Commit { succeeded, replies } = reply else { return None };
         let branch = if succeeded { Branch::Success } else { Branch::Failure };
-        (replies.len() == self.kinds.len())
-            .then(|| Committed { branch, replies: self.kinds.into_iter().zip(replies).collect() })
+        (replies.len() == self.kinds.len()).then(|| Committed {
+            header: Header::default(),
+            branch,
+            replies: self.kinds.into_iter().zip(replies).collect(),
+        })
     }
 }
 
 /// The outcome of a transaction.
 #[derive(Debug)]
 pub struct Committed {
+    /// That of the entry which decided the transaction.
+    pub header: Header,
     /// The branch that all stores took.
     pub branch: Branch,
     replies: Vec<(TypeId, Reply)>,

@@ -25,6 +25,8 @@ pub(super) struct Preparation {
     from: Option<NodeId>,
     envelope: Envelope,
     principal: Option<Principal>,
+    /// Whether the operations came as [`Ops::All`].
+    is_commit: bool,
     /// Each store's operation, or `None` while the store prepares it. Empty once the command is proposed.
     ops: Vec<(u32, Option<Op>)>,
     /// The stores that are owed a `conclude`.
@@ -81,8 +83,8 @@ impl Group {
             let why = if self.established { Rejection::Busy } else { Rejection::NotLeader };
             return turn.push_replica(self.id, ToReplica::Reject { from, id, why });
         }
-        let (principal, ops) = match (principal(&head), self.local.stores.decode(head, sections)) {
-            (Ok(principal), Ok(ops)) => (principal, ops.into_vec()),
+        let (principal, is_commit, ops) = match (principal(&head), self.local.stores.decode(head, sections)) {
+            (Ok(principal), Ok(ops)) => (principal, matches!(ops, Ops::All(_)), ops.into_vec()),
             (Err(error), _) | (_, Err(error)) => {
                 return tracing::warn!(?from, %error, "dropped a command that cannot be decoded");
             }
@@ -94,7 +96,7 @@ impl Group {
         let mut prepare =
             |op: Op| if needs_prepare(&op) { self.stores.prepare(&mut self.outbox, id, op) } else { Some(op) };
         let ops = ops.into_iter().map(|op| (op.store(), prepare(op))).collect();
-        self.preparations.insert(id, Preparation { from, envelope, principal, ops, preparers });
+        self.preparations.insert(id, Preparation { from, envelope, principal, is_commit, ops, preparers });
         self.propose_if_ready(turn, id);
     }
 
@@ -114,12 +116,13 @@ impl Group {
     }
 
     fn propose_if_ready(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        let Some(Preparation { from, envelope, principal, ops, .. }) = self.preparations.get_mut(&id) else { return };
+        let Some(Preparation { from, envelope, principal, is_commit, ops, .. }) = self.preparations.get_mut(&id) else {
+            return;
+        };
         if ops.iter().all(|(_, op)| op.is_some()) {
-            let command = Command::new(
-                *envelope,
-                Ops::All(ops.drain(..).filter_map(|(_, op)| op).collect()).encode(principal.as_ref()),
-            );
+            let mut ops: Vec<Op> = ops.drain(..).filter_map(|(_, op)| op).collect();
+            let ops = if *is_commit { Ops::All(ops) } else { Ops::One(ops.remove(0)) };
+            let command = Command::new(*envelope, ops.encode(principal.as_ref()));
             turn.push_replica(self.id, ToReplica::Prepared { from: *from, command, epoch: self.role.epoch });
         }
     }

@@ -196,16 +196,17 @@ impl Txn {
         self.all_keys().filter_map(move |(db, key)| Some((self.in_class(db, class)?, key)))
     }
 
-    /// Whether the rules allow the `GET`, `SET` and `DEL` commands that the compares and both branches stand for.
-    pub fn is_allowed_by(&self, rules: &Rules) -> bool {
+    /// Returns the first key for which the rules forbid the `GET`, `SET` or `DEL` that a compare or a step stands for.
+    pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         let may_read = |key: &[u8]| rules.allows(&[b"get", key]);
         let may_write = |step: &Step| match &step.value {
             Some(value) => rules.allows(&[b"set", &step.key, value]),
             None => rules.allows(&[b"del", &step.key]),
         };
         let mut steps = self.success.iter().chain(&self.failure);
-        self.compares.iter().all(|compare| may_read(&compare.key))
-            && steps.all(|step| (!step.reads || may_read(&step.key)) && (!step.writes || may_write(step)))
+        let is_denied = |step: &&Step| (step.reads && !may_read(&step.key)) || (step.writes && !may_write(step));
+        let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !may_read(key));
+        compared.or_else(|| Some(&steps.find(is_denied)?.key))
     }
 
     /// Whether a branch sets a key.

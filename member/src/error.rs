@@ -96,6 +96,11 @@ pub enum Refusal {
     /// The caller lacks a right, or a change of users or roles is not possible.
     #[error(transparent)]
     Auth(#[from] AuthError),
+    /// The caller lacks the right to do this, such as `write the key "a"`. Nothing was changed.
+    ///
+    /// etcd's clients compare the text, so its own calls report this like [`AuthError::PermissionDenied`].
+    #[error("permission denied: the user may not {0}")]
+    Denied(Box<str>),
     /// There is no leader, and the client does not want to wait.
     #[error("no leader")]
     NoLeader,
@@ -252,6 +257,12 @@ impl Refusal {
     /// Refuses a call with an error of a store's own type.
     pub fn own(error: impl Message + Eq + std::error::Error) -> Self {
         Self::Own(Box::new(OwnError { text: error.to_string(), value: Value::new(error) }))
+    }
+
+    /// Makes [`Self::Denied`] from an action such as `read the key`, and the start of its object's name.
+    pub fn denied(action: &str, name: &[u8]) -> Self {
+        // The text may travel in an HTTP/2 header, whose size clients limit.
+        Self::Denied(format!("{action} \"{}\"", name.get(..256).unwrap_or(name).escape_ascii()).into())
     }
 
     /// Returns the error that was passed to [`Self::own`], if it has this type.

@@ -20,7 +20,7 @@ use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
 
-use triune_member::api::{Refusal, Status};
+use triune_member::api::{AuthError, Refusal, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
@@ -143,8 +143,9 @@ impl Engine for CacheStore {
     }
 
     /// The Redis API checks rights itself. Only a transaction across stores names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> bool {
-        matches!(op, Op::Txn(txn) if txn.is_allowed_by(rules_of(account)))
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
+        txn.denied_key(rules_of(account)).map_or(Ok(()), |key| Err(Refusal::denied("run this on the cache key", key)))
     }
 
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure> {

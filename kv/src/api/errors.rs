@@ -11,6 +11,9 @@ pub fn status_of(refusal: &Refusal) -> Status {
     if let Refusal::Auth(error) = refusal {
         return auth_status(*error);
     }
+    if let Refusal::Denied(_) = refusal {
+        return auth_status(AuthError::PermissionDenied);
+    }
     if let Refusal::Reserved { .. } | Refusal::Invalid(_) | Refusal::NoSuchGroup { .. } = refusal {
         return Status::invalid_argument(format!("etcdserver: {refusal}"));
     }
@@ -121,6 +124,7 @@ mod tests {
             "etcdserver: mvcc: required revision has been compacted",
         );
         check(Refusal::from(KvError::LeaseNotFound), Code::NotFound, "etcdserver: requested lease not found");
+        check(Refusal::denied("read the key", b"k"), Code::PermissionDenied, "etcdserver: permission denied");
         check(Refusal::NoSpace, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
     }
 

@@ -156,12 +156,12 @@ impl Engine for KvStore {
         matches!(query, Query::RangeRest(_))
     }
 
-    fn may_apply(&self, account: &Account, op: &Op) -> bool {
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
         rights::Checker { account, store: &self.store }.may_apply(op)
     }
 
     fn may_read(&self, account: &Account, query: &Query) -> bool {
-        rights::Checker { account, store: &self.store }.may_read(query)
+        rights::Checker { account, store: &self.store }.may_read(query).is_ok()
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {

@@ -2,6 +2,7 @@
 //!
 //! These rules decide the result of an entry: they are part of the log's format.
 
+use triune_member::api::{AuthError, Refusal};
 use triune_member::users::Access::{Read, Write};
 use triune_member::users::{Access, Account, Resource};
 
@@ -14,54 +15,60 @@ pub(super) struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    pub(super) fn may_apply(&self, op: &Op) -> bool {
+    pub(super) fn may_apply(&self, op: &Op) -> Result<(), Refusal> {
         match op {
             Op::Put(op) => self.put(op),
             Op::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
             Op::Txn(op) | Op::UnlimitedTxn(op) | Op::Sequence(op) => self.txn(op),
-            Op::LeaseGrant(_) => true,
+            Op::LeaseGrant(_) => Ok(()),
             Op::LeaseRevoke(op) => self.lease(Write, op.id),
-            Op::Compact(_) | Op::LeaseCheckpoint(_) => false,
+            Op::Compact(_) | Op::LeaseCheckpoint(_) => Err(AuthError::PermissionDenied.into()),
         }
     }
 
-    pub(super) fn may_read(&self, query: &Query) -> bool {
+    pub(super) fn may_read(&self, query: &Query) -> Result<(), Refusal> {
         match query {
             Query::Range(op) => self.keys(Read, &op.key, &op.range_end),
             Query::Txn(op) => self.txn(op),
-            Query::Leases => self.store.leases().iter().all(|lease| self.lease(Read, lease.id)),
+            Query::Leases => self.store.leases().iter().try_for_each(|lease| self.lease(Read, lease.id)),
             Query::CheckLease(access, id) => self.lease(*access, *id),
-            Query::RangeRest(_) | Query::HashKv(_) => false,
+            Query::RangeRest(_) | Query::HashKv(_) => Err(AuthError::PermissionDenied.into()),
         }
     }
 
     /// As in etcd, both branches need their rights.
-    fn txn(&self, txn: &mvcc::TxnOp) -> bool {
+    fn txn(&self, txn: &mvcc::TxnOp) -> Result<(), Refusal> {
         let mut steps = txn.success.iter().chain(&txn.failure).filter_map(|step| step.request.as_ref());
-        txn.compares.iter().all(|compare| self.keys(Read, &compare.key, &compare.range_end))
-            && steps.all(|step| match step {
-                Request::Range(op) => self.keys(Read, &op.key, &op.range_end),
-                Request::Put(op) => self.put(op),
-                Request::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
-                Request::Txn(nested) => self.txn(nested),
-            })
+        txn.compares.iter().try_for_each(|compare| self.keys(Read, &compare.key, &compare.range_end))?;
+        steps.try_for_each(|step| match step {
+            Request::Range(op) => self.keys(Read, &op.key, &op.range_end),
+            Request::Put(op) => self.put(op),
+            Request::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
+            Request::Txn(nested) => self.txn(nested),
+        })
     }
 
     /// A key on another user's lease would keep that user from renewing or revoking it.
-    fn put(&self, op: &mvcc::PutOp) -> bool {
-        self.change(&op.key, &[], op.prev_kv) && self.lease(Write, op.lease)
+    fn put(&self, op: &mvcc::PutOp) -> Result<(), Refusal> {
+        self.change(&op.key, &[], op.prev_kv)?;
+        self.lease(Write, op.lease)
     }
 
-    fn change(&self, key: &[u8], range_end: &[u8], returns_previous: bool) -> bool {
-        self.keys(Write, key, range_end) && (!returns_previous || self.keys(Read, key, range_end))
+    fn change(&self, key: &[u8], range_end: &[u8], returns_previous: bool) -> Result<(), Refusal> {
+        self.keys(Write, key, range_end)?;
+        if returns_previous { self.keys(Read, key, range_end) } else { Ok(()) }
     }
 
     /// The cost is linear in the granted ranges that the lease's keys fall into, not in the keys.
-    fn lease(&self, access: Access, id: mvcc::LeaseId) -> bool {
-        self.store.leases().get(id).is_none_or(|lease| self.account.allows_each(access, &lease.keys))
+    fn lease(&self, access: Access, id: mvcc::LeaseId) -> Result<(), Refusal> {
+        if self.store.leases().get(id).is_none_or(|lease| self.account.allows_each(access, &lease.keys)) {
+            return Ok(());
+        }
+        // The user has not named these keys, and must not learn their names.
+        Err(Refusal::Denied(format!("use the lease {id:x}, which has other keys").into()))
     }
 
-    fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> bool {
-        self.account.allows(access, Resource::Keys(key, range_end))
+    fn keys(&self, access: Access, key: &[u8], range_end: &[u8]) -> Result<(), Refusal> {
+        self.account.require(access, Resource::Keys(key, range_end))
     }
 }

@@ -71,6 +71,23 @@ impl Account {
         }
     }
 
+    /// Like [`Self::allows`], with a refusal that names the resource.
+    ///
+    /// # Errors
+    /// [`Refusal::Denied`].
+    pub fn require(&self, access: Access, resource: Resource<'_>) -> Result<(), Refusal> {
+        if self.allows(access, resource) {
+            return Ok(());
+        }
+        let verb = if access == Access::Read { "read" } else { "write" };
+        Err(match resource {
+            Resource::Keys(key, []) => Refusal::denied(&format!("{verb} the key"), key),
+            Resource::Keys(key, _) => Refusal::denied(&format!("{verb} the range of keys from"), key),
+            // This is the key of the permission that an operator would grant.
+            Resource::Named(space, name) => Refusal::denied(verb, format!(".triune/{space}/{name}").as_bytes()),
+        })
+    }
+
     /// Checks a right to each of these keys.
     pub fn allows_each(&self, access: Access, keys: &BTreeSet<Bytes>) -> bool {
         self.is_root || rights::contain(self.rights.iter().map(|rights| rights.grants(access)), keys)

@@ -11,6 +11,7 @@ use triune_storage::{Epoch, Index, StoreBatch, StoreError};
 use triune_transport::Nanos;
 
 use crate::accounts::Account;
+use crate::error::{AuthError, Refusal};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
 use crate::status::Status;
@@ -75,7 +76,7 @@ impl<E: LeaderState> Loaded for Rows<E> {
 
 pub(super) trait Instance: Any + fmt::Debug + Send {
     fn set_limits(&mut self, limits: &LimitValues);
-    fn may_apply(&self, account: &Account, op: &Op) -> bool;
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal>;
     fn may_read(&self, account: &Account, query: &Query) -> bool;
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply>;
     fn compares_hold(&self, origin: &Origin, op: &Op) -> Result<bool, Failure>;
@@ -113,8 +114,8 @@ impl<E: LeaderState> Instance for E {
         Engine::set_limits(self, limits);
     }
 
-    fn may_apply(&self, account: &Account, op: &Op) -> bool {
-        op.get().is_some_and(|op| Engine::may_apply(self, account, op))
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+        Engine::may_apply(self, account, op.get().ok_or(AuthError::PermissionDenied)?)
     }
 
     fn may_read(&self, account: &Account, query: &Query) -> bool {

@@ -56,8 +56,13 @@ impl Stores {
 
     /// A write is checked when it is applied, so a revocation also stops the requests that are already on their way.
     pub(crate) fn authorize_ops(&self, principal: &Principal, ops: &[Op]) -> Result<(), Refusal> {
-        let may_apply = |account: &Account, op: &Op| self.find(op.store()).is_ok_and(|it| it.may_apply(account, op));
-        self.authorize(principal, |account| ops.iter().all(|op| may_apply(account, op)))
+        let mut named = Ok(());
+        let allowed = self.authorize(principal, |account| {
+            let store = |op: &Op| self.find(op.store()).or(Err(AuthError::PermissionDenied));
+            named = ops.iter().try_for_each(|op| store(op)?.may_apply(account, op));
+            named.is_ok()
+        });
+        named.and(allowed)
     }
 
     pub(crate) fn authorize_query(&self, principal: &Principal, query: &Query) -> Result<(), Refusal> {

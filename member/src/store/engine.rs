@@ -10,7 +10,7 @@ use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, St
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::accounts::Account;
-use crate::error::{Refusal, StateError};
+use crate::error::{AuthError, Refusal, StateError};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LimitValues;
@@ -98,11 +98,12 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         false
     }
 
-    /// Whether a user without the role `root` may apply `op`. It is asked at apply, so it is part of the log's format.
-    fn may_apply(&self, account: &Account, op: &Self::Op) -> bool {
-        false
+    /// Refuses `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`].
+    /// It is asked at apply, so it is part of the log's format.
+    fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), Refusal> {
+        Err(AuthError::PermissionDenied.into())
     }
-    /// The same for a read. It is asked when the read is answered, and not for a continuation.
+    /// Whether such a user may make a read. It is asked when the read is answered, and not for a continuation.
     fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
         false
     }

@@ -8,7 +8,7 @@ use triune_member::MemberLimits;
 use triune_member::api::*;
 use triune_member::store::Rng;
 use triune_member::users::{Op, Permission, Principal, Role, User};
-use triune_mq::store as mq;
+use triune_mq::{CommitOffset, Publish, store as mq};
 use triune_transport::Nanos;
 
 use super::kit::*;
@@ -52,11 +52,16 @@ fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
         failure: vec![mvcc::Request::Txn(nested).into()],
     };
     let entry = Txn::new(vec![], vec![Step::set(8, "set".into(), "v".into(), None)], vec![Step::get(8, "got".into())]);
-    let event = triune_mq::Publish { topic: "t".into(), partition: None, key: None, value: "v".into() };
-    let event = triune_mq::Txn { success: vec![event], ..Default::default() };
+    let offset = CommitOffset { group: "billing".into(), topic: "input".into(), partition: 0, offset: 1 };
+    let event = triune_mq::Txn {
+        success: vec![Publish::new("t", "v").into()],
+        failure: vec![offset.into()],
+        ..Default::default()
+    };
     let call =
         by_app(Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()]));
-    let reads = ["compared", ".triune/cache/*/got"].map(|key| right(Permission::READ, key));
+    let reads = ["compared", ".triune/cache/*/got", ".triune/group/billing", ".triune/mq/input"]
+        .map(|key| right(Permission::READ, key));
     let writes = ["row", "nested", ".triune/cache/*/set", ".triune/mq/t"].map(|key| right(Permission::WRITE, key));
     let (mut c, rights) = (secured(), [&reads[..], &writes].concat());
     for right in &rights {
@@ -64,7 +69,10 @@ fn a_transaction_needs_the_rights_in_each_store_and_each_branch() {
     }
     for right in rights {
         c.call(0, Call::write(Op::Revoke(right.clone()))).unwrap();
-        assert_eq!(c.call(1, call.clone()), DENIED, "without {right:?}");
+        let key = str::from_utf8(&right.permissions[0].key).unwrap();
+        let name = format!("\"{}\"", key.trim_start_matches(".triune/cache/*/"));
+        let result = c.call(1, call.clone());
+        assert!(matches!(&result, Err(Refusal::Denied(what)) if what.ends_with(&name)), "without {key}: {result:?}");
         c.call(0, Call::write(Op::Grant(right))).unwrap();
     }
     assert_eq!(value_of(c.call(2, get("row"))), None);
@@ -94,7 +102,8 @@ fn the_right_to_write_one_key_reaches_nothing_else() {
         Call::write(example::Op { with_surcharge: true, ..Default::default() }),
         Call::Alarm { action: AlarmAction::Activate, member: 0, alarm: Some(AlarmKind::Corrupt) },
     ] {
-        assert_eq!(c.call(1, by_app(call.clone())), DENIED, "{call:?}");
+        let result = c.call(1, by_app(call.clone()));
+        assert!(result == DENIED || matches!(result, Err(Refusal::Denied(_))), "{call:?}");
         assert_eq!(c.call(1, call.by(Principal::default())), Err(AuthError::UserEmpty.into()));
     }
 }

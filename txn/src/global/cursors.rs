@@ -131,8 +131,8 @@ impl Engine for Cursors {
         if is_valid { Ok(()) } else { Err(Refusal::Invalid("the name of a cursor has 1 to 512 bytes".into())) }
     }
 
-    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> bool {
-        txn.uses().all(|(name, access)| account.allows(access, Resource::Named(NAMESPACE, name)))
+    fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), Refusal> {
+        txn.uses().try_for_each(|(name, access)| account.require(access, Resource::Named(NAMESPACE, name)))
     }
 
     fn may_read(&self, account: &Account, (name, _): &(String, u64)) -> bool {

@@ -9,7 +9,7 @@ triune_member::settings! {
     pub struct Settings: Default {
         /// Number of partitions of an automatically created topic
         partitions_default: i32 = partitions, shared("mq.partitions_default", "mq-partitions-default", "1");
-        /// Create a topic when a Kafka client first asks for it
+        /// Create a topic when a Kafka client first asks for it, or a transaction publishes to it
         auto_create_topics: bool = boolean, local("mq.auto_create_topics", "mq-auto-create-topics", "true");
         /// Time that a new classic consumer group waits for more members
         initial_rebalance_delay_ms: u16 = |text| text.parse().or(Err("an integer from 0 to 65535")),
@@ -33,6 +33,7 @@ impl Settings {
     pub(crate) fn limits(&self) -> Limits {
         Limits {
             partitions_default: self.partitions_default,
+            auto_create_topics: self.auto_create_topics,
             retention_ms_default: self.retention_ms,
             quota_bytes: if self.quota_bytes == 0 { u64::MAX } else { self.quota_bytes },
             ..Limits::default()

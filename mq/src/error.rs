@@ -37,9 +37,6 @@ pub enum QueueError {
     /// Look up the topic's [`Placement`](crate::Placement) again.
     #[error("the partition is in another group")]
     OtherShard,
-    /// Use a topic whose partitions are all in shard 0.
-    #[error("a transaction across stores reaches only partitions in group 0; create the topic with triune.group=0")]
-    OutsideFirstShard,
     /// Choose a lower number.
     #[error("triune.group must be below the number of groups")]
     NoSuchShard,
@@ -111,14 +108,31 @@ pub enum QueueError {
     Storage,
 }
 
-/// The first step of a transaction that cannot run.
+/// Why the queue refuses its part of a transaction across stores. It changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot publish to topic \"{topic:.249}\": {error}")]
-pub struct TxnError {
-    /// The name given in the step.
-    pub topic: String,
-    /// What is wrong with the step.
-    pub error: QueueError,
+#[expect(missing_docs, reason = "the fields hold what the step has named")]
+pub enum TxnError {
+    /// `error` says what to do.
+    #[error("cannot publish to topic \"{topic:.249}\": {error}")]
+    Publish { topic: String, error: QueueError },
+    /// Correct the name, or create the topic.
+    #[error("cannot publish to topic \"{topic:.249}\": it does not exist, and --mq-auto-create-topics is off")]
+    NoTopic { topic: String },
+    /// Do not retry.
+    #[error("cannot commit an offset of consumer group \"{group:.249}\" for topic \"{topic:.249}\": {error}")]
+    Commit { group: String, topic: String, error: QueueError },
+    /// Do not retry.
+    #[error("cannot commit an offset: the name of a consumer group has 1 to 1024 bytes")]
+    InvalidGroup,
+    /// Retry when there is room.
+    #[error("there is no room for another offset of consumer group \"{group:.249}\"; raise --mq-offsets-bytes-max")]
+    TooManyOffsets { group: String },
+    /// Retry when the other shards have caught up.
+    #[error("too many records wait for their groups; retry, and check that every group has a leader")]
+    OutboxFull,
+    /// Retry shortly.
+    #[error("the transaction must wait for a backup, or for the deletion of a topic that it creates again")]
+    Paused,
 }
 
 /// A value that a [`Setting`](crate::Setting) does not accept.

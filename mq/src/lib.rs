@@ -103,7 +103,7 @@ pub use queue::shard::message::Delivery;
 pub use queue::shard::outbox::Positions;
 pub use queue::share;
 pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
-pub use queue::txn::{Publish, Txn};
+pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};

@@ -19,8 +19,7 @@ fn order() -> Transaction {
     let row = PutOp { key: "order/1".into(), value: "paid".into(), ..PutOp::default() };
     order.push::<TxnOp>(Branch::Success, Request::Put(row).into());
     order.push::<cache::Txn>(Branch::Success, Step::set(0, "order/1".into(), "paid".into(), None));
-    let event = Publish { topic: "orders".into(), partition: None, key: None, value: "paid".into() };
-    order.push::<triune_mq::Txn>(Branch::Success, event);
+    order.push::<triune_mq::Txn>(Branch::Success, Publish::new("orders", "paid").into());
     order
 }
 

@@ -29,12 +29,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let row = PutOp { key: "order/1".into(), value: "paid".into(), ..PutOp::default() };
     order.push::<TxnOp>(Branch::Success, Request::Put(row).into());
     order.push::<cache::Txn>(Branch::Success, Step::set(0, "order/1".into(), "paid".into(), None));
-    let event = Publish { topic: "orders".into(), partition: None, key: None, value: "paid".into() };
-    order.push::<triune_mq::Txn>(Branch::Success, event);
+    order.push::<triune_mq::Txn>(Branch::Success, Publish::new("orders", "paid").into());
 
     let mut committed = order.commit(member.bridge(), None).await?;
     println!("revision: {:?}", committed.take::<TxnOp>().map(|result| result.revision));
-    println!("records: {:?}", committed.take::<triune_mq::Txn>());
+    let decided = committed.take::<triune_mq::Txn>().ok_or("the queue took part")?;
+    println!("records: {:?}", triune_mq::store::delivered(member.bridge(), decided).await?);
     cluster.stop().await;
     Ok(())
 }

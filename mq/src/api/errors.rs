@@ -96,7 +96,7 @@ impl From<QueueError> for Rejection {
                 ErrorCode::INVALID_CONFIG
             }
             QueueError::TooManyDelayPartitions => ErrorCode::POLICY_VIOLATION,
-            QueueError::OutsideFirstShard | QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
+            QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
             QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,
             QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,
             QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,

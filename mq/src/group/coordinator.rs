@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::classic::Group;
 use super::op::{Entry, GroupReply, Op, Query, Wait};
-use super::rows::{Key, Rows};
+use super::rows::{Budget, Key, Rows};
 use crate::Marker;
 use crate::wire::{
     DecodeError, DescribedGroup, ErrorCode, ListedGroup, OffsetCommitRequest, OffsetCommitResponseTopic,
@@ -171,6 +171,30 @@ impl Coordinator {
         });
         self.remove_one_unused(stamp_ms);
         results.unwrap_or_else(|code| request.results(|_, _| code))
+    }
+
+    /// Stores an offset that a transaction across stores has decided. Neither members nor limits can refuse it.
+    pub(crate) fn commit_decided(&mut self, stamp_ms: u64, id: &str, (topic, partition): (&str, i32), offset: i64) {
+        // It fails only for an invalid id, which the transaction's check has ruled out.
+        _ = self.change(id, stamp_ms, |group, rows| {
+            group.offsets.set(rows, id, (topic.into(), partition), offset);
+            Ok(())
+        });
+        self.remove_one_unused(stamp_ms);
+    }
+
+    /// Returns whether the limits allow the group an offset for this partition.
+    pub(crate) fn has_room(&self, id: &str, topic: &str, partition: i32) -> bool {
+        self.has_offset(id, topic, partition) || !self.rows.are_full(id, Budget::Offsets)
+    }
+
+    /// Like [`Self::has_room`] for an offset that is already decided. It may exceed the limit, up to twice its size.
+    pub(crate) fn has_reserve(&self, id: &str, topic: &str, partition: i32) -> bool {
+        self.has_offset(id, topic, partition) || self.rows.offsets.total() / 2 < self.rows.limits.offset_bytes
+    }
+
+    fn has_offset(&self, id: &str, topic: &str, partition: i32) -> bool {
+        self.groups.get(id).is_some_and(|group| group.offsets.get(topic, partition).is_some())
     }
 
     pub(crate) fn write_marker(&mut self, id: &str, marker: Marker) {

@@ -11,7 +11,7 @@
 //!
 //! 1. The coordinator's state depends only on the [`Op`]s and their [`Entry`]s. Its rows are the whole state.
 //! 2. A generation has one set of members, one group leader and one assignment.
-//! 3. While a group has members, only members of its current generation commit offsets.
+//! 3. While a group has members, only members of its current generation and transactions commit offsets.
 //! 4. A member expires only after one leader has not heard from it for a whole timeout.
 //!
 //! In the classic protocol the clients run the assignor, and metadata and assignments are opaque. With KIP-848 the

@@ -99,6 +99,12 @@ impl Offsets {
         })
     }
 
+    /// Sets an offset without metadata. Like any commit, it replaces those that are pending.
+    pub(super) fn set(&mut self, rows: &mut Rows, group_id: &str, key: (String, i32), offset: i64) {
+        self.set_committed(rows, group_id, &key, Committed { offset, ..Committed::default() });
+        self.set_pending(rows, group_id, key, Vec::new());
+    }
+
     pub(super) fn write_marker(&mut self, rows: &mut Rows, group_id: &str, marker: Marker) {
         let position = |pending: &[Pending]| pending.iter().position(|sent| sent.producer_id == marker.producer_id);
         let affected =
@@ -199,7 +205,7 @@ impl Offsets {
         }
     }
 
-    fn get(&self, topic: &str, partition: i32) -> Option<&Committed> {
+    pub(super) fn get(&self, topic: &str, partition: i32) -> Option<&Committed> {
         self.committed.get(topic)?.get(&partition)
     }
 }

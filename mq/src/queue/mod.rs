@@ -46,6 +46,7 @@ use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::rows::PartitionId;
 use self::shard::Shard;
 use self::shard::outbox::Outbox;
+use self::shard::parcel::Arrivals;
 use self::share::Shares;
 use self::sweep::{SWEEP_ROWS, Sweep};
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
@@ -68,6 +69,7 @@ pub struct Queue {
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
     outbox: Outbox,
+    arrivals: Arrivals,
     marks: Marks,
     /// See [`Queue::set_day_offset`].
     day_offset_ms: i64,
@@ -87,7 +89,7 @@ pub struct Append {
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// As requested, or as chosen for a [`Publish`](crate::Publish).
+    /// As requested.
     pub partition: i32,
     /// The offset of its first record.
     pub base_offset: i64,
@@ -176,6 +178,7 @@ impl Queue {
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
             outbox: Outbox::load(&*view)?,
+            arrivals: Arrivals::default(),
             marks: Marks::load(&*view)?,
         })
     }

@@ -7,7 +7,7 @@ use triune_transport::Nanos;
 use super::*;
 use crate::{
     BATCH_BYTES_MAX, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record,
-    SegmentStore, Sequence, Txn,
+    SegmentStore, Sequence, Step, Txn, TxnError,
 };
 
 /// A queue with the topic `t` of two partitions.
@@ -306,8 +306,16 @@ fn a_long_poll_ends_with_enough_bytes_its_deadline_or_its_topic() {
     assert_eq!(polls.next_deadline(), None);
 }
 
-fn step(topic: &str, partition: Option<i32>, key: Option<&'static str>) -> Publish {
-    Publish { topic: topic.into(), partition, key: key.map(Bytes::from), value: "v".into() }
+fn step(topic: &str, partition: Option<i32>, key: Option<&'static str>) -> Step {
+    Publish { partition, key: key.map(Bytes::from), ..Publish::new(topic, "v") }.into()
+}
+
+/// Checks a branch that has only records.
+pub(super) fn check_records(queue: &Queue, txn: &Txn, held: bool) -> Result<(), QueueError> {
+    queue.check_txn(&Default::default(), txn, held, 0).map_err(|failed| match failed {
+        TxnError::Publish { error, .. } => error,
+        other => panic!("{other}"),
+    })
 }
 
 #[test]
@@ -315,11 +323,11 @@ fn a_transaction_creates_topics_and_chooses_partitions() {
     let (mut queue, _) = setup();
     let success = vec![step("u", None, None), step("u", None, Some("21")), step("u", Some(340), None)];
     let txn = Txn { success, failure: vec![step("?", None, None)], partitions_default: 1000, ..Txn::default() };
-    assert_eq!(queue.check_txn(&txn, false).unwrap_err().error, QueueError::InvalidTopic);
+    assert_eq!(check_records(&queue, &txn, false), Err(QueueError::InvalidTopic));
     for expected in [[(0, 0), (340, 0), (340, 1)], [(1, 0), (340, 2), (340, 3)]] {
-        queue.check_txn(&txn, true).unwrap();
-        let appended = queue.execute_txn(&txn, true, 5, 0);
-        assert_eq!(appended.iter().map(|at| (at.partition, at.base_offset)).collect::<Vec<_>>(), expected);
+        check_records(&queue, &txn, true).unwrap();
+        let appended = queue.execute_txn(&mut Default::default(), &txn, true, 5, 0).records;
+        assert_eq!(appended.iter().map(|at| (at.partition, at.offset.unwrap())).collect::<Vec<_>>(), expected);
         restart(&mut queue);
     }
 }
@@ -329,9 +337,9 @@ fn a_transaction_is_checked_as_a_whole() {
     let (queue, _) = setup();
     let check = |success| {
         let txn = Txn { success, partitions_default: 10_000, ..Txn::default() };
-        queue.check_txn(&txn, true).map_err(|failed| failed.error)
+        check_records(&queue, &txn, true)
     };
-    let sized = |bytes| vec![Publish { value: vec![0; bytes].into(), ..step("t", None, None) }];
+    let sized = |bytes| vec![Publish::new("t", vec![0; bytes]).into()];
     assert_eq!(Batch::build(&[record(1_048_516)], None).bytes().len(), BATCH_BYTES_MAX);
     assert_eq!((check(sized(1_048_516)), check(sized(1_048_517))), (Ok(()), Err(QueueError::RecordTooLarge)));
     assert_eq!(

@@ -180,8 +180,12 @@ impl Topics {
         self.by_name.get(name)
     }
 
+    pub(super) fn by_number(&self, number: u64) -> Option<&Topic> {
+        self.get(self.names_by_number.get(&number)?)
+    }
+
     pub(super) fn by_id(&self, id: u128) -> Option<TopicDescription> {
-        let topic = self.get(self.names_by_number.get(&(id as u64 & !(1 << 63)))?)?.describe();
+        let topic = self.by_number(id as u64 & !(1 << 63))?.describe();
         (topic.id == id.to_be_bytes()).then_some(topic)
     }
 

@@ -1,100 +1,263 @@
-//! The queue's part of a transaction over several stores: records that are appended all together or not at all.
+//! The queue's part of a transaction over several stores: records and offsets that take effect all or not at all.
 //!
-//! This is not a Kafka transaction. Each record becomes an ordinary batch, and there are no markers.
+//! ```text
+//! check_txn ─▶ execute_txn ─┬─ this shard's parcel ──▶ applied at once
+//!   in shard 0              └─ each other parcel ────▶ outbox ─▶ applied by its shard ─▶ Decided::arrived
+//! ```
+//! Shard 0 has the topic table, so it can check every step, and the other shards need no vote.
+//!
+//! 1. Each shard applies its steps once, in the order of the transactions and of their steps.
+//! 2. Shards do not wait for each other. A reader may see one shard's records or offsets before another's.
+//! 3. If a topic is deleted while a parcel is on its way, the steps for it are dropped, as if they had come first.
+//!
+//! This is not a Kafka transaction. The records are in ordinary batches, and there are no markers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use prost::Message;
 
-use super::{Appended, Queue};
+use super::Queue;
+use super::shard::message::Message;
+use super::shard::parcel::{Commit, Packer};
+use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
-use crate::{Batch, NewTopic, QueueError, Record, Setting, Settings, TxnError};
+use crate::group::{self, Coordinator};
+use crate::{NewTopic, QueueError, Record, Setting, Settings, TxnError};
 
-/// Two lists of records, of which the transaction's compares select one.
-#[derive(Clone, PartialEq, Eq, Message)]
+/// Two lists of steps, of which the transaction's compares select one. The member fills in the other fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Txn {
-    /// Appended if the compares hold.
-    #[prost(message, repeated, tag = "1")]
-    pub success: Vec<Publish>,
-    /// Appended otherwise.
-    #[prost(message, repeated, tag = "2")]
-    pub failure: Vec<Publish>,
+    /// They run if the compares hold.
+    pub success: Vec<Step>,
+    /// They run otherwise.
+    pub failure: Vec<Step>,
+    /// Whether a record for a missing topic is refused. Otherwise it creates the topic.
+    pub requires_topics: bool,
     /// The number of partitions for each topic that the transaction creates.
-    #[prost(int32, tag = "3")]
     pub partitions_default: i32,
     /// For the same topics. See [`Settings::with_retention_default`].
-    #[prost(sint64, optional, tag = "4")]
     pub retention_ms_default: Option<i64>,
+    /// Set only for old log entries. They reach only shard 0, pin new topics to it, and make a batch of each record.
+    pub is_legacy: bool,
 }
 
-/// One record of a [`Txn`].
-#[derive(Clone, PartialEq, Eq, Message)]
+/// One change of a [`Txn`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Needs the right to write the topic.
+    Publish(Publish),
+    /// Needs the rights to read the consumer group and the topic, like Kafka's OffsetCommit.
+    Commit(CommitOffset),
+}
+
+/// Appends one record. Its key, value and headers must fit into one batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Publish {
-    /// It is created if it does not exist.
-    #[prost(string, tag = "1")]
+    /// See [`Txn::requires_topics`].
     pub topic: String,
     /// If `None`, the key's hash decides, and records without a key take turns.
-    #[prost(int32, optional, tag = "2")]
     pub partition: Option<i32>,
     /// `None` is Kafka's null key.
-    #[prost(bytes = "bytes", optional, tag = "3")]
     pub key: Option<Bytes>,
-    /// Together with the key it must fit into one batch.
-    #[prost(bytes = "bytes", tag = "4")]
-    pub value: Bytes,
+    /// `None` is a tombstone.
+    pub value: Option<Bytes>,
+    /// As [`Record::headers`].
+    pub headers: Vec<(Bytes, Option<Bytes>)>,
+}
+
+/// Sets a consumer group's offset, whether or not the group has members.
+///
+/// It names no generation, so it does not fence a consumer that has lost its partition. A compare must do that.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CommitOffset {
+    /// It is created if it does not exist.
+    pub group: String,
+    /// It must exist.
+    pub topic: String,
+    /// Counted from 0.
+    pub partition: i32,
+    /// The next record to read. It must not be negative.
+    pub offset: i64,
+}
+
+/// The result of a [`Txn`], whose steps for other shards may still be on their way.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decided {
+    /// One for each [`Step::Publish`] of the branch that ran.
+    pub records: Vec<Published>,
+    sent: Vec<Sent>,
+}
+
+/// Where a record of a [`Txn`] is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Published {
+    /// As requested, or as chosen.
+    pub partition: i32,
+    /// `None` until the record has arrived, if its topic was deleted first, or if [`Queue::arrival`] cannot tell.
+    pub offset: Option<i64>,
+}
+
+/// A parcel in the outbox.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Sent {
+    shard: u32,
+    position: u64,
+    /// Indexes into [`Decided::records`].
+    records: Vec<usize>,
+}
+
+impl Decided {
+    /// Returns a shard and the argument for its [`Queue::arrival`], or `None` once everything has arrived.
+    pub fn awaited(&self) -> Option<(u32, u64)> {
+        self.sent.last().map(|sent| (sent.shard, sent.position))
+    }
+
+    /// Takes the answer for [`Decided::awaited`].
+    pub fn arrived(&mut self, offsets: &[Option<i64>]) {
+        if let Some(sent) = self.sent.pop() {
+            self.set_offsets(&sent.records, offsets);
+        }
+    }
+
+    fn set_offsets(&mut self, indexes: &[usize], offsets: &[Option<i64>]) {
+        for (index, offset) in indexes.iter().zip(offsets) {
+            self.records.get_mut(*index).expect("a parcel has records of its transaction").offset = *offset;
+        }
+    }
 }
 
 impl Queue {
-    /// Checks that the branch selected by `held` can run.
+    /// Checks that the branch selected by `held` can run. `groups` are the consumer groups of this shard.
     ///
     /// # Errors
-    /// If a topic cannot be created, a partition does not exist or its topic rejects a record.
-    pub fn check_txn(&self, txn: &Txn, held: bool) -> Result<(), TxnError> {
-        let mut created = BTreeSet::new();
-        txn.branch(held).iter().try_for_each(|step| {
-            let checked = self.check_step(step, txn.partitions_default, &mut created);
-            checked.map_err(|error| TxnError { topic: step.topic.clone(), error })
-        })
+    /// For the first step that cannot run.
+    pub fn check_txn(&self, groups: &Coordinator, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
+        let (steps, mut created) = (txn.branch(held), BTreeSet::new());
+        for step in steps {
+            match step {
+                Step::Publish(step) if txn.requires_topics && self.topics.get(&step.topic).is_none() => {
+                    return Err(TxnError::NoTopic { topic: step.topic.clone() });
+                }
+                Step::Publish(step) => self
+                    .check_publish(step, txn, &mut created)
+                    .map_err(|error| TxnError::Publish { topic: step.topic.clone(), error })?,
+                Step::Commit(step) => {
+                    self.check_commit(groups, step, created.contains(&*step.topic).then_some(txn.partitions_default))?;
+                }
+            }
+        }
+        if txn.is_legacy {
+            return Ok(());
+        }
+        let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
+        // A backup could otherwise have an offset without the records before it, if those are in another shard.
+        let awaits_backup = self.is_held(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
+        if awaits_backup || (!created.is_empty() && self.is_deleting(&created)) {
+            Err(TxnError::Paused)
+        } else if self.outbox_is_full() && (!created.is_empty() || steps.iter().any(|step| self.may_send(step))) {
+            Err(TxnError::OutboxFull)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Appends the branch's records with the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
+    /// Runs the branch. Its records get the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
-    pub fn execute_txn(&mut self, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Vec<Appended> {
-        let day_ms = self.day_ms(now_ms);
-        let publish = |step| self.publish(step, txn, day_ms, seed).expect("the branch was checked");
-        txn.branch(held).iter().map(publish).collect()
+    pub fn execute_txn(&mut self, groups: &mut Coordinator, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Decided {
+        let mut decided = Decided::default();
+        for steps in txn.branch(held).chunks(if txn.is_legacy { 1 } else { PARCEL_STEPS_MAX }) {
+            let mut parcels = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
+            for step in steps {
+                match step {
+                    Step::Publish(step) => {
+                        let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
+                        let topic = self.topics.get(&step.topic).expect("the topic exists by now");
+                        let (packer, records) = parcels.entry(topic.placement.shard_of(partition)).or_default();
+                        let record = step.record(self.day_ms(now_ms).cast_signed());
+                        packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
+                        records.push(decided.records.len());
+                        decided.records.push(Published { partition, offset: None });
+                    }
+                    Step::Commit(CommitOffset { group, topic, partition, offset }) => {
+                        let topic = self.topics.get(topic).expect("the branch was checked").number;
+                        let commit = Commit { group: group.clone(), topic, partition: *partition, offset: *offset };
+                        parcels.entry(self.shard().of_name(group)).or_default().0.add_commit(commit);
+                    }
+                }
+            }
+            for (shard, (packer, records)) in parcels {
+                if shard == self.shard().index {
+                    decided.set_offsets(&records, &packer.finish().apply(self, groups, now_ms));
+                } else {
+                    let position = self.send(shard, &Message::Parcel(packer.finish()));
+                    decided.sent.push(Sent { shard, position, records });
+                }
+            }
+        }
+        decided
     }
 
-    fn check_step<'a>(
+    /// Returns the offsets of the records that shard 0 has sent at this position, or `None` until they have arrived.
+    ///
+    /// Only memory holds them. The list is empty if they arrived before this replica was loaded, or long ago.
+    pub fn arrival(&self, position: u64) -> Option<Vec<Option<i64>>> {
+        (position < self.outbox.received(0)).then(|| self.arrivals.get(position))
+    }
+
+    fn check_publish<'a>(
         &self,
         step: &'a Publish,
-        partitions_default: i32,
+        txn: &Txn,
         created: &mut BTreeSet<&'a str>,
     ) -> Result<(), QueueError> {
-        let existing = self.topics.get(&step.topic).map(|topic| topic.partitions);
-        let defaults = Settings::default();
-        let settings = self.topics.get(&step.topic).map_or(&defaults, |topic| &topic.settings);
-        let target = self.topics.get(&step.topic).and_then(|topic| self.topics.target_of(topic));
+        let (topic, defaults) = (self.topics.get(&step.topic), Settings::default());
+        let settings = topic.map_or(&defaults, |topic| &topic.settings);
+        let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
-        let reserved = created.len() as i32 * partitions_default;
-        if existing.is_none() && created.insert(&step.topic) {
-            self.topics.check_new(&step.topic, partitions_default, reserved)?;
+        let reserved = created.len() as i32 * txn.partitions_default;
+        if topic.is_none() && created.insert(&step.topic) {
+            self.topics.check_new(&step.topic, txn.partitions_default, reserved)?;
             self.check_copies(&step.topic, created.len())?;
         }
-        if step.partition.is_some_and(|index| !(0..existing.unwrap_or(partitions_default)).contains(&index)) {
+        let partitions = topic.map_or(txn.partitions_default, |topic| topic.partitions);
+        if step.partition.is_some_and(|index| !(0..partitions).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if !self.holds(step) {
-            Err(QueueError::OutsideFirstShard)
+        } else if txn.is_legacy && !self.holds(step) {
+            Err(QueueError::OtherShard)
         } else if settings.iter().any(|settings| bytes > settings.get(Setting::MaxMessageBytes)) {
             Err(QueueError::RecordTooLarge)
         } else if step.key.is_none() && settings.iter().any(|settings| settings.compacts()) {
             Err(QueueError::KeyRequired)
         } else {
             Ok(())
+        }
+    }
+
+    /// `created` is the number of partitions, if an earlier step creates the topic.
+    fn check_commit(&self, groups: &Coordinator, step: &CommitOffset, created: Option<i32>) -> Result<(), TxnError> {
+        let CommitOffset { group, topic, partition, offset } = step;
+        let failed = |error| TxnError::Commit { group: group.clone(), topic: topic.clone(), error };
+        let partitions = self.topics.get(topic).map(|topic| topic.partitions).or(created);
+        if group::check_id(group).is_err() {
+            Err(TxnError::InvalidGroup)
+        } else if !(0..partitions.unwrap_or(0)).contains(partition) {
+            Err(failed(QueueError::UnknownTopicOrPartition))
+        } else if *offset < 0 {
+            Err(failed(QueueError::OffsetOutOfRange))
+        } else if self.shard().of_name(group) == self.shard().index && !groups.has_room(group, topic, *partition) {
+            Err(TxnError::TooManyOffsets { group: group.clone() })
+        } else {
+            Ok(())
+        }
+    }
+
+    fn may_send(&self, step: &Step) -> bool {
+        match step {
+            Step::Publish(step) => !self.holds(step),
+            Step::Commit(step) => self.shard().of_name(&step.group) != self.shard().index,
         }
     }
 
@@ -105,33 +268,65 @@ impl Queue {
         partitions.iter().all(|index| self.check_held(&step.topic, *index) != Err(QueueError::OtherShard))
     }
 
-    fn publish(&mut self, step: &Publish, txn: &Txn, now_ms: u64, seed: u64) -> Result<Appended, QueueError> {
+    /// Creates the topic if it is missing.
+    fn choose_partition(&mut self, step: &Publish, txn: &Txn, seed: u64) -> Result<i32, QueueError> {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
             topic.settings = topic.settings.with_retention_default(txn.retention_ms_default);
-            if let Some(shard) = self.totals.shard {
+            if let Some(shard) = self.totals.shard.filter(|_| txn.is_legacy) {
                 topic.settings = topic.settings.pinned(shard.index.into());
             }
             self.create_topic(&topic, seed)?;
         }
-        let index = match step.partition {
-            Some(index) => index,
-            None => self.topics.choose_partition(&step.topic, step.key.as_deref())?,
-        };
-        let id = self.topics.partition(&step.topic, index)?;
-        let append_time_ms = self.topics.get(&step.topic).and_then(|topic| topic.settings.append_time(now_ms));
-        Ok(self.push_at(id, Batch::build(&[step.record(now_ms.cast_signed())], None).view(), append_time_ms))
+        step.partition.map_or_else(|| self.topics.choose_partition(&step.topic, step.key.as_deref()), Ok)
+    }
+
+    /// The batches of a delay topic must also fit its target.
+    fn batch_bytes_max(&self, topic: &Topic) -> usize {
+        let max = |topic: &Topic| topic.settings.get(Setting::MaxMessageBytes) as usize;
+        max(topic).min(self.topics.target_of(topic).map_or(usize::MAX, max))
     }
 }
 
 impl Txn {
-    fn branch(&self, held: bool) -> &[Publish] {
+    /// Iterates over the steps of both branches.
+    pub fn all_steps(&self) -> impl Iterator<Item = &Step> {
+        self.success.iter().chain(&self.failure)
+    }
+
+    fn branch(&self, held: bool) -> &[Step] {
         if held { &self.success } else { &self.failure }
     }
 }
 
 impl Publish {
+    /// Makes a record without a key or headers.
+    pub fn new(topic: &str, value: impl Into<Bytes>) -> Self {
+        Self { topic: topic.into(), value: Some(value.into()), ..Self::default() }
+    }
+
     fn record(&self, timestamp_ms: i64) -> Record {
-        Record { timestamp_ms, key: self.key.clone(), value: Some(self.value.clone()), ..Record::default() }
+        Record {
+            offset: 0,
+            timestamp_ms,
+            key: self.key.clone(),
+            value: self.value.clone(),
+            headers: self.headers.clone(),
+        }
     }
 }
+
+impl From<Publish> for Step {
+    fn from(step: Publish) -> Self {
+        Self::Publish(step)
+    }
+}
+
+impl From<CommitOffset> for Step {
+    fn from(step: CommitOffset) -> Self {
+        Self::Commit(step)
+    }
+}
+
+/// A tiny record can cost a whole batch header. This keeps a parcel within 320 KiB of the size of its transaction.
+const PARCEL_STEPS_MAX: usize = 4096;

@@ -7,8 +7,8 @@ use triune_member::api::Time;
 use super::ShareQuery;
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, Cleaner, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError,
-    Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
+    Appended, Cleaner, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery,
+    QueueError, Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -56,6 +56,8 @@ pub enum Query {
     Transaction(transaction::Query),
     /// Lists the producers that these partitions remember.
     Producers(Vec<TopicPartitions>),
+    /// Waits for the steps of a transaction across stores, without a time limit. See [`Decided::awaited`].
+    Arrival(u64),
 }
 
 /// The result of an operation or a query.
@@ -89,8 +91,10 @@ pub enum QueueReply {
     Quotas(Option<Quotas>),
     /// A new producer id.
     Producer(i64),
-    /// One result for each step of the branch that ran.
-    Txn(Vec<Appended>),
+    /// It does not wait for other groups.
+    Txn(Decided),
+    /// For [`Decided::arrived`].
+    Arrival(Vec<Option<i64>>),
     /// The API finishes the plan, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The API finishes this plan too.
@@ -124,6 +128,8 @@ pub enum Event {
 pub struct Limits {
     /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
     pub partitions_default: i32,
+    /// Whether a transaction across stores creates the topics that it lacks. Default true.
+    pub auto_create_topics: bool,
     /// How long a new topic keeps its records, unless it overrides that. By default there is no limit.
     pub retention_ms_default: Option<i64>,
     /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
@@ -158,6 +164,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             partitions_default: 1,
+            auto_create_topics: true,
             retention_ms_default: None,
             unwritten_bytes_max: 64 << 20,
             recent_bytes_max: 32 << 20,

@@ -6,6 +6,7 @@
 //! 2. While too many records wait for a flush, answers to producers are held back. An API has one produce operation
 //!    per connection in flight, so this stops the producers and nobody else.
 
+mod delivered;
 pub mod fencing;
 mod groups;
 pub mod limits;
@@ -19,11 +20,12 @@ mod shards;
 mod shares;
 mod subjects;
 mod transactions;
+mod txn_format;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use triune_member::api::{Refusal, Status};
+use triune_member::api::{AuthError, Refusal, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
@@ -32,6 +34,7 @@ use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
 use triune_transport::{GroupId, Nanos};
 
+pub use self::delivered::delivered;
 use self::groups::ConsumerGroups;
 pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
@@ -140,6 +143,7 @@ impl Engine for MqStore {
         self.groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
         self.wake_polls(cx, Nanos::MAX);
+        self.answer_arrivals(cx);
         self.release_producers(cx);
     }
 
@@ -153,6 +157,11 @@ impl Engine for MqStore {
         if corrupt && !matches!(query, Query::Shard) { Err(Refusal::Corrupt) } else { Ok(()) }
     }
 
+    /// A committed transaction still gets its answer during a shutdown.
+    fn is_continuation(query: &Query) -> bool {
+        matches!(query, Query::Arrival(_))
+    }
+
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
         let op = if let Op::Fenced(fenced) = op { &mut fenced.1 } else { op };
         match op {
@@ -164,6 +173,7 @@ impl Engine for MqStore {
             Op::Share(op) => groups::admit(&op.to_bytes())?,
             Op::Transaction(op) => groups::admit(&op.to_bytes())?,
             Op::Txn(txn) => {
+                txn.requires_topics = !limits.auto_create_topics;
                 txn.partitions_default = limits.partitions_default;
                 txn.retention_ms_default = limits.retention_ms_default;
             }
@@ -173,12 +183,15 @@ impl Engine for MqStore {
     }
 
     /// The Kafka API checks rights itself. Only a transaction across stores names its user.
-    fn may_apply(&self, account: &Account, op: &Op) -> bool {
-        let Op::Txn(txn) = op else { return false };
-        txn.success
-            .iter()
-            .chain(&txn.failure)
-            .all(|step| account.allows(Access::Write, Resource::Named(rights::TOPIC, &step.topic)))
+    fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
+        let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
+        txn.all_steps().try_for_each(|step| match step {
+            crate::Step::Publish(step) => account.require(Access::Write, Resource::Named(rights::TOPIC, &step.topic)),
+            crate::Step::Commit(step) => {
+                account.require(Access::Read, Resource::Named(rights::GROUP, &step.group))?;
+                account.require(Access::Read, Resource::Named(rights::TOPIC, &step.topic))
+            }
+        })
     }
 
     fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
@@ -188,7 +201,7 @@ impl Engine for MqStore {
         let op = op.unfenced();
         self.check_shard(origin, op)?;
         let Op::Txn(txn) = op else { return Ok(()) };
-        Ok(self.queue.check_txn(txn, held).map_err(refusal)?)
+        Ok(self.queue.check_txn(&self.groups.coordinator, txn, held, origin.stamp_ms).map_err(refusal)?)
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<QueueReply> {
@@ -252,7 +265,9 @@ impl Engine for MqStore {
             }
             Op::AlterQuotas(changes) => QueueReply::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
-            Op::Txn(txn) => QueueReply::Txn(queue.execute_txn(&txn, held, stamp_ms, seed)),
+            Op::Txn(txn) => {
+                QueueReply::Txn(queue.execute_txn(&mut self.groups.coordinator, &txn, held, stamp_ms, seed))
+            }
         };
         Ok(if awaits_delivery { self.after_delivery(origin, answer) } else { Step::Done(answer) })
     }
@@ -295,6 +310,7 @@ impl Engine for MqStore {
                     .into(),
             ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
+            Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),
             Query::Transaction(query) => QueueReply::Transaction(self.transactions.coordinator.read(query)),
@@ -326,6 +342,7 @@ impl Engine for MqStore {
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.report_marks(cx);
         self.wake_polls(cx, cx.now);
+        self.answer_arrivals(cx);
         if self.release_at.is_some_and(|at| at <= cx.now) {
             self.release_producers(cx);
         }
@@ -457,12 +474,14 @@ const fn rows_of(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9] {
     ]
 }
 
+/// `Invalid` tells the caller that a retry cannot help.
 fn refusal(failed: TxnError) -> Refusal {
-    let message = failed.to_string().into();
-    if matches!(failed.error, QueueError::TooManyPartitions | QueueError::TooManyTopics) {
-        Refusal::Exhausted(message)
-    } else {
-        Refusal::Invalid(message)
+    match failed {
+        TxnError::Paused => Refusal::Busy,
+        TxnError::Publish { error: QueueError::TooManyPartitions | QueueError::TooManyTopics, .. }
+        | TxnError::TooManyOffsets { .. }
+        | TxnError::OutboxFull => Refusal::Exhausted(failed.to_string().into()),
+        _ => Refusal::Invalid(failed.to_string().into()),
     }
 }
 

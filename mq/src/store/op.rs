@@ -10,10 +10,11 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
 
+use super::txn_format::LoggedTxn;
 use crate::transaction::{self, Sender};
 use crate::{
-    Append, Batch, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release, TopicChange,
-    Txn, group, share,
+    Append, Batch, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release, Step,
+    TopicChange, Txn, group, share,
 };
 
 /// A change to the queue.
@@ -124,7 +125,8 @@ impl Op {
             Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
-            op => matches!(op, Self::Produce(_) | Self::ProduceAs(..) | Self::Txn(_)),
+            Self::Txn(txn) => txn.is_legacy || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
+            op => matches!(op, Self::Produce(_) | Self::ProduceAs(..)),
         }
     }
 }
@@ -169,7 +171,7 @@ impl Operation for Op {
             }
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
-            Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Txn(txn) => body.put_field(if txn.is_legacy { LEGACY_TXN } else { TXN }, &LoggedTxn::new(txn)),
             Self::Share(op) => {
                 body.put_field(SHARE, &());
                 body.sections.push(op.to_bytes());
@@ -214,7 +216,7 @@ impl Operation for Op {
             RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             INIT_PRODUCER => Self::InitProducer,
-            TXN => Self::Txn(Txn::decode(field)?),
+            TXN | LEGACY_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == LEGACY_TXN)),
             GROUP => {
                 payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
             }
@@ -231,10 +233,10 @@ impl Operation for Op {
             Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
-            Self::Transaction(_) | Self::Share(_) if self.appends_records() => Weight::Growing,
-            Self::Share(_) => Weight::Neutral,
+            Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
+            Self::Share(_) | Self::Txn(_) => Weight::Neutral,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
-            Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) | Self::Txn(_) => Weight::Growing,
+            Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
     }
@@ -278,12 +280,13 @@ const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
-const TXN: u32 = 100;
+const LEGACY_TXN: u32 = 100;
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;
 const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
+const TXN: u32 = 106;
 const SPREAD: u32 = 108;
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;

@@ -4,13 +4,14 @@ use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};
 
 use super::{Op, QueueReply};
-use crate::{Appended, Publish, Txn};
+use crate::{Decided, Step, Txn};
 
+/// Pass the results to [`delivered`](super::delivered()).
 impl Participant for Txn {
-    type Step = Publish;
-    type Results = Vec<Appended>;
+    type Step = Step;
+    type Results = Decided;
 
-    fn steps(&mut self, branch: Branch) -> &mut Vec<Publish> {
+    fn steps(&mut self, branch: Branch) -> &mut Vec<Step> {
         match branch {
             Branch::Success => &mut self.success,
             Branch::Failure => &mut self.failure,

@@ -16,15 +16,23 @@ pub(super) struct Shards {
     pub(super) count: u32,
     /// Each answer with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
+    /// The position that each [`Query::Arrival`](super::Query::Arrival) waits for.
+    arrivals: BTreeMap<Ticket, u64>,
 }
 
 impl Shards {
     pub(super) fn new(setup: &Setup) -> Self {
-        Self { is_first: setup.group == FIRST_GROUP, count: setup.groups.min(SHARDS_MAX), undelivered: BTreeMap::new() }
+        Self {
+            is_first: setup.group == FIRST_GROUP,
+            count: setup.groups.min(SHARDS_MAX),
+            undelivered: BTreeMap::new(),
+            arrivals: BTreeMap::new(),
+        }
     }
 
     pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.undelivered.retain(|ticket, _| !tickets.contains(ticket));
+        self.arrivals.retain(|ticket, _| !tickets.contains(ticket));
     }
 }
 
@@ -44,6 +52,20 @@ impl MqStore {
         }
     }
 
+    pub(super) fn await_arrival(&mut self, ticket: Ticket, position: u64) -> Option<QueueReply> {
+        let offsets = self.queue.arrival(position);
+        if offsets.is_none() {
+            self.shards.arrivals.insert(ticket, position);
+        }
+        offsets.map(QueueReply::Arrival)
+    }
+
+    pub(super) fn answer_arrivals(&mut self, cx: &mut Context<Self>) {
+        self.shards.arrivals.retain(|ticket, position| {
+            self.queue.arrival(*position).map(|offsets| cx.answer(*ticket, Ok(QueueReply::Arrival(offsets)))).is_none()
+        });
+    }
+
     /// This member was made a cluster of its own, so its groups may lack different entries.
     pub(crate) fn on_forced_recovery(&mut self, stamp_ms: u64) {
         let mut all = Participants { queue: &mut self.queue, groups: &mut self.groups.coordinator, stamp_ms };
@@ -59,6 +81,7 @@ impl MqStore {
             {
                 return Err(Refusal::Invalid("only group 0 changes topics".into()));
             }
+            // `check_txn` decides for a transaction, because it depends on the branch.
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Hold { .. } => false,
             _ if queue.is_held(origin.stamp_ms) => true,
             Op::Deliver(_) => false,

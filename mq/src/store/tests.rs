@@ -6,8 +6,8 @@ use triune_storage::MemStore;
 
 use super::*;
 use crate::{
-    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record,
-    Sequence, Setting, Settings, TopicChange, Txn, group, share, transaction, wire,
+    Append, Batch, CommitOffset, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan,
+    Publish, Record, Sequence, Setting, Settings, TopicChange, Txn, group, share, transaction, wire,
 };
 
 fn below(rng: &mut Rng, bound: u64) -> i32 {
@@ -27,12 +27,17 @@ fn draw_append(rng: &mut Rng) -> Append {
     Append { topic: draw_topic(rng), partition: below(rng, 2), batch }
 }
 
-fn draw_branch(rng: &mut Rng) -> Vec<Publish> {
-    let steps = (0..below(rng, 3)).map(|_| Publish {
-        topic: draw_topic(rng),
-        partition: (below(rng, 3) == 0).then(|| below(rng, 3)),
-        key: (below(rng, 2) == 0).then(|| rng.draw().to_string().into()),
-        value: "v".into(),
+fn draw_branch(rng: &mut Rng) -> Vec<crate::Step> {
+    let steps = (0..below(rng, 4)).map(|_| {
+        let topic = draw_topic(rng);
+        if below(rng, 4) == 0 {
+            let group = ["offsets", "members", "consumers"][below(rng, 3) as usize].into();
+            return CommitOffset { group, topic, partition: below(rng, 2), offset: below(rng, 9).into() }.into();
+        }
+        let mut bytes = || [None, Some("".into()), Some(rng.draw().to_string().into())][below(rng, 3) as usize].clone();
+        let (key, value, header) = (bytes(), bytes(), bytes());
+        let headers = vec![("name".into(), header); below(rng, 3) as usize];
+        Publish { topic, partition: (below(rng, 3) == 0).then(|| below(rng, 3)), key, value, headers }.into()
     });
     steps.collect()
 }

@@ -38,7 +38,7 @@ impl Participants<'_> {
             match recipient {
                 Participant::Partition(topic, index) => self.queue.write_marker(&topic, index, marker, self.stamp_ms),
                 Participant::Group(id) => self.groups.write_marker(&id, marker),
-                Participant::Shard(shard) => self.queue.send(shard, &Message::End(transactional_id.into(), marker)),
+                Participant::Shard(shard) => _ = self.queue.send(shard, &Message::End(transactional_id.into(), marker)),
             }
         }
     }

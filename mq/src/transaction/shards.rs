@@ -13,10 +13,11 @@ impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
     pub fn apply(&self, all: &mut Participants<'_>, transactions: &mut Coordinator) -> Vec<TopicDescription> {
         let mut deleted = Vec::new();
-        for message in self.messages() {
+        for message @ (position, _) in self.messages() {
             match self.receive(all.queue, message, &mut deleted) {
                 Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
                 Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
+                Some(Message::Parcel(parcel)) => parcel.arrive(all.queue, all.groups, position, all.stamp_ms),
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),

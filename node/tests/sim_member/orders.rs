@@ -92,8 +92,7 @@ fn place(order: u64) -> Call {
     let row =
         mvcc::TxnOp { compares: vec![absent], success: vec![mvcc::Request::Put(put).into()], failure: Vec::new() };
     let entry = Txn::new(Vec::new(), vec![Step::set(DB, key(order), key(order), None)], Vec::new());
-    let event = Publish { topic: topic(order), partition: None, key: None, value: key(order) };
-    let event = triune_mq::Txn { success: vec![event], ..Default::default() };
+    let event = triune_mq::Txn { success: vec![Publish::new(&topic(order), key(order)).into()], ..Default::default() };
     Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()])
 }
 

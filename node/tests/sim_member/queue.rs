@@ -12,8 +12,8 @@ use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
-    Append, Appended, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish,
-    Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
+    Append, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish, Queue,
+    QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -202,8 +202,7 @@ impl QueueClients {
         }
         let values = client.values.iter().cloned();
         if sequence.is_none() && group.0 == 0 && self.rng.coin() {
-            let steps =
-                values.map(|value| Publish { topic: TOPIC.into(), partition: Some(partition), key: None, value });
+            let steps = values.map(|value| Publish { partition: Some(partition), ..Publish::new(TOPIC, value) }.into());
             return Call::write(Op::Txn(Txn { success: steps.collect(), ..Txn::default() }));
         }
         let records: Vec<_> = values.map(|value| Record { value: Some(value), ..Record::default() }).collect();
@@ -228,9 +227,9 @@ impl QueueClients {
                 client.role = Role::Idempotent(Some(Sequence { producer_id, epoch: 0, first: 0 }))
             }
             QueueReply::Produce(results) => {
-                self.acknowledged(client, results[0].map_err(|e| e.to_string())?, counters)?
+                self.acknowledged(client, results[0].map_err(|e| e.to_string())?.base_offset, counters)?
             }
-            QueueReply::Txn(results) => self.acknowledged(client, results[0], counters)?,
+            QueueReply::Txn(decided) => self.acknowledged(client, decided.records[0].offset.unwrap(), counters)?,
             QueueReply::Fetch(plan) => {
                 let source = if plan.is_slow() { "fetch from the store" } else { "fetch from memory" };
                 let fetched = match plan.finish().remove(0) {
@@ -254,12 +253,12 @@ impl QueueClients {
         Ok(())
     }
 
-    fn acknowledged(&mut self, client: &mut Client, appended: Appended, counters: &mut Counters) -> Result<(), String> {
+    fn acknowledged(&mut self, client: &mut Client, base_offset: i64, counters: &mut Counters) -> Result<(), String> {
         counters.hit("batch acknowledged");
-        if Some(appended.base_offset) < client.end_min {
-            return Err(format!("{appended:?} precedes an older record"));
+        if Some(base_offset) < client.end_min {
+            return Err(format!("offset {base_offset} precedes an older record"));
         }
-        for (offset, value) in (appended.base_offset..).zip(&client.values) {
+        for (offset, value) in (base_offset..).zip(&client.values) {
             self.see((client.partition, offset), value)?;
         }
         if let Role::Idempotent(Some(sequence)) = &mut client.role {

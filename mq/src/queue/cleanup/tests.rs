@@ -213,8 +213,8 @@ fn a_compacted_topic_rejects_what_it_cannot_compact() {
     let keyless = Batch::build(&[keyed("a", None), record(1)], None).compress(Compression::Gzip).unwrap();
     assert_eq!(send(&mut queue, keyless), Some(QueueError::KeyRequired));
     assert_eq!(send(&mut queue, Batch::build(&[keyed("a", None), record(1)], None)), Some(QueueError::KeyRequired));
-    let txn = Txn { success: vec![Publish { topic: "t".into(), ..Publish::default() }], ..Txn::default() };
-    assert_eq!(queue.check_txn(&txn, true).unwrap_err().error, QueueError::KeyRequired);
+    let txn = Txn { success: vec![Publish::new("t", "v").into()], ..Txn::default() };
+    assert_eq!(crate::queue::tests::check_records(&queue, &txn, true), Err(QueueError::KeyRequired));
     assert_eq!(delete(&mut queue, None), Err(QueueError::OnlyCompacted));
 
     append(&mut queue, 0, &[keyed("a", None), keyed("b", Some("1"))]);

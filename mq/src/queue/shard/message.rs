@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::Shard;
+use super::parcel::Parcel;
 use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
@@ -32,6 +33,8 @@ pub(crate) enum Message {
     Mark(Vec<u64>),
     /// For the topic with this number, and not for a later one of the same name.
     Append(u64, Append),
+    /// The steps of a transaction across stores that concern the receiver.
+    Parcel(Parcel),
     /// The coordinator of a share group has changed its start offsets.
     ResetShare(Reset),
     /// The share group with this id is deleted.
@@ -60,7 +63,7 @@ impl Delivery {
         (self.first..u64::MAX).zip(&self.messages)
     }
 
-    /// Takes one of them into `queue`, if it is new there. Returns it if it is for the transactions or the share groups.
+    /// Takes one of them into `queue`, if it is new there. Returns it if it needs more than the queue's topics.
     pub(crate) fn receive(
         &self,
         queue: &mut Queue,
@@ -93,6 +96,7 @@ impl Delivery {
             Message::Mark(subjects) => queue.mark(&subjects, 0),
             other @ (Message::ResetShare(_)
             | Message::DeleteShare(_)
+            | Message::Parcel(_)
             | Message::AbortAll
             | Message::Join(..)
             | Message::End(..)) => return Some(other),
@@ -154,6 +158,7 @@ impl Wire for Message {
             7 => Self::KeepTopics(reader.read()?),
             8 => Self::AbortAll,
             9 => Self::Mark(reader.read()?),
+            10 => Self::Parcel(reader.read()?),
             20 => Self::ResetShare(reader.read()?),
             21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -172,6 +177,7 @@ impl Wire for Message {
             Self::ResetShare(reset) => writer.variant(20, reset),
             Self::DeleteShare(id) => writer.variant(21, id),
             Self::Mark(subjects) => writer.variant(9, subjects),
+            Self::Parcel(parcel) => writer.variant(10, parcel),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! shard 0: the topic table ── one stream to all ──▶ every other shard: a copy of the table
+//! shard 0: a transaction across stores ── one stream to each ─▶ the shards of its steps: a parcel
 //! any shard: a coordinator ── one stream to each ─▶ the shards of its transaction: joins, then a marker
 //! ```
 //! 1. Only shard 0 changes topics. A partition and a name stay in their shard.
@@ -14,6 +15,7 @@
 
 pub(crate) mod message;
 pub(crate) mod outbox;
+pub(crate) mod parcel;
 #[cfg(test)]
 mod tests;
 

@@ -123,7 +123,8 @@ impl Queue {
         }
     }
 
-    pub(crate) fn send(&mut self, to: u32, message: &Message) {
+    /// Returns the message's position in its stream.
+    pub(crate) fn send(&mut self, to: u32, message: &Message) -> u64 {
         let message = to_stored(message);
         self.chain([to.into(), crc32c::crc32c(&message).into()]);
         let row = rows::encode(&Row { message: message.clone(), ..Row::default() });
@@ -132,6 +133,7 @@ impl Queue {
         stream.end += 1;
         self.outbox.changed_rows.extend([stream.row(to), (message_key(to, position), Some(row))]);
         self.outbox.keep(to, position, message);
+        position
     }
 
     /// Passes all numbers that lost entries can have used, and tells the other shards. Returns whether there are any.
@@ -222,7 +224,7 @@ impl Outbox {
         self.streams.iter().filter(|(_, stream)| !stream.kept.is_empty()).map(|(number, stream)| (*number, stream))
     }
 
-    fn received(&self, number: u32) -> u64 {
+    pub(crate) fn received(&self, number: u32) -> u64 {
         self.streams.get(&number).map_or(0, |stream| stream.received)
     }
 

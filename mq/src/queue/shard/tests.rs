@@ -9,7 +9,7 @@ use triune_storage::{MemStore, StoreBatch};
 use super::*;
 use crate::transaction::{Action, Coordinator, Op, Participants, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
-use crate::{Delivery, Publish, Record, Sequence, Settings, TopicChange, Txn, group};
+use crate::{Delivery, Record, Sequence, Settings, TopicChange, group};
 
 struct Replica {
     queue: Queue,
@@ -213,22 +213,6 @@ fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_shard() {
         });
         assert_eq!(stored, [false, true]);
     }
-}
-
-#[test]
-fn a_transaction_across_stores_stays_in_the_first_shard() {
-    let mut c = Cluster::new();
-    let txn = |topic: &str, partition| Txn {
-        success: vec![Publish { topic: topic.into(), partition, ..Publish::default() }],
-        partitions_default: 2,
-        retention_ms_default: None,
-        ..Txn::default()
-    };
-    let errors = [Some(0), Some(1), None].map(|at| c.queue(0).check_txn(&txn("t", at), true).err().map(|it| it.error));
-    assert_eq!(errors, [None, Some(QueueError::OutsideFirstShard), Some(QueueError::OutsideFirstShard)]);
-    c.queue(0).execute_txn(&txn("new", None), true, 0, 0);
-    c.settle();
-    assert_eq!(c.holders("new"), [0, 0]);
 }
 
 #[test]

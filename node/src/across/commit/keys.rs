@@ -101,7 +101,13 @@ impl QueueKey {
     pub(super) fn publish(self, op: PutOp) -> Result<Publish, Refusal> {
         let is_plain = op.lease == 0 && !op.prev_kv && !op.ignore_value && !op.ignore_lease;
         require(is_plain, &op.key, "a queue key does not support leases, prev_kv, ignore_value and ignore_lease")?;
-        Ok(Publish { topic: self.topic, partition: self.partition, key: self.key, value: op.value })
+        Ok(Publish {
+            topic: self.topic,
+            partition: self.partition,
+            key: self.key,
+            value: Some(op.value),
+            headers: Vec::new(),
+        })
     }
 }
 

@@ -142,7 +142,7 @@ fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> 
             Source::CacheDelete { key }
         }
         (Address::Queue(target), Some(Request::Put(put))) => {
-            to.push::<triune_mq::Txn>(branch, target.publish(put)?);
+            to.push::<triune_mq::Txn>(branch, target.publish(put)?.into());
             Source::Queue
         }
         (Address::Queue(_), _) => {

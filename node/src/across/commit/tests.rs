@@ -47,8 +47,8 @@ fn each_key_goes_to_its_store_and_may_contain_slashes() {
     };
     assert_eq!(*kv, then([Request::Put(put("row"))]));
     assert_eq!(cache.success, [Step::set(8, "a/b".into(), "v".into(), Some(60_000))]);
-    let places: Vec<_> = queue.success.iter().map(|record| (record.partition, record.key.clone())).collect();
-    assert_eq!(places, [(None, None), (Some(3), Some("a/b".into()))]);
+    let record = |partition, key| triune_mq::Publish { partition, key, ..triune_mq::Publish::new("t", "v") }.into();
+    assert_eq!(queue.success, [record(None, None), record(Some(3), Some("a/b".into()))]);
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn responses_follow_the_steps_of_the_branch_taken() {
         value: Some("cached".into()),
         ..StepResult::default()
     }]);
-    let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Vec::new()))];
+    let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Default::default()))];
     let committed = transaction.into_call().1.finish(Reply::Commit { succeeded: false, replies }).unwrap();
     let merged = layout.merge(committed).unwrap();
     let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };

@@ -1,0 +1,165 @@
+//! What a transaction across stores has decided for one shard. The shard applies it in one entry, and cannot refuse it.
+//!
+//! A topic is named by its number, so that nothing reaches a later topic of the same name.
+
+use std::collections::BTreeMap;
+
+use crate::batch::HEADER_BYTES;
+use crate::group::Coordinator;
+use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
+use crate::{Batch, Queue, Record};
+
+#[derive(Default)]
+pub(crate) struct Parcel {
+    appends: Vec<Append>,
+    commits: Vec<Commit>,
+}
+
+struct Append {
+    topic: u64,
+    partition: i32,
+    batch: Batch,
+}
+
+messages! {
+    pub(crate) struct Commit {
+        group: String,
+        topic: u64,
+        partition: i32,
+        offset: i64,
+    }
+}
+
+impl Parcel {
+    /// Returns the offset of each record, or `None` if its topic is gone.
+    pub(crate) fn apply(self, queue: &mut Queue, groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
+        let mut offsets = Vec::new();
+        for Append { topic, partition, batch } in self.appends {
+            let place = queue.topics.by_number(topic).and_then(|topic| {
+                Some((topic.partition(partition).ok()?, topic.settings.append_time(queue.day_ms(now_ms))))
+            });
+            let base = place.map(|(id, append_time_ms)| queue.push_at(id, batch.view(), append_time_ms).base_offset);
+            offsets.extend((0..=batch.view().last_offset_delta()).map(|delta| Some(base? + i64::from(delta))));
+        }
+        for Commit { group, topic, partition, offset } in self.commits {
+            if let Some(topic) = queue.topics.by_number(topic) {
+                groups.commit_decided(now_ms, &group, (&topic.name, partition), offset);
+            }
+        }
+        offsets
+    }
+
+    /// Applies a parcel that has come from shard 0 at this position.
+    pub(crate) fn arrive(mut self, queue: &mut Queue, groups: &mut Coordinator, position: u64, now_ms: u64) {
+        // The sender cannot see this shard's limit on offsets. Without any bound, a client could fill the memory.
+        self.commits.retain(|Commit { group, topic, partition, .. }| {
+            let fits = queue.topics.by_number(*topic).is_none_or(|it| groups.has_reserve(group, &it.name, *partition));
+            if !fits {
+                tracing::warn!(group, "dropped a new offset of a transaction; raise --mq-offsets-bytes-max");
+            }
+            fits
+        });
+        let offsets = self.apply(queue, groups, now_ms);
+        queue.arrivals.remember(position, offsets);
+    }
+}
+
+/// Builds a parcel. Consecutive records for one partition share a batch.
+///
+/// Records are not sorted by partition, because clients can ask for the order of appends across partitions.
+#[derive(Default)]
+pub(crate) struct Packer {
+    parcel: Parcel,
+    /// The topic and partition of `records`.
+    target: (u64, i32),
+    /// They have one timestamp.
+    records: Vec<Record>,
+    /// At least their encoded size.
+    bytes: usize,
+}
+
+impl Packer {
+    pub(crate) fn add_record(&mut self, target: (u64, i32), record: Record, batch_bytes_max: usize) {
+        let bytes = record.encoded_len() + OFFSET_DELTA_BYTES_MAX;
+        if target != self.target || HEADER_BYTES + self.bytes + bytes > batch_bytes_max {
+            self.end_batch();
+        }
+        (self.target, self.bytes) = (target, self.bytes + bytes);
+        self.records.push(record);
+    }
+
+    pub(crate) fn add_commit(&mut self, commit: Commit) {
+        self.parcel.commits.push(commit);
+    }
+
+    pub(crate) fn finish(mut self) -> Parcel {
+        self.end_batch();
+        self.parcel
+    }
+
+    fn end_batch(&mut self) {
+        if !self.records.is_empty() {
+            let (topic, partition) = self.target;
+            self.parcel.appends.push(Append { topic, partition, batch: Batch::build(&self.records, None) });
+            self.records.clear();
+            self.bytes = 0;
+        }
+    }
+}
+
+/// The offsets that the records of the newest parcels got, by position. It is no part of the replicated state.
+///
+/// A replica cannot keep only what its own clients wait for: it may apply a parcel before the entry that sent it.
+#[derive(Debug, Default)]
+pub(crate) struct Arrivals {
+    offsets: BTreeMap<u64, Vec<Option<i64>>>,
+    records: usize,
+}
+
+impl Arrivals {
+    pub(crate) fn get(&self, position: u64) -> Vec<Option<i64>> {
+        self.offsets.get(&position).cloned().unwrap_or_default()
+    }
+
+    fn remember(&mut self, position: u64, offsets: Vec<Option<i64>>) {
+        self.records += offsets.len();
+        self.offsets.extend((!offsets.is_empty()).then_some((position, offsets)));
+        while (self.records > ARRIVED_RECORDS_MAX || self.offsets.len() > ARRIVED_PARCELS_MAX)
+            && let Some((_, oldest)) = self.offsets.pop_first()
+        {
+            self.records -= oldest.len();
+        }
+    }
+}
+
+impl Wire for Parcel {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Self { appends: reader.read()?, commits: reader.read()? })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.appends.encode(writer);
+        self.commits.encode(writer);
+    }
+}
+
+impl Wire for Append {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (topic, partition) = (reader.read()?, reader.read()?);
+        let batch =
+            Batch::split(reader.read()?).next().ok_or(DecodeError::Malformed("a parcel has a truncated batch"))?;
+        Ok(Self { topic, partition, batch })
+    }
+
+    fn encode(&self, writer: &mut Writer) {
+        self.topic.encode(writer);
+        self.partition.encode(writer);
+        self.batch.bytes().encode(writer);
+    }
+}
+
+/// What a record can take in addition if it is not the first of its batch.
+const OFFSET_DELTA_BYTES_MAX: usize = 5;
+/// Together about 2 MiB. A client asks within milliseconds.
+const ARRIVED_RECORDS_MAX: usize = 64 << 10;
+const ARRIVED_PARCELS_MAX: usize = 8 << 10;

@@ -84,6 +84,7 @@
 //! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
 //! | `global` | `global`: one transaction across the stores of a `triune-member` |
 //! | `source` | `source`: applies what the transactions of a SQL database name, exactly once |
+//! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
 //! | `mutants` | known bugs, for tests of tests; never in production |
 
 #![forbid(unsafe_code)]
@@ -98,6 +99,8 @@ pub mod e3pc;
 pub mod global;
 #[cfg(feature = "paxos-commit")]
 pub mod paxos_commit;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 #[cfg(feature = "source")]
 pub mod source;
 #[cfg(feature = "three-phase")]

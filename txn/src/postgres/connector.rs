@@ -1,0 +1,295 @@
+//! Finds the primary among the hosts of a connection string, and bounds every wait for it.
+
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+use std::{env, fmt, fs};
+
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Config, Row};
+
+use super::options::{self, Options, UrlError};
+use super::passfile;
+use super::tls::Tls;
+
+/// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq takes them.
+///
+/// ```
+/// let url = "postgres://triune:secret@db1,db2:6432/shop?sslmode=verify-full&sslrootcert=/etc/db/ca.pem";
+/// let connector: triune_txn::postgres::Connector = url.parse()?;
+/// assert_eq!(connector.to_string(), "postgres://triune@db1:5432,db2:6432/shop");
+/// # Ok::<(), triune_txn::postgres::UrlError>(())
+/// ```
+///
+/// The password comes from the string, from `PGPASSWORD`, or from the file that `passfile` or `PGPASSFILE` names, which
+/// defaults to `~/.pgpass`. Files are read for each connection. The book's page on SQL sources lists all options.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Connector {
+    /// Without the hosts. The driver's own loop over them would wait forever at one that accepts and then is silent.
+    config: Config,
+    hosts: Vec<(String, u16)>,
+    tls: Tls,
+    passfile: Option<PathBuf>,
+    connect_timeout: Duration,
+    reply_timeout: Duration,
+}
+
+impl Connector {
+    /// Connects to the first host that accepts writes. Each host gets `connect_timeout`.
+    ///
+    /// # Errors
+    /// [`Error::Connect`], with the reason of each host.
+    pub async fn connect(&self) -> Result<Session, Error> {
+        let (mut reasons, mut is_denied) = (Vec::new(), false);
+        for (host, port) in &self.hosts {
+            let attempt = timeout(self.connect_timeout, self.connect_to(host, *port)).await;
+            match attempt.unwrap_or(Err(Error::TimedOut(self.connect_timeout))) {
+                Ok(session) => return Ok(session),
+                Err(error) => {
+                    is_denied |= error.is_denied();
+                    reasons.push(format!("{host}:{port}: {error}"));
+                }
+            }
+        }
+        Err(Error::Connect { reasons: reasons.join("; "), is_denied })
+    }
+
+    async fn connect_to(&self, host: &str, port: u16) -> Result<Session, Error> {
+        let mut config = self.config.clone();
+        // As in libpq, a Unix socket never uses TLS.
+        config.host(host).port(port).ssl_mode(if host.starts_with('/') { SslMode::Disable } else { self.tls.mode });
+        if config.get_password().is_none()
+            && let Some(password) = self.find_password(host, port)?
+        {
+            config.password(password);
+        }
+        let (client, connection) = config.connect(self.tls.load().map_err(Error::File)?).await?;
+        let task = tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(error = %Error::from(error), "a connection to PostgreSQL ended");
+            }
+        });
+        Ok(Session { client, task, reply_timeout: self.reply_timeout })
+    }
+
+    fn find_password(&self, host: &str, port: u16) -> Result<Option<String>, Error> {
+        if let Some(password) = env::var("PGPASSWORD").ok().filter(|password| !password.is_empty()) {
+            return Ok(Some(password));
+        }
+        let file = match self.passfile.clone().or_else(|| env::var_os("PGPASSFILE").map(PathBuf::from)) {
+            Some(path) => fs::read_to_string(&path)
+                .map_err(|error| Error::File(format!("cannot read {}: {error}", path.display())))?,
+            None => env::home_dir().and_then(|home| fs::read_to_string(home.join(".pgpass")).ok()).unwrap_or_default(),
+        };
+        let host = if Path::new(host).is_absolute() { "localhost" } else { host };
+        Ok(passfile::find(&file, [host, &port.to_string(), self.database(), self.user()]))
+    }
+
+    fn user(&self) -> &str {
+        self.config.get_user().unwrap_or_default()
+    }
+
+    fn database(&self) -> &str {
+        self.config.get_dbname().unwrap_or(self.user())
+    }
+}
+
+impl FromStr for Connector {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        let mut options = options::parse(text)?;
+        if !matches!(options.remove("target_session_attrs").as_deref(), None | Some("read-write" | "primary")) {
+            return Err(UrlError("only a primary can be used; leave out target_session_attrs".into()));
+        }
+        Ok(Self {
+            config: driver_config(&mut options)?,
+            hosts: hosts(&options)?,
+            tls: Tls::new(options.remove("sslmode").as_deref(), options.remove("sslrootcert"))?,
+            passfile: options.remove("passfile").map(PathBuf::from),
+            connect_timeout: Duration::from_secs(positive(&options, "connect_timeout", 5)?.into()),
+            reply_timeout: Duration::from_secs(positive(&options, "reply_timeout", 20)?.into()),
+        })
+    }
+}
+
+impl fmt::Display for Connector {
+    /// Writes the user, the hosts and the database, but neither the password nor options.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = |(host, port): &(String, u16)| {
+            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{}:{port}", host.replace('/', "%2F")) }
+        };
+        let hosts: Vec<_> = self.hosts.iter().map(address).collect();
+        write!(f, "postgres://{}@{}/{}", self.user(), hosts.join(","), self.database())
+    }
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Connector({self})")
+    }
+}
+
+/// One connection. Dropping it closes the socket at once, even while a statement runs.
+#[derive(Debug)]
+pub struct Session {
+    client: Client,
+    task: JoinHandle<()>,
+    reply_timeout: Duration,
+}
+
+impl Session {
+    /// Runs one statement in one round trip. It is unnamed, because a pooler may send the next one to another session.
+    ///
+    /// # Errors
+    /// After any error but [`Error::Server`], the statement may have run or may still run. Drop the session.
+    pub async fn query(&self, statement: &str, values: &[(&(dyn ToSql + Sync), Type)]) -> Result<Vec<Row>, Error> {
+        self.in_time(self.client.query_typed(statement, values)).await
+    }
+
+    /// Runs statements that are separated by semicolons, in one round trip.
+    ///
+    /// # Errors
+    /// As for [`Self::query`].
+    pub async fn execute(&self, statements: &str) -> Result<(), Error> {
+        self.in_time(self.client.batch_execute(statements)).await
+    }
+
+    /// Whether the connection is known to have ended.
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    async fn in_time<T>(&self, reply: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, Error> {
+        Ok(timeout(self.reply_timeout, reply).await.map_err(|_| Error::TimedOut(self.reply_timeout))??)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        // The driver would keep the socket until every reply has arrived.
+        self.task.abort();
+    }
+}
+
+/// Why connecting or a statement failed. No message contains the password.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub enum Error {
+    /// No host is a primary that accepts the login. Try again; if one has denied the login, correct it first.
+    #[error("cannot connect to a primary: {reasons}")]
+    Connect { reasons: String, is_denied: bool },
+    /// The file of passwords or of certificates is unusable. Correct it.
+    #[error("{0}")]
+    File(String),
+    /// The server answered with an error. `code` is its SQLSTATE.
+    #[error("{message} (SQLSTATE {code})")]
+    Server { code: String, message: String },
+    /// The connection broke, or a reply was not understood. Connect again.
+    #[error("{0}")]
+    Driver(String),
+    /// The server was silent for this long. Connect again.
+    #[error("no reply within {} s", .0.as_secs())]
+    TimedOut(Duration),
+}
+
+impl Error {
+    /// Whether the server refused the login, or a statement for lack of a right.
+    pub fn is_denied(&self) -> bool {
+        match self {
+            Self::Connect { is_denied, .. } => *is_denied,
+            Self::Server { code, .. } => code.starts_with("28") || code == "42501",
+            _ => false,
+        }
+    }
+}
+
+impl From<tokio_postgres::Error> for Error {
+    fn from(error: tokio_postgres::Error) -> Self {
+        match (error.as_db_error(), std::error::Error::source(&error)) {
+            (Some(error), _) => Self::Server { code: error.code().code().into(), message: error.message().into() },
+            // The driver's message alone names only the kind of the error.
+            (None, Some(cause)) => Self::Driver(format!("{error}: {cause}")),
+            (None, None) => Self::Driver(error.to_string()),
+        }
+    }
+}
+
+fn driver_config(options: &mut Options) -> Result<Config, UrlError> {
+    let mut config = Config::new();
+    config.user(options.remove("user").unwrap_or_else(|| "triune".into()));
+    config.application_name(options.remove("application_name").unwrap_or_else(|| "triune".into()));
+    options.remove("password").map(|password| config.password(password));
+    options.remove("dbname").map(|database| config.dbname(database));
+    options.remove("options").map(|settings| config.options(settings));
+    config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+    config.channel_binding(match options.remove("channel_binding").as_deref() {
+        Some("disable") => ChannelBinding::Disable,
+        Some("prefer") | None => ChannelBinding::Prefer,
+        Some("require") => ChannelBinding::Require,
+        Some(_) => return Err(UrlError("channel_binding must be disable, prefer or require".into())),
+    });
+    // The system's defaults would take over two hours to notice that an idle connection is dead.
+    config.keepalives(options.get("keepalives").is_none_or(|value| value != "0"));
+    config.keepalives_idle(Duration::from_secs(positive(options, "keepalives_idle", 10)?.into()));
+    config.keepalives_interval(Duration::from_secs(positive(options, "keepalives_interval", 5)?.into()));
+    config.keepalives_retries(positive(options, "keepalives_count", 3)?);
+    config.tcp_user_timeout(Duration::from_millis(positive(options, "tcp_user_timeout", 25_000)?.into()));
+    Ok(config)
+}
+
+fn hosts(options: &Options) -> Result<Vec<(String, u16)>, UrlError> {
+    let list = |name| options.get(name).map_or("", String::as_str).split(',').collect::<Vec<_>>();
+    let (hosts, ports) = (list("host"), list("port"));
+    if ports.len() != 1 && ports.len() != hosts.len() {
+        return Err(UrlError("give one port, or one for each host".into()));
+    }
+    let address = |(host, port): (&str, &str)| {
+        let port = if port.is_empty() { Ok(5432) } else { port.parse() };
+        let port = port.map_err(|_| UrlError("a port is not a number up to 65535".into()))?;
+        Ok((if host.is_empty() { "localhost" } else { host }.to_owned(), port))
+    };
+    hosts.into_iter().zip(ports.into_iter().cycle()).map(address).collect()
+}
+
+fn positive(options: &Options, name: &str, default: u32) -> Result<u32, UrlError> {
+    let value = options.get(name).map_or(Some(default), |value| value.parse().ok());
+    value.filter(|value| *value > 0).ok_or_else(|| UrlError(format!("{name} must be a positive integer")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_text_shows_the_password_even_if_it_is_not_escaped() {
+        let urls =
+            ["secret", "se@secret", "1/secret", "secret/1", "1?secret", "1?secret=1", "secret%", "se,cret:secret"]
+                .map(|password| format!("postgres://me:{password}@db/shop"));
+        let others = ["password=my secret", "password=my secret=1", "password='secret", "pg://me:secret@db/shop?a=b"];
+        for text in urls.iter().map(String::as_str).chain(others) {
+            let shown = text.parse::<Connector>().map_or_else(|e| format!("{e} {e:?}"), |c| format!("{c} {c:?}"));
+            assert!(!shown.contains("secret"), "{text}: {shown}");
+        }
+    }
+
+    #[test]
+    fn an_option_that_cannot_be_honoured_is_an_error() {
+        for (option, message) in [
+            ("sslmode=verify-full", "set sslrootcert"),
+            ("sslrootcert=system", "set sslrootcert"),
+            ("sslmode=verify", "sslmode must be"),
+            ("target_session_attrs=standby", "only a primary"),
+            ("connect_timeout=0", "connect_timeout must be a positive integer"),
+            ("port=1,2", "one for each host"),
+            ("sslcert=client.pem", "an option is unknown"),
+        ] {
+            let error = format!("postgres://db/shop?{option}").parse::<Connector>().unwrap_err();
+            assert!(error.to_string().contains(message), "{option}: {error}");
+        }
+    }
+}

@@ -1,0 +1,20 @@
+//! PostgreSQL 13 or later, as a source of transactions and as a participant of atomic commit.
+//!
+//! | item | feature | does |
+//! |---|---|---|
+//! | [`Connector`] | | finds the primary and logs in |
+//! | `MIGRATION`, `PostgresOutbox` | `source` | the SQL functions that applications call, and their reader |
+//!
+//! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
+
+mod connector;
+mod options;
+#[cfg(feature = "source")]
+mod outbox;
+mod passfile;
+mod tls;
+
+pub use connector::{Connector, Error, Session};
+pub use options::UrlError;
+#[cfg(feature = "source")]
+pub use outbox::{MIGRATION, PostgresOutbox};

@@ -1,0 +1,133 @@
+//! What the outbox shows after crashes, failovers and restores.
+
+use std::{env, thread};
+
+use triune_txn::source::Error;
+
+use super::server::run;
+use super::*;
+
+const WAITS_FOR_STANDBY: &str = "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+const END_THE_WAIT: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+
+fn both(first: &Postgres, second: &Postgres) -> String {
+    format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres", first.port, second.port)
+}
+
+#[tokio::test]
+async fn a_commit_with_calls_survives_a_crash_although_synchronous_commit_is_off() {
+    let server = migrated(&["synchronous_commit = off", "wal_writer_delay = 10s"]);
+    let mut outbox = outbox(&server.url());
+    server.sql(&[call("a"), call("b"), call("c")].concat());
+    let page = read(&mut outbox).await;
+    server.crash();
+    assert!(matches!(outbox.read(1, 1).await, Err(Error::Unavailable(_))));
+    server.restart();
+    assert_eq!((read(&mut outbox).await, page.transactions.len()), (page.clone(), 3));
+
+    settle(&mut outbox, &page).await;
+    server.crash();
+    server.restart();
+    assert_eq!(read(&mut super::outbox(&server.url())).await, Page { mark: mark(1), ..Page::default() });
+}
+
+#[tokio::test]
+async fn calls_are_invisible_while_their_commit_waits_for_a_standby() {
+    let server = migrated(&[]);
+    let standby = server.standby();
+    standby.crash();
+    server.wait_for_standbys();
+    let (mut outbox, url) = (outbox(&server.url()), server.url());
+    let mut psql = server.program("psql");
+    let commit =
+        thread::spawn(move || run(psql.args(["-c", "SET synchronous_commit = local", "-c", &call("a"), &url])));
+    server.wait_until(WAITS_FOR_STANDBY);
+    assert_eq!(read(&mut outbox).await.transactions, []);
+    standby.restart();
+    commit.join().unwrap().unwrap();
+    assert_eq!(shown(&drain(&mut outbox).await), ["KV.DEL a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn settling_waits_for_the_standby_even_if_nothing_is_left_to_delete() {
+    let server = migrated(&[]);
+    server.sql(&call("a"));
+    server.wait_for_standbys();
+    let mut outbox = outbox(&server.url());
+    for batch in 1..=2 {
+        let (page, mut settler) = (read(&mut outbox).await, super::outbox(&server.url()));
+        let ids: Vec<_> = page.transactions.iter().map(|waiting| waiting.id).collect();
+        let settling = tokio::spawn(async move { settler.settle(&page.mark, &mark(batch), &ids, &[]).await });
+        server.wait_until(WAITS_FOR_STANDBY);
+        server.sql(END_THE_WAIT);
+        assert!(matches!(settling.await.unwrap(), Err(Error::Unavailable(_))));
+        // It failed, and no standby has it, but it is committed here.
+        server.wait_until(&format!("SELECT batch = {batch} FROM triune.state"));
+        assert_eq!(read(&mut outbox).await.transactions, []);
+    }
+}
+
+#[tokio::test]
+async fn after_an_asynchronous_failover_settled_transactions_return_with_their_ids_and_the_old_mark() {
+    let primary = migrated(&[]);
+    primary.sql(&call("a"));
+    let standby = primary.standby();
+    standby.crash();
+    let mut outbox = outbox(&both(&primary, &standby));
+    let page = read(&mut outbox).await;
+    settle(&mut outbox, &page).await;
+    assert_eq!(read(&mut outbox).await.transactions, []);
+    primary.crash();
+    standby.restart();
+    // The first call finds the connection broken, and the second finds only a standby.
+    for _ in 0..2 {
+        assert!(matches!(outbox.read(1, 1).await, Err(Error::Unavailable(_))));
+    }
+    standby.promote();
+    assert_eq!((read(&mut outbox).await, page.transactions.len()), (page, 1));
+}
+
+#[tokio::test]
+async fn a_promoted_server_repeats_xids_and_seqs_but_not_ids() {
+    let primary = migrated(&[]);
+    let standby = primary.standby();
+    standby.crash();
+    let mut outbox = outbox(&both(&primary, &standby));
+    let numbers = |server: &Postgres| server.sql(&format!("{} SELECT xid, seq FROM triune.commits", call("a")));
+    let (lost_numbers, lost) = (numbers(&primary), read(&mut outbox).await.transactions[0].id);
+    primary.crash();
+    standby.restart();
+    outbox.read(1, 1).await.unwrap_err();
+    standby.promote();
+    assert_eq!(numbers(&standby), lost_numbers);
+    assert_ne!(read(&mut outbox).await.transactions[0].id, lost);
+}
+
+/// `TRIUNE_POSTGRES_NEWER_DIR` names the programs of a version to restore into.
+#[tokio::test]
+async fn waiting_calls_survive_a_dump_and_a_restore_in_order() {
+    let old = migrated(&[]);
+    old.sql(&["a", "b", "c"].map(call).concat());
+    let page = read(&mut outbox(&old.url())).await;
+    let new = env::var_os("TRIUNE_POSTGRES_NEWER_DIR")
+        .map_or_else(Postgres::start, |dir| Postgres::start_from(dir.into(), &[]));
+    new.sql(&run(new.program("pg_dump").arg(old.url())).unwrap());
+    let mut outbox = outbox(&new.url());
+    assert_eq!(read(&mut outbox).await, page);
+    new.sql(&call("d"));
+    assert_eq!(shown(&drain(&mut outbox).await), ["KV.DEL a", "KV.DEL b", "KV.DEL c", "KV.DEL d"]);
+}
+
+#[tokio::test]
+async fn a_restore_under_a_connected_reader_is_seen_whole() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    drain(&mut outbox).await;
+    server.sql(&call("a"));
+    let (page, dump) =
+        (read(&mut outbox).await, run(server.program("pg_dump").args(["--clean", &server.url()])).unwrap());
+    assert!(outbox.settle(&page.mark, &page.mark, &[page.transactions[0].id], &[]).await.unwrap());
+    assert_eq!(read(&mut outbox).await.transactions, []);
+    server.sql(&dump);
+    assert_eq!(read(&mut outbox).await, page);
+}

@@ -1,0 +1,95 @@
+//! Pages, settling, and what they cost the database.
+
+use triune_txn::source::{Backlog, TxnId};
+
+use super::*;
+
+#[tokio::test]
+async fn a_page_has_whole_transactions_within_its_limits_but_at_least_one() {
+    let server = migrated(&[]);
+    server.sql(&"SELECT triune.put('k', repeat('x', 500)), triune.put('k', repeat('x', 500));".repeat(3));
+    let mut outbox = outbox(&server.url());
+    for (limits, length) in [((3, usize::MAX), 3), ((2, usize::MAX), 2), ((usize::MAX, 2500), 2), ((3, 1), 1)] {
+        let page = outbox.read(limits.0, limits.1).await.unwrap();
+        assert_eq!((page.transactions.len(), page.more_until), (length, (length < 3).then_some(3)), "{limits:?}");
+        assert!(page.transactions.iter().zip(1..).all(|(waiting, seq)| waiting.calls.len() == 2 && waiting.seq == seq));
+    }
+}
+
+#[tokio::test]
+async fn settling_needs_the_current_mark_and_keeps_what_was_rejected() {
+    let server = migrated(&[]);
+    server.sql(&format!("{} SELECT triune.delete('b'), triune.delete('c'); {}", call("a"), call("d")));
+    server.sql("UPDATE triune.commits SET committed_at = now() - interval '1 hour' WHERE seq = 3");
+    let mut outbox = outbox(&server.url());
+    let page = read(&mut outbox).await;
+    let (applied, rejected) = ([page.transactions[0].id, TxnId(7)], [(page.transactions[1].id, "no\0 ü".to_owned())]);
+    assert_eq!(page.mark, Mark::default());
+    for stale in [mark(0), Mark { cluster: None, batch: 1 }] {
+        assert!(!outbox.settle(&stale, &mark(2), &applied, &rejected).await.unwrap());
+    }
+    assert_eq!(read(&mut outbox).await, page);
+
+    assert!(outbox.settle(&page.mark, &mark(2), &applied, &rejected).await.unwrap());
+    assert_eq!(read(&mut outbox).await, Page { mark: mark(2), transactions: page.transactions[2..].into(), ..page });
+    let kept = server.sql("SELECT txn, encode(args[2], 'escape'), reason FROM triune.rejected ORDER BY n");
+    assert_eq!(kept, ["b", "c"].map(|key| format!(r"{}|{key}|no\u{{0}} \u{{fc}}", rejected[0].0)).join("\n"));
+    let backlog = outbox.backlog().await.unwrap();
+    assert_eq!((backlog.transactions, backlog.oldest_ms / 600_000, backlog.rejected), (1, 6, 1));
+    drain(&mut outbox).await;
+    assert_eq!(outbox.backlog().await.unwrap(), Backlog { transactions: 0, oldest_ms: 0, rejected: 1 });
+    assert_eq!(server.sql("SELECT count(*) FROM triune.calls"), "0");
+}
+
+#[tokio::test]
+async fn a_transaction_whose_calls_were_deleted_by_hand_does_not_hold_up_the_others() {
+    let server = migrated(&[]);
+    server.sql(&format!("{} DELETE FROM triune.calls; {}", call("a"), call("b")));
+    assert_eq!(shown(&drain(&mut outbox(&server.url())).await), ["", "KV.DEL b"]);
+}
+
+/// Reads one transaction with the hint of an earlier read, and returns how many pages that touches.
+fn pages_of_a_read(server: &Postgres, hint: &str) -> u32 {
+    let read = format!("SELECT FROM triune.read(1, 1000000, {hint});");
+    let script = format!(
+        "SELECT hint FROM triune.read(1, 1, NULL) WHERE id IS NULL \\gset\n{read} EXPLAIN (ANALYZE, BUFFERS) {read}"
+    );
+    let plan = server.sql(&script);
+    plan.split_once("shared hit=").unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+#[tokio::test]
+async fn an_old_transaction_does_not_make_reads_slower() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    // The plans are made while the tables are known to be empty.
+    server.sql("VACUUM ANALYZE");
+    drain(&mut outbox).await;
+    let _old = session(&server, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_xact_id()").await;
+    server.sql(
+        "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM triune.delete('k'); RESET triune.part; END LOOP; END $$;
+        DO $$ BEGIN FOR n IN 1..5000 LOOP PERFORM triune.settle('ours', n, 'ours', n + 1, '{}', '{}'); COMMIT; END LOOP; END $$",
+    );
+    for _ in 0..19 {
+        let page = read(&mut outbox).await;
+        settle(&mut outbox, &page).await;
+    }
+    let with_backlog = pages_of_a_read(&server, ":'hint'");
+    assert_eq!(drain(&mut outbox).await.len(), 1000);
+    let (idle, without_hint) = (pages_of_a_read(&server, ":'hint'"), pages_of_a_read(&server, "NULL"));
+    assert!(with_backlog < 30 && idle < 15 && without_hint > 200, "{with_backlog}, {idle} and {without_hint} pages");
+}
+
+/// The book states this figure.
+#[tokio::test]
+async fn a_record_and_a_deletion_cost_less_than_1500_bytes_of_wal() {
+    let server = migrated(&["autovacuum = off"]);
+    let start = server.sql("SELECT pg_current_wal_insert_lsn()");
+    server.sql(
+        &"SELECT triune.publish('orders', '42', repeat('x', 200)), triune.redis(8, 'DEL', 'order:42');".repeat(1000),
+    );
+    assert_eq!(drain(&mut outbox(&server.url())).await.len(), 1000);
+    server.sql("VACUUM triune.calls, triune.commits, triune.state");
+    let each: u32 = server.sql(&format!("SELECT div(pg_current_wal_insert_lsn() - '{start}', 1000)")).parse().unwrap();
+    assert!((1200..1500).contains(&each), "{each} bytes");
+}

@@ -12,7 +12,7 @@ use super::streams::Responses;
 use super::{CallOptions, EtcdApi};
 use crate::mvcc::{self, TxnOp, TxnResult};
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
-use crate::store::{CACHE_PREFIX, QUEUE_PREFIX};
+use crate::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 
 /// What a program with several stores adds to the etcd port.
 ///
@@ -23,10 +23,7 @@ pub trait Extension: fmt::Debug + Send + Sync {
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status>;
 
     /// Whether the answer to `call` must wait for [`Self::sync`].
-    ///
-    /// # Errors
-    /// The call is refused.
-    fn needs_sync(&self, call: &Call) -> Result<bool, Refusal>;
+    fn needs_sync(&self, call: &Call) -> bool;
 
     /// Waits until no copy of a key from before this revision is served any more.
     async fn sync(&self, revision: mvcc::Revision) -> Result<(), Refusal>;
@@ -50,7 +47,7 @@ pub trait Extension: fmt::Debug + Send + Sync {
 
 /// Whether the key addresses another store.
 pub fn is_reserved(key: &[u8]) -> bool {
-    key.starts_with(CACHE_PREFIX.as_bytes()) || key.starts_with(QUEUE_PREFIX.as_bytes())
+    [CACHE_PREFIX, QUEUE_PREFIX, OFFSET_PREFIX].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
 /// Returns the key of a step that is not a nested transaction.

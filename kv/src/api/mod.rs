@@ -217,10 +217,7 @@ impl EtcdApi {
 
     /// A write to a key that has copies returns when they have been dropped.
     async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), Refusal> {
-        let waits_for = match &self.extension {
-            Some(extension) => extension.needs_sync(&call)?.then_some(extension),
-            None => None,
-        };
+        let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
         let (header, reply) =
             self.bridge.call(call, options.within, options.needs_leader).await.map_err(|error| error.refusal)?;

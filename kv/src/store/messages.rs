@@ -16,6 +16,8 @@ use crate::mvcc;
 pub const CACHE_PREFIX: &str = ".triune/cache/";
 /// Keys with this prefix address the queue. The key-value store never holds them.
 pub const QUEUE_PREFIX: &str = ".triune/mq/";
+/// Keys with this prefix address the offsets of the queue's consumer groups. The key-value store never holds them.
+pub const OFFSET_PREFIX: &str = ".triune/group/";
 
 /// A write. Only transactions can share an entry with operations of other stores.
 #[derive(Clone, Debug, PartialEq)]
@@ -239,7 +241,7 @@ impl Query {
 
 /// Refuses keys that address another store.
 pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
-    for (store, prefix) in [("the cache", CACHE_PREFIX), ("the queue", QUEUE_PREFIX)] {
+    for (store, prefix) in [("the cache", CACHE_PREFIX), ("the queue", QUEUE_PREFIX), ("the queue", OFFSET_PREFIX)] {
         if key.starts_with(prefix.as_bytes()) {
             return Err(Refusal::Reserved { store, prefix });
         }
@@ -252,7 +254,7 @@ fn check_new_key(key: &[u8]) -> Result<(), Refusal> {
     check_key(key)?;
     if key.starts_with(b".triune/") {
         return Err(Refusal::Invalid(
-            format!("a key under .triune/ must begin with {CACHE_PREFIX} or {QUEUE_PREFIX}").into(),
+            format!("a key under .triune/ must begin with {CACHE_PREFIX}, {QUEUE_PREFIX} or {OFFSET_PREFIX}").into(),
         ));
     }
     Ok(())

@@ -30,7 +30,7 @@ use triune_transport::Nanos;
 use crate::mvcc::{self, Budget};
 pub use error::KvError;
 pub use lease::{Request, Response};
-pub use messages::{CACHE_PREFIX, KvReply, Limits, Op, QUEUE_PREFIX, Query, RangeRest};
+pub use messages::{CACHE_PREFIX, KvReply, Limits, OFFSET_PREFIX, Op, QUEUE_PREFIX, Query, RangeRest};
 pub use participant::Sequence;
 use reads::Reads;
 use watch::Watches;

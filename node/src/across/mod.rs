@@ -1,4 +1,4 @@
-//! The requests of the etcd port that concern more than the key-value store.
+//! The requests that concern more than one store.
 
 pub(crate) mod backup;
 mod commit;
@@ -26,37 +26,38 @@ use crate::config::Resolved;
 /// What the cache and the queue add to the etcd port.
 #[derive(Debug)]
 struct AllStores {
-    commits: Commits,
-    bound_keys: BoundKeys,
+    commits: Arc<Commits>,
     /// A permit for each backup that may be sent.
     backups: Arc<Semaphore>,
 }
 
-/// Lets the cache follow the keys that it reads through, and returns what the etcd port gains from the other stores.
+/// Connects the cache to the other stores, and returns what the etcd port gains from them.
 pub(crate) fn connect(host: &mut Host, config: &Resolved, cache: CacheService) -> Arc<dyn Extension> {
     host.add_store::<triune_txn::global::Cursors>(());
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
     }
-    Arc::new(AllStores {
-        commits: Commits { txn_ops_max: config.kv.txn_ops_max, cache: cache.clone() },
-        bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache },
-        backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)),
-    })
+    let commits = Arc::new(Commits {
+        bridge: Arc::clone(host.bridge()),
+        bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
+        txn_ops_max: config.kv.txn_ops_max,
+    });
+    cache.set_commits(Arc::clone(&commits) as _);
+    Arc::new(AllStores { commits, backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)) })
 }
 
 #[tonic::async_trait]
 impl Extension for AllStores {
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
-        self.commits.run(etcd, options, txn).await
+        self.commits.run_txn(etcd, options, txn).await
     }
 
-    fn needs_sync(&self, call: &Call) -> Result<bool, Refusal> {
-        self.bound_keys.are_written_by(call)
+    fn needs_sync(&self, call: &Call) -> bool {
+        self.commits.bound_keys.are_written_by(call)
     }
 
     async fn sync(&self, revision: Revision) -> Result<(), Refusal> {
-        self.bound_keys.sync(revision).await
+        self.commits.bound_keys.sync(revision).await
     }
 
     fn snapshot(

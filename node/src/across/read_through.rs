@@ -7,11 +7,13 @@ use futures_util::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use triune_cache::server::{Load, SourceEvent, SourceValue};
 use triune_cache::service::{CacheService, Source};
-use triune_cache::{Bindings, Class, store as cache};
+use triune_cache::{Bindings, Class};
 use triune_kv::mvcc::{RangeOp, Request, TxnOp};
 use triune_kv::store::{self as kv, KvStore};
 use triune_member::api::{Call, Output, Refusal, Reply};
+use triune_member::store::Op;
 use triune_member::{Bridge, Observer};
+use triune_txn::global::Transaction;
 
 /// What a port that writes to the key-value store must do for `cache.bind`.
 #[derive(Debug)]
@@ -21,30 +23,31 @@ pub(crate) struct BoundKeys {
 }
 
 impl BoundKeys {
-    /// Whether the call may change a key that the cache shows. Fails if it addresses the cache's copy instead.
-    pub(crate) fn are_written_by(&self, call: &Call) -> Result<bool, Refusal> {
-        let Call::Write { ops, .. } = call else { return Ok(false) };
+    /// Whether the call may change a key that the cache shows.
+    pub(crate) fn are_written_by(&self, call: &Call) -> bool {
+        let Call::Write { ops, .. } = call else { return false };
+        let writes = |op: &Op| match op.get() {
+            Some(kv::Op::Put(put)) => self.bindings.covers_source(&put.key, &[]),
+            Some(kv::Op::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
+            Some(kv::Op::Txn(txn)) => self.are_written_by_txn(txn),
+            Some(kv::Op::LeaseRevoke(_)) => true,
+            _ => false,
+        };
+        !self.bindings.is_empty() && ops.as_slice().iter().any(writes)
+    }
+
+    /// The same for a transaction across stores. Fails if it addresses the cache's copy instead.
+    pub(crate) fn are_written_in(&self, transaction: &Transaction) -> Result<bool, Refusal> {
         if self.bindings.is_empty() {
             return Ok(false);
         }
-        let mut writes = false;
-        for op in ops.as_slice() {
-            if let Some(cache::Op::Txn(txn)) = op.get()
-                && txn.keys(Class::Memory).chain(txn.keys(Class::Durable)).any(|(db, key)| self.bindings.binds(db, key))
-            {
-                return Err(Refusal::Invalid(
-                    "this cache key is bound by cache.bind; use the key that it shows".into(),
-                ));
-            }
-            writes |= match op.get() {
-                Some(kv::Op::Put(put)) => self.bindings.covers_source(&put.key, &[]),
-                Some(kv::Op::DeleteRange(delete)) => self.bindings.covers_source(&delete.key, &delete.range_end),
-                Some(kv::Op::Txn(txn) | kv::Op::Sequence(txn)) => self.are_written_by_txn(txn),
-                Some(kv::Op::LeaseRevoke(_)) => true,
-                _ => false,
-            };
+        if let Some(txn) = transaction.get::<triune_cache::txn::Txn>()
+            && txn.keys(Class::Memory).chain(txn.keys(Class::Durable)).any(|(db, key)| self.bindings.binds(db, key))
+        {
+            return Err(Refusal::Invalid("this cache key is bound by cache.bind; use the key that it shows".into()));
         }
-        Ok(writes)
+        let txn = transaction.get::<TxnOp>().or_else(|| Some(&transaction.get::<kv::Sequence>()?.0));
+        Ok(txn.is_some_and(|txn| self.are_written_by_txn(txn)))
     }
 
     /// Waits until no member can return a bound value from before this revision.

@@ -1,61 +1,92 @@
 //! The syntax of reserved keys, and what etcd's compares and steps mean for them.
 //!
+//! ```text
+//! .triune/cache/<db>[;ex=<seconds> | ;px=<ms> | ;command=<name>]/<key>
+//! .triune/mq/<topic>/<partition>[;<header>=<value>]…/<key>
+//! .triune/group/<consumer group>/<topic>/<partition>
+//! ```
+//! Parameters are percent-encoded, as in a URL (RFC 3986, section 3.3).
 //! An option that has no meaning for the cache or the queue is refused, never ignored.
 
 use std::str::FromStr;
 
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use triune_cache::DATABASES;
 use triune_cache::txn::{self as cache_txn, Step, Test};
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
-use triune_kv::store::{CACHE_PREFIX, QUEUE_PREFIX};
+use triune_kv::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 use triune_member::api::Refusal;
-use triune_mq::Publish;
+use triune_mq::{self as mq, CommitOffset, Publish};
 
 /// The store that an etcd key addresses, and the place in it.
 pub(super) enum Address {
     Kv,
     Cache(CacheKey),
     Queue(QueueKey),
+    Offset(OffsetKey),
 }
 
 pub(super) struct CacheKey {
     db: u8,
     key: Bytes,
+    parameter: Option<Parameter>,
 }
 
-pub(super) struct QueueKey {
-    topic: String,
-    partition: Option<i32>,
-    key: Option<Bytes>,
+/// What a put of a cache key does beyond a plain `SET`.
+enum Parameter {
+    TtlMs(u64),
+    Command(Bytes),
 }
+
+/// A record without its value.
+pub(super) struct QueueKey(Publish);
+
+/// A commit without its offset.
+pub(super) struct OffsetKey(CommitOffset);
 
 impl Address {
     pub(super) fn parse(key: &Bytes) -> Result<Self, Refusal> {
-        if let Some(rest) = key.strip_prefix(CACHE_PREFIX.as_bytes()) {
-            let syntax = || invalid(key, "expected .triune/cache/<db>/<key> with a database from 0 to 15");
-            let (db, rest) = segment(rest).ok_or_else(syntax)?;
-            let db = decimal(db).filter(|db| *db < DATABASES).ok_or_else(syntax)?;
-            return Ok(Self::Cache(CacheKey { db, key: key.slice_ref(rest) }));
+        let after = |prefix: &str| key.starts_with(prefix.as_bytes()).then(|| key.slice(prefix.len()..));
+        let parsed = if let Some(rest) = after(CACHE_PREFIX) {
+            CacheKey::parse(&rest).map(Self::Cache).ok_or(CACHE_SYNTAX)
+        } else if let Some(rest) = after(QUEUE_PREFIX) {
+            QueueKey::parse(&rest).map(Self::Queue).ok_or(QUEUE_SYNTAX)
+        } else if let Some(rest) = after(OFFSET_PREFIX) {
+            OffsetKey::parse(&rest).map(Self::Offset).ok_or(OFFSET_SYNTAX)
+        } else {
+            Ok(Self::Kv)
+        };
+        if let Ok(Self::Queue(QueueKey(Publish { topic, .. }))) = &parsed {
+            mq::check_topic_name(topic).map_err(|error| invalid(key, &error.to_string()))?;
         }
-        let Some(rest) = key.strip_prefix(QUEUE_PREFIX.as_bytes()) else { return Ok(Self::Kv) };
-        let syntax = || invalid(key, "expected .triune/mq/<topic>/<partition>/<key>; partition and key may be empty");
-        let (topic, rest) = segment(rest).ok_or_else(syntax)?;
-        let (partition, rest) = segment(rest).ok_or_else(syntax)?;
-        triune_mq::check_topic_name(topic).map_err(|error| invalid(key, &error.to_string()))?;
-        Ok(Self::Queue(QueueKey {
-            topic: topic.to_owned(),
-            partition: (!partition.is_empty()).then(|| decimal(partition).ok_or_else(syntax)).transpose()?,
-            key: (!rest.is_empty()).then(|| key.slice_ref(rest)),
-        }))
+        parsed.map_err(|syntax| invalid(key, syntax))
     }
 }
 
 impl CacheKey {
+    fn parse(path: &Bytes) -> Option<Self> {
+        let (first, key) = segment(path)?;
+        let (db, parameters) = parameters(first)?;
+        let ttl_ms = |text: &[u8], unit_ms: u64| {
+            let ttl_ms = decimal::<u64>(str::from_utf8(text).ok()?)?.checked_mul(unit_ms)?;
+            (ttl_ms > 0).then_some(Parameter::TtlMs(ttl_ms))
+        };
+        let parameter = match &parameters[..] {
+            [] => None,
+            [(name, Some(seconds))] if name == "ex" => Some(ttl_ms(seconds, 1_000)?),
+            [(name, Some(ms))] if name == "px" => Some(ttl_ms(ms, 1)?),
+            [(name, Some(command))] if name == "command" => Some(Parameter::Command(command.clone())),
+            _ => return None,
+        };
+        Some(Self { db: decimal(db).filter(|db| *db < DATABASES)?, key: path.slice_ref(key), parameter })
+    }
+
     /// etcd's clients test for existence by comparing a version or a revision with 0.
     pub(super) fn compare(self, compare: Compare) -> Result<cache_txn::Compare, Refusal> {
         use CompareOperand::{CreateRevision, ModRevision, Value, Version};
         use CompareResult::{Equal, Greater, Less, NotEqual};
+        require(self.parameter.is_none(), &compare.key, ONLY_PUTS)?;
         let unsupported =
             || invalid(&compare.key, "a cache key has no revisions; compare its value, or its version with 0");
         let target = CompareTarget::try_from(compare.target).map_err(|_| unsupported())?;
@@ -79,35 +110,75 @@ impl CacheKey {
             [op.revision, op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
         require(revisions == [0; 5], &op.key, "a cache key has no revisions")?;
         require(op.range_end.is_empty(), &op.key, NO_RANGES)?;
+        require(self.parameter.is_none(), &op.key, ONLY_PUTS)?;
         Ok(Step::get(self.db, self.key))
     }
 
-    pub(super) fn set(self, ttl_ms: Option<u64>, op: PutOp) -> Result<Step, Refusal> {
+    pub(super) fn set(self, lease_ms: Option<u64>, op: PutOp) -> Result<Step, Refusal> {
         require(
             !op.ignore_value && !op.ignore_lease,
             &op.key,
             "a cache key does not support ignore_value and ignore_lease",
         )?;
-        Ok(Step::set(self.db, self.key, op.value, ttl_ms).with_previous(op.prev_kv))
+        let own_ms = if let Some(Parameter::TtlMs(ttl_ms)) = self.parameter { Some(ttl_ms) } else { None };
+        require(own_ms.is_none() || lease_ms.is_none(), &op.key, "give an expiry or a lease, not both")?;
+        Ok(Step::set(self.db, self.key, op.value, own_ms.or(lease_ms)).with_previous(op.prev_kv))
+    }
+
+    pub(super) const fn is_command(&self) -> bool {
+        matches!(self.parameter, Some(Parameter::Command(_)))
+    }
+
+    /// Runs `<command> <key> <value>`, such as `LPUSH jobs 42`.
+    pub(super) fn command(self, op: PutOp) -> Result<Step, Refusal> {
+        require_plain(&op)?;
+        let name = if let Some(Parameter::Command(name)) = self.parameter { name } else { Bytes::new() };
+        Step::command(self.db, &[name, self.key, op.value]).map_err(|error| invalid(&op.key, &error.to_string()))
     }
 
     pub(super) fn delete(self, op: &DeleteRangeOp) -> Result<Step, Refusal> {
         require(op.range_end.is_empty(), &op.key, NO_RANGES)?;
+        require(self.parameter.is_none(), &op.key, ONLY_PUTS)?;
         Ok(Step::delete(self.db, self.key).with_previous(op.prev_kv))
     }
 }
 
 impl QueueKey {
-    pub(super) fn publish(self, op: PutOp) -> Result<Publish, Refusal> {
-        let is_plain = op.lease == 0 && !op.prev_kv && !op.ignore_value && !op.ignore_lease;
-        require(is_plain, &op.key, "a queue key does not support leases, prev_kv, ignore_value and ignore_lease")?;
-        Ok(Publish {
-            topic: self.topic,
-            partition: self.partition,
-            key: self.key,
-            value: Some(op.value),
-            headers: Vec::new(),
-        })
+    fn parse(path: &Bytes) -> Option<Self> {
+        let (topic, rest) = segment(path)?;
+        let (second, key) = segment(rest)?;
+        let (partition, headers) = parameters(second)?;
+        let partition = if partition.is_empty() { None } else { Some(decimal(partition)?) };
+        let key = (!key.is_empty()).then(|| path.slice_ref(key));
+        Some(Self(Publish { topic: topic.to_owned(), partition, key, value: None, headers }))
+    }
+
+    pub(super) fn publish(self, op: PutOp) -> Result<mq::Step, Refusal> {
+        require_plain(&op)?;
+        Ok(mq::Step::Publish(Publish { value: Some(op.value), ..self.0 }))
+    }
+
+    pub(super) fn tombstone(self, op: &DeleteRangeOp) -> Result<mq::Step, Refusal> {
+        let is_single = op.range_end.is_empty() && self.0.key.is_some();
+        require(is_single, &op.key, "a deletion appends a tombstone, which needs exactly one record key")?;
+        Ok(mq::Step::Publish(self.0))
+    }
+}
+
+impl OffsetKey {
+    /// Parses from the end, because only the name of a consumer group can contain slashes.
+    fn parse(path: &[u8]) -> Option<Self> {
+        let mut parts = str::from_utf8(path).ok()?.rsplitn(3, '/');
+        let (partition, topic, group) = (decimal(parts.next()?)?, parts.next()?.into(), parts.next()?.into());
+        Some(Self(CommitOffset { group, topic, partition, offset: 0 }))
+    }
+
+    pub(super) fn commit(self, op: &PutOp) -> Result<mq::Step, Refusal> {
+        require_plain(op)?;
+        require(!op.prev_kv, &op.key, "an offset does not support prev_kv; read it with a Kafka client")?;
+        let offset = str::from_utf8(&op.value).ok().and_then(decimal);
+        let offset = offset.ok_or_else(|| invalid(&op.key, "the value must be the next offset to read, in decimal"))?;
+        Ok(mq::Step::Commit(CommitOffset { offset, ..self.0 }))
     }
 }
 
@@ -119,16 +190,41 @@ fn require(condition: bool, key: &[u8], reason: &str) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(invalid(key, reason)) }
 }
 
+fn require_plain(op: &PutOp) -> Result<(), Refusal> {
+    let is_plain = op.lease == 0 && !op.ignore_value && !op.ignore_lease;
+    require(is_plain, &op.key, "this key does not support leases, ignore_value and ignore_lease")
+}
+
 /// Splits off the text before the first slash.
 fn segment(bytes: &[u8]) -> Option<(&str, &[u8])> {
     let mut parts = bytes.splitn(2, |byte| *byte == b'/');
     Some((str::from_utf8(parts.next()?).ok()?, parts.next()?))
 }
 
+/// A name, with its value if it has an equals sign.
+type Parameters = Vec<(Bytes, Option<Bytes>)>;
+
+/// Splits `text;name=value;name`.
+fn parameters(segment: &str) -> Option<(&str, Parameters)> {
+    let decode = |text| percent_decode_str(text).collect::<Bytes>();
+    let mut parts = segment.split(';');
+    let parameter = |part| match str::split_once(part, '=') {
+        Some((name, value)) => (!name.is_empty()).then(|| (decode(name), Some(decode(value)))),
+        None => (!part.is_empty()).then(|| (decode(part), None)),
+    };
+    Some((parts.next()?, parts.map(parameter).collect::<Option<_>>()?))
+}
+
 fn decimal<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
+const CACHE_SYNTAX: &str = "expected .triune/cache/<db>/<key> with a database from 0 to 15; one of ;ex=<seconds>, \
+    ;px=<ms> and ;command=<name> may follow the database";
+const QUEUE_SYNTAX: &str = "expected .triune/mq/<topic>/<partition>/<key>; partition and key may be empty, and \
+    ;<header>=<value> may follow the partition";
+const OFFSET_SYNTAX: &str = "expected .triune/group/<consumer group>/<topic>/<partition>";
+const ONLY_PUTS: &str = "only a put can have a parameter after the database";
 const NO_RANGES: &str = "the cache is addressed one key at a time; use SCAN with a Redis client";
 /// The error travels in an HTTP/2 header, whose size clients limit.
 const SHOWN_BYTES_MAX: usize = 200;

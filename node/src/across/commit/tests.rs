@@ -1,17 +1,20 @@
-//! Splitting a transaction by store, and merging the answers.
+//! Both grammars: splitting a transaction by store, and merging the answers.
 
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, StepResult, Test};
 use triune_kv::api::spans_stores;
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, PutOp, RangeOp};
-use triune_member::api::Reply;
+use triune_kv::mvcc::{KeyValue, OpResult, PutResult, Request};
+use triune_kv::store as kv;
+use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
 use triune_mq::store as mq;
 
+use super::etcd::{TtlsMs, split};
 use super::*;
 
 fn ops(txn: TxnOp, ttls: &TtlsMs) -> Vec<Op> {
-    let Call::Write { ops, .. } = split(txn, ttls, 0).unwrap().0.into_call().0 else { panic!("not a write") };
+    let Call::Write { ops, .. } = split(txn, ttls).unwrap().0.into_call().0 else { panic!("not a write") };
     ops.as_slice().to_vec()
 }
 
@@ -66,7 +69,7 @@ fn responses_follow_the_steps_of_the_branch_taken() {
     let steps =
         [Request::Put(put(".triune/mq/t//")), Request::Range(get(".triune/cache/0/k")), Request::Put(put("row"))];
     let (transaction, layout) =
-        split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new(), 0).unwrap();
+        split(TxnOp { failure: then(steps).success, ..TxnOp::default() }, &TtlsMs::new()).unwrap();
     let row = OpResult::Put(PutResult { revision: 9, prev_kv: Some(KeyValue::default()) });
     let kv = kv::KvReply::Txn(TxnResult { revision: 9, succeeded: false, responses: vec![row.clone()] });
     let cached = cache::CacheReply::Txn(vec![StepResult {
@@ -76,7 +79,7 @@ fn responses_follow_the_steps_of_the_branch_taken() {
     }]);
     let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Default::default()))];
     let committed = transaction.into_call().1.finish(Reply::Commit { succeeded: false, replies }).unwrap();
-    let merged = layout.merge(committed).unwrap();
+    let merged = layout.merge(committed, vec![Published { partition: 0, offset: Some(0) }]).unwrap();
     let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };
     assert_eq!(
         (&range.kvs[0].key[..], &range.kvs[0].value[..], last),
@@ -94,6 +97,12 @@ fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
         ".triune/mq/t/k",
         ".triune/mq/t/-1/",
         ".triune/mq///",
+        ".triune/mq/t/;/k",
+        ".triune/cache/0;ex=0/k",
+        ".triune/cache/0;ex=1;px=1/k",
+        ".triune/cache/0;command=eval/k",
+        ".triune/group/g/t",
+        ".triune/group/g/t/0",
     ];
     let steps = [
         Request::Put(PutOp { ignore_value: true, ..put(cached) }),
@@ -102,6 +111,8 @@ fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
         Request::DeleteRange(DeleteRangeOp { key: cached.into(), range_end: "z".into(), prev_kv: false }),
         Request::Put(PutOp { lease: 1, ..put(queued) }),
         Request::Range(get(queued)),
+        Request::Range(get(".triune/cache/0;ex=1/k")),
+        Request::DeleteRange(DeleteRangeOp { key: ".triune/mq/t//".into(), ..DeleteRangeOp::default() }),
     ];
     let compares = [
         when(cached, CompareTarget::Mod, CompareResult::Equal, CompareOperand::ModRevision(5)),
@@ -110,7 +121,66 @@ fn what_has_no_meaning_is_refused_with_the_key_and_a_reason() {
     ];
     for txn in malformed.map(put).map(Request::Put).into_iter().chain(steps).map(|step| then([step])).chain(compares) {
         assert!(spans_stores(&txn));
-        let refusal = split(txn.clone(), &TtlsMs::new(), 0).err();
+        let refusal = split(txn.clone(), &TtlsMs::new()).err();
         assert!(matches!(refusal, Some(Refusal::Invalid(text)) if text.starts_with("key \".triune/")), "{txn:?}");
+    }
+}
+
+fn words(line: &'static str) -> Vec<Bytes> {
+    line.split(' ').map(Bytes::from).collect()
+}
+
+fn translated(lines: &[&'static str]) -> Result<Transaction, String> {
+    let mut transaction = Transaction::default();
+    let exec = Exec { commands: lines.iter().map(|line| (0, words(line))).collect(), ..Exec::default() };
+    redis::translate(&mut transaction, exec).map(|_| transaction)
+}
+
+#[test]
+fn both_grammars_make_the_same_steps() {
+    let tombstone = DeleteRangeOp { key: ".triune/mq/t//k".into(), ..DeleteRangeOp::default() };
+    let steps = [
+        Request::Put(put(".triune/cache/0;command=LPUSH/jobs")),
+        Request::Put(put(".triune/mq/t/2;type=a%2Fb;n=1/")),
+        Request::DeleteRange(tombstone),
+        Request::Put(PutOp { value: "20".into(), ..put(".triune/group/team/billing/t/0") }),
+    ];
+    let from_etcd = split(then(steps), &TtlsMs::new()).unwrap().0;
+    let from_redis = translated(&[
+        "LPUSH jobs v",
+        "mq.produce t  v nokey PARTITION 2 HEADER type a/b HEADER n 1",
+        "MQ.PRODUCE t k  NOVALUE",
+        "MQ.COMMIT team/billing t 0 20",
+    ])
+    .unwrap();
+    assert_eq!(from_etcd.get::<cache_txn::Txn>().unwrap(), from_redis.get().unwrap());
+    assert_eq!(from_etcd.get::<triune_mq::Txn>().unwrap(), from_redis.get().unwrap());
+}
+
+#[test]
+fn the_last_argument_of_a_check_is_its_operand() {
+    for (line, result) in [("KV.CHECK k VALUE <", CompareResult::Equal), ("KV.CHECK k value < <", CompareResult::Less)]
+    {
+        let expected = when("k", CompareTarget::Value, result, CompareOperand::Value("<".into()));
+        assert_eq!(translated(&[line]).unwrap().get::<kv::Sequence>().unwrap().0, expected);
+    }
+}
+
+#[test]
+fn a_malformed_command_is_refused_with_its_name() {
+    for line in [
+        "KV.GET k extra",
+        "KV.PUT k v LEASE",
+        "KV.CHECK k SIZE 1",
+        "KV.CHECK k MOD >= 1",
+        "MQ.PRODUCE t k v NOVALUE",
+        "MQ.PRODUCE t k v HEADER name",
+        "MQ.COMMIT g t 0 x",
+        "TXN.ONCE id 0",
+        "TXN.ADVANCE c 5 4",
+        "TXN.ADVANCE c -1 4",
+    ] {
+        let name = line.split(' ').next().unwrap();
+        assert!(translated(&[line]).unwrap_err().starts_with(&format!("ERR {name}: ")), "{line}");
     }
 }

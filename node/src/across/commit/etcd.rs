@@ -1,0 +1,203 @@
+//! Translates an etcd transaction with reserved keys to a [`Transaction`], and its results to etcd's responses.
+//!
+//! `keys.rs` decides what each reserved key means.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tonic::Status;
+use triune_cache::txn as cache_txn;
+use triune_kv::api::{CallOptions, EtcdApi, key_of, status};
+use triune_kv::mvcc::{
+    DeleteRangeResult, KeyValue, OpResult, PutResult, RangeResult, Request, RequestOp, TxnOp, TxnResult,
+};
+use triune_kv::store::{self as kv, KvError, KvStore};
+use triune_member::api::{Call, Refusal};
+use triune_mq::Published;
+use triune_txn::global::{Branch, Committed, Transaction};
+
+use super::keys::{Address, invalid};
+
+/// Looks up the leases of cache puts. Only the granted time is used: the cache key is not attached to the lease.
+pub(super) async fn granted_ttls(etcd: &EtcdApi, options: &CallOptions, txn: &TxnOp) -> Result<TtlsMs, Status> {
+    let mut ttls = TtlsMs::new();
+    for step in steps(txn) {
+        let Some(Request::Put(put)) = &step.request else { continue };
+        if put.lease == 0 || !put.key.starts_with(kv::CACHE_PREFIX.as_bytes()) || ttls.contains_key(&put.lease) {
+            continue;
+        }
+        let question = Call::ask::<KvStore>(&kv::Request::time_to_live(put.lease, false));
+        match etcd.ask_store(options, question).await?.1 {
+            kv::KvReply::LeaseTimeToLive { granted: seconds @ 1.., .. } => {
+                ttls.insert(put.lease, seconds.cast_unsigned().saturating_mul(1_000));
+            }
+            _ => return Err(status(KvError::LeaseNotFound)),
+        }
+    }
+    Ok(ttls)
+}
+
+/// The granted time of each lease, by its id.
+pub(super) type TtlsMs = BTreeMap<i64, u64>;
+
+/// Where the response to each step of the original transaction comes from.
+#[derive(Debug)]
+pub(super) struct Layout {
+    success: Vec<Source>,
+    failure: Vec<Source>,
+}
+
+#[derive(Debug)]
+enum Source {
+    Kv,
+    CacheGet {
+        key: Bytes,
+        keys_only: bool,
+        count_only: bool,
+    },
+    CacheSet {
+        key: Bytes,
+    },
+    CacheDelete {
+        key: Bytes,
+    },
+    CacheCommand {
+        key: Bytes,
+    },
+    /// With the key that a `prev_kv` repeats.
+    Record {
+        is_tombstone: bool,
+        shown: Option<Bytes>,
+    },
+    Offset,
+}
+
+pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), Refusal> {
+    check_compares(&txn)?;
+    let mut transaction = Transaction::default();
+    // The key-value store always takes part: it supplies the revision.
+    transaction.part::<TxnOp>();
+    for compare in txn.compares {
+        match Address::parse(&compare.key)? {
+            Address::Kv => transaction.part::<TxnOp>().compares.push(compare),
+            Address::Cache(key) => transaction.part::<cache_txn::Txn>().compares.push(key.compare(compare)?),
+            Address::Queue(_) | Address::Offset(_) => {
+                return Err(invalid(&compare.key, "a queue key cannot be compared"));
+            }
+        }
+    }
+    let mut add_all = |branch, steps: Vec<RequestOp>| -> Result<_, Refusal> {
+        steps.into_iter().map(|step| add(&mut transaction, branch, step, ttls)).collect()
+    };
+    let layout =
+        Layout { success: add_all(Branch::Success, txn.success)?, failure: add_all(Branch::Failure, txn.failure)? };
+    Ok((transaction, layout))
+}
+
+/// The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
+fn check_compares(txn: &TxnOp) -> Result<(), Refusal> {
+    if let Some(compare) = txn.compares.iter().find(|compare| !compare.range_end.is_empty()) {
+        return Err(invalid(&compare.key, "a transaction over several stores compares single keys, not ranges"));
+    }
+    steps(txn).try_for_each(|step| {
+        if let Some(Request::Txn(nested)) = &step.request { check_compares(nested) } else { Ok(()) }
+    })
+}
+
+fn add(to: &mut Transaction, branch: Branch, step: RequestOp, ttls: &TtlsMs) -> Result<Source, Refusal> {
+    let key = key_of(&step).cloned().unwrap_or_default();
+    Ok(match (Address::parse(&key)?, step.request) {
+        (Address::Cache(target), Some(Request::Range(range))) => {
+            to.push::<cache_txn::Txn>(branch, target.get(&range)?);
+            Source::CacheGet { key, keys_only: range.keys_only, count_only: range.count_only }
+        }
+        (Address::Cache(target), Some(Request::Put(put))) if target.is_command() => {
+            to.push::<cache_txn::Txn>(branch, target.command(put)?);
+            Source::CacheCommand { key }
+        }
+        (Address::Cache(target), Some(Request::Put(put))) => {
+            to.push::<cache_txn::Txn>(branch, target.set(ttls.get(&put.lease).copied(), put)?);
+            Source::CacheSet { key }
+        }
+        (Address::Cache(target), Some(Request::DeleteRange(delete))) => {
+            to.push::<cache_txn::Txn>(branch, target.delete(&delete)?);
+            Source::CacheDelete { key }
+        }
+        (Address::Queue(target), Some(Request::Put(put))) => {
+            let shown = put.prev_kv.then_some(key);
+            to.push::<triune_mq::Txn>(branch, target.publish(put)?);
+            Source::Record { is_tombstone: false, shown }
+        }
+        (Address::Queue(target), Some(Request::DeleteRange(delete))) => {
+            to.push::<triune_mq::Txn>(branch, target.tombstone(&delete)?);
+            Source::Record { is_tombstone: true, shown: delete.prev_kv.then_some(key) }
+        }
+        (Address::Offset(target), Some(Request::Put(put))) => {
+            to.push::<triune_mq::Txn>(branch, target.commit(&put)?);
+            Source::Offset
+        }
+        (Address::Queue(_) | Address::Offset(_), _) => {
+            return Err(invalid(&key, "a queue key can only be written; read it with a Kafka client"));
+        }
+        (_, request) => {
+            to.push::<TxnOp>(branch, RequestOp { request });
+            Source::Kv
+        }
+    })
+}
+
+impl Layout {
+    /// Returns `None` if the replies do not match the operations that `split` made.
+    pub(super) fn merge(self, mut committed: Committed, records: Vec<Published>) -> Option<TxnResult> {
+        let TxnResult { revision, succeeded, responses } = committed.take::<TxnOp>()?;
+        let cached = committed.take::<cache_txn::Txn>().unwrap_or_default();
+        let (mut responses, mut cached, mut records) = (responses.into_iter(), cached.into_iter(), records.into_iter());
+        // A cache key has no revisions. Version 1 tells clients that it exists.
+        let pair =
+            |key, value: Option<Bytes>| value.map(|value| KeyValue { key, value, version: 1, ..KeyValue::default() });
+        let respond = |source| {
+            Some(match source {
+                Source::Kv => responses.next()?,
+                Source::Offset => OpResult::Put(PutResult { revision, prev_kv: None }),
+                Source::Record { is_tombstone, shown } => {
+                    let Published { partition, offset } = records.next()?;
+                    let place = || format!("{partition}/{}", offset.unwrap_or(-1)).into();
+                    let prev_kv = shown.and_then(|key| pair(key, Some(place())));
+                    if is_tombstone {
+                        OpResult::DeleteRange(DeleteRangeResult {
+                            revision,
+                            deleted: 1,
+                            prev_kvs: Vec::from_iter(prev_kv),
+                        })
+                    } else {
+                        OpResult::Put(PutResult { revision, prev_kv })
+                    }
+                }
+                // Always shown, because it may be an error.
+                Source::CacheCommand { key } => {
+                    OpResult::Put(PutResult { revision, prev_kv: pair(key, Some(cached.next()?.reply)) })
+                }
+                Source::CacheSet { key } => {
+                    OpResult::Put(PutResult { revision, prev_kv: pair(key, cached.next()?.value) })
+                }
+                Source::CacheDelete { key } => {
+                    let cache_txn::StepResult { existed, value, .. } = cached.next()?;
+                    let prev_kvs = Vec::from_iter(pair(key, value));
+                    OpResult::DeleteRange(DeleteRangeResult { revision, deleted: existed.into(), prev_kvs })
+                }
+                Source::CacheGet { key, keys_only, count_only } => {
+                    let cache_txn::StepResult { existed, value, .. } = cached.next()?;
+                    let value = value.filter(|_| !count_only).map(|value| if keys_only { Bytes::new() } else { value });
+                    let kvs = Vec::from_iter(pair(key, value));
+                    OpResult::Range(RangeResult { revision, kvs, more: false, count: existed.into() })
+                }
+            })
+        };
+        let sources = if succeeded { self.success } else { self.failure };
+        Some(TxnResult { revision, succeeded, responses: sources.into_iter().map(respond).collect::<Option<_>>()? })
+    }
+}
+
+fn steps(txn: &TxnOp) -> impl Iterator<Item = &RequestOp> {
+    txn.success.iter().chain(&txn.failure)
+}

@@ -1,0 +1,263 @@
+//! Translates the body of a `MULTI` to a [`Transaction`], and its results to RESP. A SQL source uses the same commands.
+//!
+//! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. There is no failure branch: if a guard
+//! fails, nothing changes.
+
+use std::str::FromStr;
+
+use bytes::Bytes;
+use triune_cache::service::Exec;
+use triune_cache::txn as cache_txn;
+use triune_cache::{Protocol, Writer};
+use triune_kv::mvcc::{
+    Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, OpResult, PutOp, RangeOp, Request,
+};
+use triune_kv::store::Sequence;
+use triune_mq::{CommitOffset, Publish, Published};
+use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
+
+/// How the reply to each command is made.
+#[derive(Debug)]
+pub(super) struct Layout {
+    protocol: Protocol,
+    replies: Vec<Reply>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Reply {
+    Ok,
+    Cache,
+    Kv { with_revision: bool },
+    Record,
+    Advanced,
+    Cursor,
+    Forgotten,
+}
+
+/// Adds the commands to `transaction`. The error is a Redis client's reply.
+pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Layout, String> {
+    let Exec { resp3, watches, tracker, commands, .. } = exec;
+    let replies = commands.iter().map(|(db, args)| add(transaction, *db, args)).collect::<Result<_, _>>()?;
+    if !watches.is_empty() || transaction.get::<cache_txn::Txn>().is_some() {
+        let cache = transaction.part::<cache_txn::Txn>();
+        (cache.resp3, cache.watches, cache.tracker) = (resp3, watches, tracker);
+    }
+    Ok(Layout { protocol: if resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
+}
+
+fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
+    let name = args.first().map(|name| name.to_ascii_uppercase()).unwrap_or_default();
+    let rest = &mut Args(args.get(1..).unwrap_or_default());
+    let reply = match &name[..] {
+        b"KV.GET" => get(to, rest),
+        b"KV.PUT" => put(to, rest),
+        b"KV.DEL" => delete(to, rest),
+        b"KV.CHECK" => check(to, rest),
+        b"MQ.PRODUCE" => produce(to, rest),
+        b"MQ.COMMIT" => commit_offset(to, rest),
+        b"TXN.ONCE" => once(to, rest),
+        b"TXN.ADVANCE" => advance(to, rest),
+        b"TXN.CURSOR" => rest.text("name").map(|name| cursor(to, name, None, Reply::Cursor)),
+        b"TXN.FORGET" => rest.text("name").map(|name| cursor(to, name, Some(0), Reply::Forgotten)),
+        _ => {
+            let step = cache_txn::Step::command(db, args).map_err(|error| error.to_string())?;
+            to.push::<cache_txn::Txn>(Branch::Success, step);
+            return Ok(Reply::Cache);
+        }
+    };
+    let finished = reply.and_then(|reply| if rest.0.is_empty() { Ok(reply) } else { Err(rest.unexpected()) });
+    finished.map_err(|reason| format!("ERR {}: {reason}", name.escape_ascii()))
+}
+
+fn get(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let range = RangeOp { key: args.bytes("key")?, ..RangeOp::default() };
+    to.push::<Sequence>(Branch::Success, Request::Range(range).into());
+    Ok(Reply::Kv { with_revision: args.take("WITHREVISION") })
+}
+
+fn put(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let (key, value) = (args.bytes("key")?, args.bytes("value")?);
+    let lease = if args.take("LEASE") { args.number("lease")? } else { 0 };
+    to.push::<Sequence>(Branch::Success, Request::Put(PutOp { key, value, lease, ..PutOp::default() }).into());
+    Ok(Reply::Kv { with_revision: false })
+}
+
+fn delete(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let delete = DeleteRangeOp { key: args.bytes("key")?, ..DeleteRangeOp::default() };
+    to.push::<Sequence>(Branch::Success, Request::DeleteRange(delete).into());
+    Ok(Reply::Kv { with_revision: false })
+}
+
+fn check(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let key = args.bytes("key")?;
+    let target = args.one_of(&TARGETS).ok_or("expected MOD, CREATE, VERSION, VALUE or LEASE after the key")?;
+    // The last argument is the operand, even if it looks like an operator.
+    let result = if args.0.len() > 1 { args.one_of(&RESULTS) } else { Some(CompareResult::Equal) };
+    let result = result.ok_or("expected =, !=, < or > before the operand")?;
+    let operand = Some(match target {
+        CompareTarget::Mod => CompareOperand::ModRevision(args.number("revision")?),
+        CompareTarget::Create => CompareOperand::CreateRevision(args.number("revision")?),
+        CompareTarget::Version => CompareOperand::Version(args.number("version")?),
+        CompareTarget::Lease => CompareOperand::Lease(args.number("lease")?),
+        CompareTarget::Value => CompareOperand::Value(args.bytes("value")?),
+    });
+    let compare = Compare { key, target: target.into(), result: result.into(), operand, range_end: Bytes::new() };
+    to.part::<Sequence>().0.compares.push(compare);
+    Ok(Reply::Ok)
+}
+
+fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let (topic, key, value) = (args.text("topic")?, args.bytes("key")?, args.bytes("value")?);
+    let mut record = Publish { topic, key: Some(key), value: Some(value), ..Publish::default() };
+    // RESP has no null in a request. Refusing a placeholder that is not empty keeps data from being dropped.
+    let clear = |field: &mut Option<Bytes>| match field.take() {
+        Some(bytes) if !bytes.is_empty() => Err("NOKEY needs an empty key, and NOVALUE an empty value"),
+        _ => Ok(()),
+    };
+    while !args.0.is_empty() {
+        if args.take("PARTITION") {
+            record.partition = Some(args.number("partition")?);
+        } else if args.take("HEADER") {
+            record.headers.push((args.text("header name")?.into(), Some(args.bytes("header value")?)));
+        } else if args.take("NOKEY") {
+            clear(&mut record.key)?;
+        } else if args.take("NOVALUE") {
+            clear(&mut record.value)?;
+        } else {
+            return Err(args.unexpected());
+        }
+    }
+    to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Publish(record));
+    Ok(Reply::Record)
+}
+
+fn commit_offset(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let (group, topic) = (args.text("consumer group")?, args.text("topic")?);
+    let (partition, offset) = (args.number("partition")?, args.number("offset")?);
+    let commit = CommitOffset { group, topic, partition, offset };
+    to.push::<triune_mq::Txn>(Branch::Success, triune_mq::Step::Commit(commit));
+    Ok(Reply::Ok)
+}
+
+fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let (name, seconds) = (args.text("id")?, args.number::<u32>("number of seconds")?);
+    if seconds == 0 {
+        return Err("the id must be remembered for at least one second".into());
+    }
+    Ok(guarded(to, 0, CursorStep { name, value: Some(1), ttl_ms: Some(u64::from(seconds) * 1_000) }))
+}
+
+fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
+    let (name, at_most, next) = (args.text("name")?, args.number("bound")?, args.number::<u64>("new value")?);
+    // A cursor that went back would let old work pass again. RESP's integers are signed.
+    if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
+        return Err("the new value must be at least the bound, and below 2^63".into());
+    }
+    Ok(guarded(to, at_most, CursorStep { name, value: Some(next), ttl_ms: None }))
+}
+
+fn guarded(to: &mut Transaction, at_most: u64, step: CursorStep) -> Reply {
+    to.part::<CursorTxn>().guards.push(CursorGuard { name: step.name.clone(), at_most });
+    to.push::<CursorTxn>(Branch::Success, step);
+    Reply::Advanced
+}
+
+fn cursor(to: &mut Transaction, name: String, value: Option<u64>, reply: Reply) -> Reply {
+    to.push::<CursorTxn>(Branch::Success, CursorStep { name, value, ttl_ms: None });
+    reply
+}
+
+impl Layout {
+    /// Returns `None` if the results do not match the steps that [`translate`] made.
+    pub(super) fn replies(self, mut committed: Committed, records: Vec<Published>) -> Option<Vec<Bytes>> {
+        let mut kv = committed.take::<Sequence>().into_iter().flat_map(|result| result.responses);
+        let mut cache = committed.take::<cache_txn::Txn>().into_iter().flatten();
+        let (mut cursors, mut records) = (committed.take::<CursorTxn>().into_iter().flatten(), records.into_iter());
+        let encode = |reply| {
+            let mut bytes = Vec::new();
+            let out = &mut Writer::new(&mut bytes, self.protocol);
+            match reply {
+                Reply::Cache => return Some(cache.next()?.reply),
+                Reply::Ok => out.ok(),
+                Reply::Kv { with_revision } => write_kv(out, kv.next()?, with_revision)?,
+                Reply::Record => {
+                    let record = records.next()?;
+                    out.array(2);
+                    out.int(record.partition.into());
+                    // Kafka also says −1 for an offset that it does not know.
+                    out.int(record.offset.unwrap_or(-1));
+                }
+                Reply::Advanced => cursors.next().map(|_| out.ok())?,
+                Reply::Cursor => out.int(cursors.next()?.cast_signed()),
+                Reply::Forgotten => out.int((cursors.next()? > 0).into()),
+            }
+            Some(bytes.into())
+        };
+        self.replies.into_iter().map(encode).collect()
+    }
+}
+
+fn write_kv(out: &mut Writer<'_>, result: OpResult, with_revision: bool) -> Option<()> {
+    match result {
+        OpResult::Put(put) => out.int(put.revision),
+        OpResult::DeleteRange(delete) => out.int(delete.deleted),
+        OpResult::Range(range) => {
+            let pair = range.kvs.first();
+            if with_revision {
+                out.array(2);
+            }
+            out.optional(pair.map(|pair| &*pair.value));
+            if with_revision {
+                out.int(pair.map_or(0, |pair| pair.mod_revision));
+            }
+        }
+        OpResult::Txn(_) => return None,
+    }
+    Some(())
+}
+
+/// The arguments that are not parsed yet. `what` names one in an error.
+struct Args<'a>(&'a [Bytes]);
+
+impl Args<'_> {
+    fn bytes(&mut self, what: &str) -> Result<Bytes, String> {
+        self.0.split_off_first().cloned().ok_or_else(|| format!("the {what} is missing"))
+    }
+
+    fn text(&mut self, what: &str) -> Result<String, String> {
+        String::from_utf8(self.bytes(what)?.into()).map_err(|_| format!("the {what} is not UTF-8"))
+    }
+
+    fn number<T: FromStr>(&mut self, what: &str) -> Result<T, String> {
+        self.text(what)?.parse().map_err(|_| format!("the {what} is not an integer or out of range"))
+    }
+
+    /// Skips the next argument if it is this word.
+    fn take(&mut self, word: &str) -> bool {
+        self.0.first().is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
+            && self.0.split_off_first().is_some()
+    }
+
+    fn one_of<T: Copy>(&mut self, words: &[(&str, T)]) -> Option<T> {
+        words.iter().find(|(word, _)| self.take(word)).map(|(_, meaning)| *meaning)
+    }
+
+    fn unexpected(&self) -> String {
+        let arg = self.0.first().map_or(&[][..], |arg| arg.get(..64).unwrap_or(arg));
+        format!("unexpected argument '{}'", arg.escape_ascii())
+    }
+}
+
+const TARGETS: [(&str, CompareTarget); 5] = [
+    ("MOD", CompareTarget::Mod),
+    ("CREATE", CompareTarget::Create),
+    ("VERSION", CompareTarget::Version),
+    ("VALUE", CompareTarget::Value),
+    ("LEASE", CompareTarget::Lease),
+];
+const RESULTS: [(&str, CompareResult); 4] = [
+    ("=", CompareResult::Equal),
+    ("!=", CompareResult::NotEqual),
+    ("<", CompareResult::Less),
+    (">", CompareResult::Greater),
+];

@@ -42,7 +42,7 @@
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE` |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `partition/` | which group holds which slots, and the steps of a move |
-//! | `txn.rs` | the cache's part of a transaction over several stores |
+//! | `txn/` | the cache's part of a transaction over several stores |
 //! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
 //! | `acl/` | [`acl::Rules`]: what a user may do |
 //! | `messages/` | the types that the next four share |

@@ -104,7 +104,7 @@ impl Keyspace {
 
     /// Refuses a command that would write a bound key, or read one that is not loaded.
     #[inline]
-    fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
+    pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
         if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
     }
 

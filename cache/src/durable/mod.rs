@@ -327,7 +327,7 @@ impl Batch {
     }
 
     /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
-    fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
+    pub(crate) fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
         let (mut forecast, mut work) = (Forecast::default(), 0u64);
         self.for_each_call(now_ms, |call| {
             work = work.saturating_add(forecast.advance(keyspace, call).work);

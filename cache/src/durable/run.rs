@@ -51,6 +51,8 @@ enum Kind {
     Unlimited,
     /// It only reads, and does not run here.
     LongRead,
+    /// It belongs to a transaction across stores, which can no longer be refused. It is `Limited` once it has begun.
+    Checked,
 }
 
 impl Run {
@@ -73,6 +75,11 @@ impl Run {
             spare_work: [u64::MAX; 2],
             read_work_max: u64::MAX,
         }
+    }
+
+    /// For a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
+    pub(crate) fn checked(batch: Batch, stamp: Stamp, replies_wanted: bool) -> Self {
+        Self { kind: Kind::Checked, ..Self::new(batch, stamp, replies_wanted) }
     }
 
     /// Leaves a read that takes more than `budget` to the caller: see [`Self::finish`].
@@ -121,6 +128,13 @@ impl Run {
         let (batch, now_ms) = (&self.batch, self.now_ms());
         let bytes_max = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(keyspace.headroom()) };
         keyspace.set_limit(bytes_max, Policy::default());
+        self.has_begun = true;
+        if self.kind == Kind::Checked {
+            let work_max = keyspace.work_max;
+            (self.kind, self.spare_work) = (Kind::Limited(work_max), [work_max; 2]);
+            self.work = batch.estimate(keyspace, now_ms, work_max);
+            return;
+        }
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
         if !batch.belongs_to(keyspace) {
             self.replies.end = End::Moved;
@@ -131,7 +145,6 @@ impl Run {
         {
             self.replies.end = End::WatchFailed;
         }
-        self.has_begun = true;
         if self.replies.end != End::Complete {
             self.kind = Kind::Unlimited;
         } else if self.batch.speculation.is_none() {

@@ -17,26 +17,32 @@ pub(crate) enum TimeUnit {
 impl TimeUnit {
     /// Converts `time`, which must be at least `min`, to a deadline.
     pub(super) fn deadline(self, cx: &Context, time: &[u8], min: i64) -> Result<u64> {
-        let ((unit_ms, origin_ms), time) = (self.scale(cx), int(time)?);
-        match time.checked_mul(unit_ms as i64).and_then(|ms| ms.checked_add_unsigned(origin_ms)) {
-            Some(deadline) if time >= min && self.is_absolute() => Ok(cx.db.clocks().absolute(deadline.max(0) as u64)),
-            Some(deadline) if time >= min => Ok(deadline.max(0) as u64),
-            _ => Err(format!("ERR invalid expire time in '{}' command", cx.command.name).into()),
-        }
+        self.deadline_at(cx.db.clocks(), cx.db.now_ms, int(time)?, min).ok_or_else(|| invalid_time(cx.command.name))
+    }
+
+    /// Returns `None` if `time` is below `min` or too large.
+    pub(super) fn deadline_at(self, clocks: &Keyspace, now_ms: u64, time: i64, min: i64) -> Option<u64> {
+        let (unit_ms, origin_ms) = self.scale(now_ms);
+        let deadline = time.checked_mul(unit_ms as i64)?.checked_add_unsigned(origin_ms)?.max(0) as u64;
+        (time >= min).then(|| if self.is_absolute() { clocks.absolute(deadline) } else { deadline })
     }
 
     const fn is_absolute(self) -> bool {
         matches!(self, Self::AtSecond | Self::AtMilli)
     }
 
-    fn scale(self, cx: &Context) -> (u64, u64) {
+    fn scale(self, now_ms: u64) -> (u64, u64) {
         match self {
-            Self::Seconds => (1000, cx.db.now_ms),
-            Self::Millis => (1, cx.db.now_ms),
+            Self::Seconds => (1000, now_ms),
+            Self::Millis => (1, now_ms),
             Self::AtSecond => (1000, 0),
             Self::AtMilli => (1, 0),
         }
     }
+}
+
+pub(super) fn invalid_time(command: &str) -> Error {
+    format!("ERR invalid expire time in '{command}' command").into()
 }
 
 /// `EXPIRE key time [NX | XX | GT | LT]`
@@ -74,7 +80,7 @@ pub(crate) fn expire(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
 }
 
 pub(crate) fn ttl(cx: &mut Context, args: Args, unit: TimeUnit) -> Result {
-    let ([key], (unit_ms, origin_ms)) = (exactly(args)?, unit.scale(cx));
+    let ([key], (unit_ms, origin_ms)) = (exactly(args)?, unit.scale(cx.db.now_ms));
     let convert = if unit.is_absolute() { Keyspace::day_ms } else { Keyspace::resolve };
     cx.out.int(match cx.db.peek(key).map(Entry::deadline) {
         Some(Some(deadline)) => {

@@ -2,11 +2,11 @@
 
 use super::args::{Options, absolute, exactly, index_range, int, leading, pairs};
 use super::common::write_bounded;
-use super::expiry::TimeUnit;
+use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
 use crate::classes::Class;
 use crate::error::{Error, Result};
-use crate::keyspace::Entry;
+use crate::keyspace::{Entry, Keyspace};
 use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
@@ -17,27 +17,18 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
 
 /// `SET key value [NX | XX] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
-    let ([key, value], mut options) = leading(args)?;
-    let (mut must_exist, mut returns_old, mut expiry) = (None, false, Expiry::Unspecified);
-    while let Some(option) = options.keyword() {
-        match &*option {
-            b"nx" if must_exist != Some(true) => must_exist = Some(false),
-            b"xx" if must_exist != Some(false) => must_exist = Some(true),
-            b"get" => returns_old = true,
-            b"persist" => return Err(Error::SYNTAX),
-            other => expiry = expiry.followed_by(other, &mut options)?,
-        }
-    }
-    let deadline = expiry.deadline(cx, key)?;
-    let allowed = must_exist.is_none_or(|must_exist| must_exist == cx.db.entry(key).is_some());
-    match (returns_old, allowed) {
+    let ([key, value], options) = leading(args)?;
+    let options = SetOptions::parse(options.0)?;
+    let deadline = options.expiry.deadline(cx, key)?;
+    let allowed = options.must_exist.is_none_or(|must_exist| must_exist == cx.db.entry(key).is_some());
+    match (options.returns_old, allowed) {
         (true, _) => cx.out.optional(cx.db.string(key)?),
         (false, true) => cx.out.ok(),
         (false, false) => cx.out.null(),
     }
     if allowed {
         cx.db.set(key, value, deadline);
-        if let Expiry::Time(..) = expiry {
+        if options.sets_time() {
             cx.db.notify(('g', "expire"), key);
         }
     }
@@ -150,9 +141,39 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
     Ok(())
 }
 
+/// What follows the value of a `SET`.
+pub(crate) struct SetOptions<'a> {
+    /// `XX` or `NX`.
+    pub(crate) must_exist: Option<bool>,
+    pub(crate) returns_old: bool,
+    pub(crate) expiry: Expiry<'a>,
+}
+
+impl<'a> SetOptions<'a> {
+    #[inline]
+    pub(crate) fn parse(options: Args<'a>) -> Result<Self> {
+        let (mut must_exist, mut returns_old, mut expiry) = (None, false, Expiry::Unspecified);
+        let mut options = Options(options);
+        while let Some(option) = options.keyword() {
+            match &*option {
+                b"nx" if must_exist != Some(true) => must_exist = Some(false),
+                b"xx" if must_exist != Some(false) => must_exist = Some(true),
+                b"get" => returns_old = true,
+                b"persist" => return Err(Error::SYNTAX),
+                other => expiry = expiry.followed_by(other, &mut options)?,
+            }
+        }
+        Ok(Self { must_exist, returns_old, expiry })
+    }
+
+    pub(crate) fn sets_time(&self) -> bool {
+        matches!(self.expiry, Expiry::Time(..))
+    }
+}
+
 /// The expiry option of `SET` or `GETEX`.
 #[derive(Clone, Copy, PartialEq)]
-enum Expiry<'a> {
+pub(crate) enum Expiry<'a> {
     Unspecified,
     Keep,
     Persist,
@@ -179,10 +200,24 @@ impl<'a> Expiry<'a> {
     }
 
     fn deadline(self, cx: &Context, key: &[u8]) -> Result<Option<u64>> {
+        self.deadline_at(cx.db.clocks(), cx.db.now_ms, cx.command.name, || cx.db.peek(key).and_then(Entry::deadline))
+    }
+
+    /// `current` returns the deadline that the key has now.
+    #[inline]
+    pub(crate) fn deadline_at(
+        self,
+        clocks: &Keyspace,
+        now_ms: u64,
+        command: &str,
+        current: impl FnOnce() -> Option<u64>,
+    ) -> Result<Option<u64>> {
         match self {
             Self::Unspecified | Self::Persist => Ok(None),
-            Self::Keep => Ok(cx.db.peek(key).and_then(Entry::deadline)),
-            Self::Time(unit, time) => unit.deadline(cx, time, 1).map(Some),
+            Self::Keep => Ok(current()),
+            Self::Time(unit, time) => {
+                unit.deadline_at(clocks, now_ms, int(time)?, 1).map(Some).ok_or_else(|| invalid_time(command))
+            }
         }
     }
 }

@@ -279,7 +279,9 @@ impl Owner {
         self.retry_held();
         match (self.fences.remove(id), held) {
             (Some(txn), Some(held)) => {
+                self.drain_changes(None);
                 self.keyspace.commit(&txn, held, time.unix_ms);
+                self.drain_changes(txn.tracker);
                 self.serve_fill_waiters(time);
             }
             (Some(_), None) => {}
@@ -383,10 +385,12 @@ impl Owner {
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
             Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
                 self.keyspace.make_room();
-                if self.txn_awaits_recall(time, &txn) {
+                let awaits_load = !self.keyspace.bindings().is_empty()
+                    && txn.keys_to_load().fold(false, |waits, (db, key)| waits | self.awaits_load(db, key));
+                if awaits_load || self.txn_awaits_recall(time, &txn) {
                     return Some(Task::Prepare(id, txn));
                 }
-                txn.memory = Some(self.keyspace.evaluate(&txn, time.unix_ms));
+                txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
                 self.fences.insert(id, txn.clone());
                 effects.push(Effect::Prepared(id, txn));
             }

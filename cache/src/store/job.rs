@@ -14,14 +14,14 @@ use triune_storage::StoreBatch;
 use super::long_read::Reading;
 use super::{CacheReply, CacheStore, Input, TABLE};
 use crate::partition::Step;
-use crate::txn::Txn;
+use crate::txn::Commit;
 use crate::{Budget, DeadRows, Durable, Eviction, Garbage, Replies, Run, Stamp};
 
 /// An operation that has passed its check and has not finished.
 #[derive(Debug)]
 pub(super) enum Work {
     Batch(Run),
-    Txn(Txn, bool, Stamp),
+    Txn(Box<Commit>),
     Expire(usize, Stamp),
     Evict(Eviction, Stamp),
     /// The flag says whether this member waits for the result.
@@ -62,6 +62,7 @@ pub(super) struct Loan {
 #[derive(Debug)]
 pub(super) enum Applied {
     Batch(Run),
+    Txn(Box<Commit>),
     Other(CacheReply),
 }
 
@@ -93,21 +94,19 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
     let affordable = work.take_if(|work| match work {
         Work::Batch(run) => durable.resume(run, budget),
         Work::Step(step, stamp, _) => budget.spend(|| durable.step_cost(step, *stamp)),
-        Work::Txn(txn, ..) => budget.spend(|| durable.commit_cost(txn)),
+        Work::Txn(commit) => durable.resume_commit(commit, budget),
         Work::Expire(keys_max, stamp) => budget.spend(|| durable.expiry_cost(stamp.now_ms, *keys_max)),
         // It names only a few milliseconds' worth of keys.
         Work::Evict(..) => true,
     });
     Some(Applied::Other(match affordable? {
         Work::Batch(run) => return Some(Applied::Batch(run)),
+        Work::Txn(commit) => return Some(Applied::Txn(commit)),
         Work::Evict(eviction, stamp) => {
             durable.evict(&eviction, stamp);
             CacheReply::Done
         }
         Work::Step(step, stamp, is_own) => CacheReply::Step(durable.step(step, stamp, is_own)),
-        Work::Txn(txn, held, stamp) => {
-            CacheReply::Txn(durable.commit(&txn, held, stamp).expect("the branch was checked"))
-        }
         Work::Expire(keys_max, stamp) => {
             durable.expire(stamp, keys_max);
             CacheReply::Done

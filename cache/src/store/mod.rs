@@ -30,7 +30,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
 use crate::partition::{GROUPS_MAX, Ownership};
-use crate::txn::TxnError;
+use crate::txn::{Commit, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
 use background::Background;
 use evictor::Evictor;
@@ -171,13 +171,17 @@ impl Engine for CacheStore {
         self.gate.applying(&op);
         self.origin = (origin.ticket, origin.seed);
         let stamp = Stamp { now_ms: origin.stamp_ms, seed: origin.seed };
-        self.tracker = if let Op::Batch(batch) = &op { batch.tracker } else { None };
+        self.tracker = match &op {
+            Op::Batch(batch) => batch.tracker,
+            Op::Txn(txn) => txn.tracker,
+            _ => None,
+        };
         self.work = Some(match op {
             Op::Batch(batch) => {
                 Work::Batch(Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget))
             }
             Op::Evict(eviction) => Work::Evict(eviction, stamp),
-            Op::Txn(txn) => Work::Txn(txn, held, stamp),
+            Op::Txn(txn) => Work::Txn(Box::new(Commit::new(txn, held, stamp, origin.ticket.is_some()))),
             Op::Step(step) => Work::Step(step, stamp, origin.ticket.is_some()),
             Op::Expire(keys_max) => Work::Expire(keys_max as usize, stamp),
         });
@@ -303,6 +307,10 @@ impl CacheStore {
         let answer = match applied {
             None => return Step::Paused,
             Some(Applied::Batch(run)) => self.finish(cx, run),
+            Some(Applied::Txn(commit)) => {
+                self.note_work(cx.now, commit.work());
+                Some(CacheReply::Txn(commit.finish()))
+            }
             Some(Applied::Other(answer)) => Some(answer),
         };
         if let Some(keys) = self.durable.take_changes(self.tracker) {
@@ -321,15 +329,19 @@ impl CacheStore {
 
     /// Returns `None` for a long read, which is answered later.
     fn finish(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
-        if run.work() >= self.peak_work.0 {
-            self.peak_work = (run.work(), cx.now.after(PEAK_KEPT));
-        }
+        self.note_work(cx.now, run.work());
         match (run.finish(), self.origin) {
             (Ok(replies), _) => return Some(CacheReply::Replies(replies)),
             (Err(batch), (Some(ticket), seed)) => self.background.add_read(cx, LongRead { ticket, batch, seed }),
             (Err(_), (None, _)) => {}
         }
         None
+    }
+
+    fn note_work(&mut self, now: Nanos, work: u64) {
+        if work >= self.peak_work.0 {
+            self.peak_work = (work, now.after(PEAK_KEPT));
+        }
     }
 
     fn announce(&mut self, cx: &mut Context<Self>) {

@@ -39,7 +39,7 @@ impl Operation for Op {
                 body.put_field(STEP, &());
             }
             Self::Evict(eviction) => body.put_field(EVICT, &eviction),
-            Self::Txn(txn) => body.put_field(TXN, &txn),
+            Self::Txn(txn) => body.put_field(if txn.has_commands_or_watches() { REDIS_TXN } else { TXN }, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
         }
     }
@@ -56,7 +56,7 @@ impl Operation for Op {
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             EVICT => Self::Evict(Message::decode(field)?),
-            TXN => Self::Txn(Message::decode(field)?),
+            TXN | REDIS_TXN => Self::Txn(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
@@ -83,13 +83,13 @@ impl Op {
     pub(super) fn can_disturb_scripts(&self) -> bool {
         match self {
             Self::Batch(batch) => batch.speculation.is_none(),
-            Self::Txn(txn) => txn.keys(Class::Durable).next().is_some(),
+            Self::Txn(txn) => txn.uses(Class::Durable),
             _ => false,
         }
     }
 
     pub(super) fn needs_fences(&self) -> bool {
-        matches!(self, Self::Txn(txn) if txn.keys(Class::Memory).next().is_some())
+        matches!(self, Self::Txn(txn) if txn.uses(Class::Memory))
     }
 }
 
@@ -99,4 +99,6 @@ const EXPIRE: u32 = 66;
 /// Members from before `Batch::revision` would ignore that field.
 const REVISED_BATCH: u32 = 67;
 const EVICT: u32 = 68;
+/// Members from before `Step::command` would ignore commands and watches.
+const REDIS_TXN: u32 = 69;
 const STEP: u32 = 72;

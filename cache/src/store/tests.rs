@@ -14,7 +14,12 @@ fn draw(rng: &mut Rng) -> Op {
     let (key, n) = (["a", "b", "l", "s"][rng.draw() as usize % 4], rng.draw() % 20);
     let commands = match rng.draw() % 9 {
         0 => return Op::Expire(1),
-        1 | 2 => {
+        1 => {
+            let (push, pop) = (["RPUSH", key, "x"].map(Bytes::from), ["SPOP", "s"].map(Bytes::from));
+            let steps = [&push[..], &pop].map(|args| txn::Step::command(8, args).unwrap());
+            return Op::Txn(Txn { bytes_max: 900, ..Txn::new(vec![], steps.into(), vec![]) });
+        }
+        2 => {
             let compare = Compare::new(8, "a".into(), Test::Less, "5".into());
             let success =
                 vec![txn::Step::set(8, "b".into(), n.to_string().into(), Some(n)), txn::Step::get(8, key.into())];

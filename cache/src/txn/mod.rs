@@ -7,17 +7,23 @@
 //! leader:        fence the keys ─ Keyspace::evaluate ─▶ log                      ┌▶ Keyspace::commit ─ lift the fence
 //! every member:                  Durable::compares_hold ─ check ─ commit ────────┘
 //! ```
+//!
+//! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
 
-use std::collections::BTreeMap;
+mod commands;
+mod commit;
+mod preview;
 
 use bytes::Bytes;
+use triune_transport::GroupId;
 
-use crate::acl::Rules;
+pub use self::commit::Commit;
+use self::preview::Part;
+use crate::acl::{Denial, Rules};
 use crate::classes::{Class, Classes, DATABASES};
-use crate::command::Command;
-use crate::durable::{Durable, KEY, Stamp, removal_cost};
+use crate::command::Flags;
 use crate::error::Error;
-use crate::keyspace::{Access, Entry, Keyspace};
+use crate::keyspace::{Entry, Keyspace};
 
 /// Compares, and the steps to take if they hold or fail. Compares of other stores also decide the branch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -153,6 +159,18 @@ struct Preview {
     results: Vec<StepResult>,
     #[prost(enumeration = "TxnError", optional, tag = "2")]
     error: Option<i32>,
+    /// One for each command that is a `SET`.
+    #[prost(message, repeated, tag = "3")]
+    sets: Vec<SetOutcome>,
+}
+
+/// What the options of a `SET` came to.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct SetOutcome {
+    #[prost(bool, tag = "1")]
+    is_stored: bool,
+    #[prost(uint64, optional, tag = "2")]
+    deadline: Option<u64>,
 }
 
 /// Why a branch cannot run. Nothing has changed.
@@ -177,6 +195,21 @@ pub enum TxnError {
     /// Move the key's slot to group 0, then retry.
     #[error("a transaction can only use cache keys whose slots are in group 0; move the slot with `triune slots move`")]
     OtherGroup = 8,
+    /// Use another command, or a durable database.
+    #[error(
+        "a transaction across stores, classes or groups allows only GET, SET, DEL and UNLINK in the databases that \
+         --cache-memory-databases names"
+    )]
+    MemoryCommand = 20,
+    /// Split the transaction, or raise the limit.
+    #[error("the transaction would hold up the log for too long and was not run; split it, or raise --cache-work-max")]
+    TooMuchWork = 21,
+    /// Give the keys of the command one hash tag.
+    #[error("one command can reach cache keys in several groups; name its keys and give them the same hash tag")]
+    SpansGroups = 22,
+    /// Make all durable steps of the branch with [`Step::command`].
+    #[error("a branch cannot have both Redis commands and other steps in the cache's durable databases")]
+    MixedSteps = 23,
 }
 
 impl Txn {
@@ -191,36 +224,59 @@ impl Txn {
         Self { memory_databases: classes.to_field(), ..self }
     }
 
-    /// Iterates over the keys of one class in the compares and both branches. A key may repeat.
+    /// Iterates over the keys of one class in the compares, the watches and both branches. A key may repeat.
     pub fn keys(&self, class: Class) -> impl Iterator<Item = (u8, &Bytes)> {
         self.all_keys().filter_map(move |(db, key)| Some((self.in_class(db, class)?, key)))
     }
 
-    /// Returns the first key for which the rules forbid the `GET`, `SET` or `DEL` that a compare or a step stands for.
-    pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
-        let may_read = |key: &[u8]| rules.allows(&[b"get", key]);
-        let may_write = |step: &Step| match &step.value {
-            Some(value) => rules.allows(&[b"set", &step.key, value]),
-            None => rules.allows(&[b"del", &step.key]),
-        };
-        let mut steps = self.success.iter().chain(&self.failure);
-        let is_denied = |step: &&Step| (step.reads && !may_read(&step.key)) || (step.writes && !may_write(step));
-        let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !may_read(key));
-        compared.or_else(|| Some(&steps.find(is_denied)?.key))
+    /// Whether a compare, a watch or a step is in this class. Unlike [`Self::keys`], it sees commands without keys.
+    pub fn uses(&self, class: Class) -> bool {
+        self.databases().any(|db| self.in_class(db, class).is_some())
     }
 
-    /// Whether a branch sets a key.
+    /// Returns the first key for which the rules forbid a watch, a command, or the `GET`, `SET` or `DEL` that a compare
+    /// or another step stands for. For a forbidden command without keys, it returns the command's name.
+    pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
+        let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !rules.allows(&[b"get", key]));
+        compared
+            .or_else(|| self.watches.iter().map(|watch| &watch.key).find(|key| !rules.allows(&[b"watch", key])))
+            .or_else(|| self.all_steps().find_map(|step| step.denied_key(rules)))
+    }
+
+    /// Whether a branch sets a key, or has another command that may add data.
     pub fn adds_data(&self) -> bool {
-        self.success.iter().chain(&self.failure).any(|step| step.value.is_some())
+        self.all_steps().any(Step::adds_data)
+    }
+
+    /// The memory-class keys that `WATCH` and `GET` look at. If they are bound, they must be loaded first.
+    pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
+        let reads = self.all_steps().filter(|step| step.request().is_some_and(|(command, _)| !command.is_write()));
+        let reads = reads.flat_map(|step| step.keys().map(|key| (step.db, key)));
+        let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
+        watched.chain(reads).filter_map(|(db, key)| Some((self.in_class(db, Class::Memory)?, key)))
+    }
+
+    fn all_steps(&self) -> impl Iterator<Item = &Step> {
+        self.success.iter().chain(&self.failure)
     }
 
     fn all_keys(&self) -> impl Iterator<Item = (u32, &Bytes)> {
-        let steps = self.success.iter().chain(&self.failure).map(|step| (step.db, &step.key));
-        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(steps)
+        let steps = self.all_steps().flat_map(|step| step.keys().map(|key| (step.db, key)));
+        let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
+        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps)
+    }
+
+    fn databases(&self) -> impl Iterator<Item = u32> {
+        let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
+        guards.chain(self.all_steps().map(|step| step.db))
+    }
+
+    fn classes(&self) -> Classes {
+        Classes::from_field(self.memory_databases)
     }
 
     fn in_class(&self, db: u32, class: Class) -> Option<u8> {
-        u8::try_from(db).ok().filter(|&db| db < DATABASES && Classes::from_field(self.memory_databases).of(db) == class)
+        u8::try_from(db).ok().filter(|&db| db < DATABASES && self.classes().of(db) == class)
     }
 
     fn branch(&self, held: bool) -> &[Step] {
@@ -231,11 +287,15 @@ impl Txn {
         self.branch(held).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
     }
 
+    fn memory_preview(&self, held: bool) -> Option<&Preview> {
+        self.memory.as_ref().map(|memory| if held { &memory.success } else { &memory.failure })
+    }
+
     fn memory_results(&self, held: bool) -> Result<&[StepResult], TxnError> {
-        match self.memory.as_ref().map(|memory| if held { &memory.success } else { &memory.failure }) {
+        match self.memory_preview(held) {
             Some(preview) if preview.error.is_some() => Err(preview.error()),
             Some(preview) => Ok(&preview.results),
-            None if self.keys(Class::Memory).next().is_some() => Err(TxnError::NotEvaluated),
+            None if self.uses(Class::Memory) => Err(TxnError::NotEvaluated),
             None => Ok(&[]),
         }
     }
@@ -245,6 +305,11 @@ impl Compare {
     /// The tests for existence ignore `value`.
     pub fn new(db: u8, key: Bytes, test: Test, value: Bytes) -> Self {
         Self { db: db.into(), key, test: test.into(), value }
+    }
+
+    /// The key decides which group evaluates it.
+    pub fn key(&self) -> &Bytes {
+        &self.key
     }
 
     fn holds(&self, entry: Option<&Entry>) -> bool {
@@ -276,156 +341,49 @@ impl Step {
         Self { db: db.into(), key, writes: true, ..Self::default() }
     }
 
-    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
-    ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`.
-    ///
-    /// # Errors
-    /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
-    pub fn command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
-        let command = Command::resolve(&args.iter().map(|arg| &**arg).collect::<Vec<_>>())?;
-        if !command.is_data() {
-            return Err(
-                format!("ERR '{}' cannot be part of a transaction across stores or groups", command.name).into()
-            );
-        }
-        if db >= DATABASES {
-            return Err(Error::NO_SUCH_DB);
-        }
-        Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() })
-    }
-
     /// Makes a write return the string that it replaces.
     #[must_use]
     pub fn with_previous(self, wanted: bool) -> Self {
         Self { reads: self.reads || wanted, ..self }
     }
+
+    fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
+        if let Some((command, args)) = self.request() {
+            let index = if let Denial::Key(index, _) = rules.check(command, &args).err()? { index } else { 0 };
+            return self.keys().nth(index).or(self.args.first());
+        }
+        let may_write = || match &self.value {
+            Some(value) => rules.allows(&[b"set", &self.key, value]),
+            None => rules.allows(&[b"del", &self.key]),
+        };
+        let is_denied = (self.reads && !rules.allows(&[b"get", &self.key])) || (self.writes && !may_write());
+        is_denied.then_some(&self.key)
+    }
+
+    fn adds_data(&self) -> bool {
+        self.value.is_some() || self.request().is_some_and(|(command, _)| command.flags.contains(Flags::DENYOOM))
+    }
+
+    fn deadline(&self, now_ms: u64) -> Option<u64> {
+        self.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms).min(i64::MAX as u64))
+    }
 }
 
 impl Keyspace {
     /// Evaluates the memory-class keys of `txn`. No command may use them until the transaction is decided.
-    pub fn evaluate(&self, txn: &Txn, now_ms: u64) -> Evaluation {
+    ///
+    /// `group` and `epoch` identify the owner of this keyspace. A watch from another owner fails.
+    pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
         let part = Part { txn, class: Class::Memory, now_ms };
-        let preview = |held| match part.preview(self, held, self.is_full()) {
-            Ok(results) => Preview { results, error: None },
-            Err(error) => Preview { results: Vec::new(), error: Some(error.into()) },
-        };
-        Evaluation { held: part.compares_hold(self), success: preview(true), failure: preview(false) }
+        let refused = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
+        let preview = |held| part.preview(self, held, self.is_full()).unwrap_or_else(refused);
+        let held = part.compares_hold(self, (group.0, Some(epoch)));
+        Evaluation { held, success: preview(true), failure: preview(false) }
     }
 
-    /// Writes the memory-class keys of the branch that was taken.
+    /// Writes the memory-class keys of the branch that was taken. `txn` must carry its [evaluation](Txn::memory).
     pub fn commit(&mut self, txn: &Txn, held: bool, now_ms: u64) {
-        Part { txn, class: Class::Memory, now_ms }.write(self, held);
+        let sets = txn.memory_preview(held).map_or(&[][..], |preview| &preview.sets);
+        Part { txn, class: Class::Memory, now_ms }.write(self, held, sets);
     }
 }
-
-impl Durable {
-    /// Evaluates the compares of both classes.
-    pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
-        txn.memory.as_ref().is_none_or(|memory| memory.held)
-            && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace())
-    }
-
-    /// Returns a result for each step of a branch, without running it.
-    ///
-    /// # Errors
-    /// If the branch cannot run.
-    pub fn check(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<Vec<StepResult>, TxnError> {
-        if txn.all_keys().any(|(db, _)| db >= DATABASES.into()) {
-            return Err(TxnError::NoSuchDatabase);
-        }
-        let is_outdated = |now: Classes| txn.all_keys().any(|(db, _)| txn.in_class(db, now.of(db as u8)).is_none());
-        if self.classes().is_some_and(is_outdated) {
-            return Err(TxnError::NotEvaluated);
-        }
-        if !txn.all_keys().all(|(_, key)| self.keyspace().holds_key(key)) {
-            return Err(TxnError::OtherGroup);
-        }
-        let (keyspace, part) = (self.keyspace(), Part { txn, class: Class::Durable, now_ms });
-        let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
-        let mut durable = part.preview(keyspace, held, is_full)?.into_iter();
-        let mut memory = txn.memory_results(held)?.iter().cloned();
-        let next =
-            |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
-        txn.branch(held).iter().map(next).collect::<Option<_>>().ok_or(TxnError::NotEvaluated)
-    }
-
-    /// Writes the durable keys of a branch and returns a result for each of its steps.
-    ///
-    /// # Errors
-    /// Exactly when [`Self::check`] fails.
-    pub fn commit(&mut self, txn: &Txn, held: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
-        let results = self.check(txn, held, stamp.now_ms)?;
-        self.advance(stamp);
-        self.choose_classes(txn.memory_databases);
-        Part { txn, class: Class::Durable, now_ms: stamp.now_ms }.write(self.advance(stamp), held);
-        Ok(results)
-    }
-
-    /// Estimates [`Self::commit`], which may replace large collections.
-    pub fn commit_cost(&self, txn: &Txn) -> u64 {
-        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
-        stored.map(|entry| entry.map_or(KEY, |entry| removal_cost(self.keyspace(), entry))).sum()
-    }
-}
-
-/// The compares and steps that concern one class.
-struct Part<'a> {
-    txn: &'a Txn,
-    class: Class,
-    now_ms: u64,
-}
-
-impl Part<'_> {
-    fn compares_hold(&self, keyspace: &Keyspace) -> bool {
-        self.txn.compares.iter().all(|compare| {
-            self.txn
-                .in_class(compare.db, self.class)
-                .is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, self.now_ms)))
-        })
-    }
-
-    fn preview(&self, keyspace: &Keyspace, held: bool, is_full: bool) -> Result<Vec<StepResult>, TxnError> {
-        let mut written: BTreeMap<_, Option<&[u8]>> = BTreeMap::new();
-        let bytes_max = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
-        let (mut results, mut bytes_read) = (Vec::new(), 0);
-        for (db, step) in self.txn.steps(held, self.class) {
-            if is_full && step.value.is_some() {
-                return Err(TxnError::OutOfMemory);
-            }
-            let current = match written.get(&(db, &step.key)) {
-                Some(value) => value.map(Ok),
-                None => keyspace.peek(db, &step.key, self.now_ms).map(Entry::string),
-            };
-            let existed = current.is_some();
-            let value = current.filter(|_| step.reads).transpose().map_err(|_| TxnError::WrongType)?;
-            bytes_read += value.map_or(0, <[u8]>::len);
-            if bytes_read > bytes_max {
-                return Err(TxnError::TooLarge);
-            }
-            results.push(StepResult { existed, value: value.map(Bytes::copy_from_slice), reply: Bytes::new() });
-            if step.writes {
-                written.insert((db, &step.key), step.value.as_deref());
-            }
-        }
-        Ok(results)
-    }
-
-    fn write(&self, keyspace: &mut Keyspace, held: bool) {
-        for (db, step) in self.txn.steps(held, self.class).filter(|(_, step)| step.writes) {
-            let mut db = keyspace.view(db, self.now_ms, Access::Write);
-            if let Some(value) = &step.value {
-                let deadline = step.ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms).min(i64::MAX as u64));
-                db.report_as(('$', "set"));
-                db.set(&step.key, value, deadline);
-            } else {
-                db.delete(&step.key);
-            }
-        }
-    }
-}
-
-/// Values read from the memory class travel in the log entry.
-const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
-/// Every member copies the values read from the durable class.
-const DURABLE_READ_BYTES_MAX: usize = 32 << 20;

@@ -1,9 +1,15 @@
 //! Transactions over keys of both classes.
 
-use triune_cache::txn::{Compare, Step, Test, Txn, TxnError};
+use bytes::Bytes;
+use triune_cache::partition::{self, SlotMap};
+use triune_cache::txn::{Commit, Compare, Step, StepResult, Test, Txn, TxnError, Watched};
+use triune_cache::{Batch, Budget, Durable, End, Protocol, Stamp};
+use triune_sim::Rng;
+use triune_transport::GroupId;
 
-use crate::Client;
-use crate::durable::{Replica, STAMP};
+use crate::durable::{Replica, STAMP, batch};
+use crate::grammar::Grammar;
+use crate::{Client, readable, request, seeds};
 
 fn both_classes() -> (Client, Replica) {
     let (mut memory, mut durable) = (Client::new(1), Replica::default());
@@ -13,7 +19,7 @@ fn both_classes() -> (Client, Replica) {
 }
 
 fn evaluated(memory: &Client, txn: Txn) -> Txn {
-    Txn { memory: Some(memory.keyspace.evaluate(&txn, memory.now_ms)), ..txn }
+    Txn { memory: Some(memory.keyspace.evaluate(&txn, GroupId(0), 1, memory.now_ms)), ..txn }
 }
 
 #[test]
@@ -75,4 +81,168 @@ fn a_branch_that_cannot_run_changes_nothing() {
     let many_reads = Txn::new(vec![], vec![Step::get(8, "large".into()); 32], vec![]);
     assert_eq!(durable.state.check(&many_reads, true, 0).err(), Some(TxnError::TooLarge));
     assert_eq!(durable.run("GET k"), "$1 m");
+}
+
+fn command(db: u8, words: &[impl AsRef<str>]) -> Option<Step> {
+    Step::command(db, &words.iter().map(|word| Bytes::from(word.as_ref().to_owned())).collect::<Vec<_>>()).ok()
+}
+
+/// Each command begins with its database.
+fn commands(text: &str) -> Txn {
+    let step = |text: &str| command(text[..1].parse().unwrap(), &text.split(' ').skip(1).collect::<Vec<_>>()).unwrap();
+    Txn::new(vec![], text.split("; ").map(step).collect(), vec![])
+}
+
+fn replies(results: &[StepResult]) -> Vec<u8> {
+    results.iter().flat_map(|result| result.reply.to_vec()).collect()
+}
+
+#[test]
+fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_skips_reads() {
+    for seed in seeds(2) {
+        let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
+        let [mut expected, mut leader, mut follower] = [(); 3].map(|()| Durable::default());
+        for _ in 0..400 {
+            stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(24)), seed: rng.next_u64() };
+            let drawn = std::iter::repeat_with(|| grammar.command()).filter(|words| words[0] != "FLUSHALL");
+            let (requests, steps): (Vec<_>, _) =
+                drawn.filter_map(|words| Some((request(&words), command(8, &words)?))).take(4).unzip();
+            let (resp3, bytes_max) = (rng.coin(), rng.below(4) * 30_000);
+            let txn = Txn { resp3, bytes_max, ..Txn::new(vec![], steps, vec![]) };
+            let multi = Batch { multi: true, resp3, bytes_max, stream_node_entries: 100, ..batch("") };
+            let multi = Batch { commands: requests.concat().into(), ..multi };
+            let Ok(results) = leader.commit(&txn, true, stamp) else {
+                assert_eq!(leader.check(&txn, true, stamp.now_ms), Err(TxnError::OutOfMemory), "seed {seed}, {txn:?}");
+                continue;
+            };
+            let reference = expected.apply(&multi, stamp, true);
+            assert_eq!((replies(&results), End::Complete), (reference.bytes, reference.end), "seed {seed}, {txn:?}");
+            let mut commit = Commit::new(txn, true, stamp, false);
+            while !follower.resume_commit(&mut commit, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
+            assert_eq!([leader.digest(), follower.digest()], [expected.digest(); 2], "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn memory_commands_do_what_they_do_in_multi() {
+    for seed in seeds(2) {
+        let (mut grammar, mut rng) = (Grammar::new(seed), Rng::new(seed));
+        grammar
+            .define("command", "GET <key> | SET <key> % <option>* | SET <key> % <option>* | DEL <key>+ | unlink <key>");
+        grammar.define("key", "a | b | c | list");
+        grammar.define("option", "NX | XX | GET | KEEPTTL | PX % | PX % | EX 2 | EX 0 | PXAT 1 | EXAT 999999");
+        let [mut expected, mut memory] = [Client::new(1), Client::new(1)];
+        for _ in 0..500 {
+            let (resp3, elapsed_ms) = (rng.coin(), rng.below(900));
+            for client in [&mut expected, &mut memory] {
+                client.now_ms += elapsed_ms;
+                client.protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+                client.run("RPUSH list x");
+            }
+            let drawn = std::iter::repeat_with(|| grammar.command());
+            let (reference, steps): (Vec<_>, _) =
+                drawn.filter_map(|words| command(0, &words).map(|step| (expected.call(&words), step))).take(4).unzip();
+            let txn = evaluated(&memory, Txn { resp3, ..Txn::new(vec![], steps, vec![]) });
+            let results = Durable::default().commit(&txn, true, STAMP).unwrap();
+            memory.keyspace.commit(&txn, true, memory.now_ms);
+            assert_eq!(readable(&replies(&results)), readable(&reference.concat()), "seed {seed}, {txn:?}");
+            let state = "MGET a b c list; PTTL a; PTTL b; PTTL c; PTTL list; TYPE list";
+            assert_eq!(memory.run(state), expected.run(state), "seed {seed}, {txn:?}");
+        }
+    }
+}
+
+#[test]
+fn a_set_does_what_its_reply_says_although_the_key_expires_before_the_commit() {
+    let mut memory = Client::new(1);
+    memory.run("SET a old PX 10; SET b old PX 10; SET c old PX 10");
+    let txn = evaluated(&memory, commands("0 SET a new NX; 0 SET b new XX; 0 SET c new KEEPTTL"));
+    assert_eq!(readable(&replies(&Durable::default().commit(&txn, true, STAMP).unwrap())), "$-1 +OK +OK");
+    memory.now_ms += 20;
+    memory.keyspace.commit(&txn, true, memory.now_ms);
+    assert_eq!(memory.run("MGET a b c"), "*3 $-1 $3 new $-1");
+}
+
+#[test]
+fn commands_keep_their_order_across_databases_and_an_error_undoes_nothing() {
+    let (memory, mut durable) = both_classes();
+    let txn = commands("8 INCR n; 0 GET list; 9 RPUSH jobs a; 8 INCR list; 0 DEL k x; 9 BLPOP none 0; 8 GET n");
+    let results = durable.state.commit(&evaluated(&memory, txn), true, STAMP).unwrap();
+    let kinds: Vec<_> = results.iter().map(|result| readable(&result.reply[..4])).collect();
+    assert_eq!(kinds, [":1", "-WRO", ":1", "-WRO", ":1", "*-1", "$1"]);
+    assert!(durable.state.take_ready().unwrap().contains(&(9, "jobs".into())), "a blocked pop must wake");
+}
+
+#[test]
+fn a_watch_holds_only_while_its_key_is_unchanged_in_the_place_that_gave_the_version() {
+    for (db, epoch) in [(0, Some(1)), (8, None)] {
+        let (mut memory, mut durable) = both_classes();
+        let version = if db == 0 { &memory.keyspace } else { durable.state.keyspace() }.version(db, b"k", 0);
+        let watch = Watched { db: db.into(), key: "k".into(), version, group: 0, epoch };
+        let holds = |memory: &Client, durable: &Replica, watch: &Watched| {
+            durable.state.compares_hold(&evaluated(memory, Txn { watches: vec![watch.clone()], ..Txn::default() }), 0)
+        };
+        assert!(holds(&memory, &durable, &watch));
+        assert!(!holds(&memory, &durable, &Watched { group: 1, ..watch.clone() }));
+        assert!(!holds(&memory, &durable, &Watched { epoch: Some(2), ..watch.clone() }));
+        memory.run("SET k m");
+        durable.run("SET k m");
+        assert!(!holds(&memory, &durable, &watch));
+    }
+}
+
+#[test]
+fn commands_that_cannot_run_are_refused_before_any_has_run() {
+    let (memory, mut durable) = both_classes();
+    durable.state.set_work_max(100_000);
+    durable.run("SETRANGE large 150000 x");
+    let mut mixed = commands("8 DEL k");
+    mixed.success.push(Step::get(8, "k".into()));
+    for (txn, error) in [
+        (commands("8 DEL k; 0 INCR n"), TxnError::MemoryCommand),
+        (commands("8 DEL k; 0 FLUSHDB"), TxnError::MemoryCommand),
+        (commands("8 FLUSHALL"), TxnError::MemoryCommand),
+        (commands("8 DEL k; 8 LCS large large"), TxnError::TooMuchWork),
+        (Txn { bytes_max: 1, ..commands("8 DEL k; 8 SADD s x") }, TxnError::OutOfMemory),
+        (mixed, TxnError::MixedSteps),
+    ] {
+        assert_eq!(durable.state.commit(&evaluated(&memory, txn), true, STAMP), Err(error));
+    }
+    assert_eq!(durable.run("GET k"), "$1 m");
+    assert!(
+        ["EVAL x 0", "SELECT 1", "PUBLISH c m", "GET", "MSET a 1 b"]
+            .iter()
+            .all(|text| { command(8, &text.split(' ').collect::<Vec<_>>()).is_none() })
+    );
+}
+
+#[test]
+fn a_refusal_of_rights_names_the_key_of_a_command() {
+    let rules = "~job:* +@write".parse().unwrap();
+    let denied = |text| commands(text).denied_key(&rules).map(|key| readable(key));
+    assert_eq!(denied("8 RPUSH job:1 x; 0 DEL job:1 job:2"), None);
+    assert_eq!(denied("8 RPUSH job:1 x; 8 MSET job:1 other other job:1").as_deref(), Some("other"));
+    assert_eq!(denied("8 LLEN job:1").as_deref(), Some("job:1"));
+    assert_eq!(denied("8 DBSIZE").as_deref(), Some("DBSIZE"));
+}
+
+#[test]
+fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
+    let mut first = Durable::default();
+    first.step(partition::Step::Rebalance(3), STAMP, false);
+    let map = first.ownership().goal.clone();
+    let (mut whole, mut groups) = (Durable::default(), [(); 3].map(|()| Durable::default()));
+    let all = commands("8 MSET a 1 b 2 c 3 a 4; 8 MGET c x a b; 8 EXISTS a a b x; 8 DEL a b a; 8 MGET a c; 8 GET c");
+    for step in all.success {
+        let run = |state: &mut Durable, step| state.commit(&Txn::new(vec![], vec![step], vec![]), true, STAMP).unwrap();
+        let parts = step.split(&map).unwrap().into_iter();
+        let results = parts.flat_map(|(group, part)| run(&mut groups[group.0 as usize], part)).collect();
+        assert_eq!(vec![step.merge(results)], run(&mut whole, step));
+    }
+    assert!(groups.iter().all(|group| group.digest() != 0), "the keys must be in different groups");
+    for step in commands("8 RENAME a b; 8 MSETNX a 1 b 2; 8 KEYS *; 8 SORT a BY w*").success {
+        assert_eq!(step.split(&map), Err(TxnError::SpansGroups));
+        assert_eq!(step.split(&SlotMap::default()), Ok(vec![(GroupId(0), step)]));
+    }
 }

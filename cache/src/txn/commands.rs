@@ -1,0 +1,195 @@
+//! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
+
+use bytes::Bytes;
+use triune_transport::GroupId;
+
+use super::{Step, StepResult, Txn, TxnError};
+use crate::classes::{Class, Classes, DATABASES};
+use crate::command::Command;
+use crate::durable::Batch;
+use crate::error::Error;
+use crate::number::parse_int;
+use crate::partition::SlotMap;
+use crate::resp::{Protocol, Writer, encode_request};
+use crate::slot::slot;
+
+impl Step {
+    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
+    ///
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. The
+    /// durable steps of one branch must all be commands, or none.
+    ///
+    /// # Errors
+    /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
+    pub fn command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
+        let command = Command::resolve(&slices(args))?;
+        // Each replica counts only its own uses of a key, and all must arrive at the same replies.
+        if !command.is_data() || command.name == "object|freq" {
+            let name = command.name;
+            return Err(format!("ERR '{name}' cannot be part of a transaction across stores, classes or groups").into());
+        }
+        // Otherwise its pairs would be stored once it is split.
+        if command.name == "mset" && args.len().is_multiple_of(2) {
+            return Err(Error::arity(command.name));
+        }
+        if db >= DATABASES {
+            return Err(Error::NO_SUCH_DB);
+        }
+        Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() })
+    }
+
+    /// Iterates over the keys that the step names. `MOVE` and `COPY` may also use them in a second database.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let named = self.request().map_or_else(Vec::new, |(command, args)| {
+            // The keys come in the order of the arguments, so one pass finds them all.
+            let mut rest = self.args.iter();
+            command.keys(&args).filter_map(|key| rest.find(|arg| **arg == key)).collect()
+        });
+        self.args.is_empty().then_some(&self.key).into_iter().chain(named)
+    }
+
+    /// Returns the steps that stand for this one, each with the group that must run it. See also [`Self::merge`].
+    ///
+    /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
+    ///
+    /// # Errors
+    /// [`TxnError::SpansGroups`] if any other command needs several groups. One that can reach keys which it does not
+    /// name needs all slots in group 0.
+    pub fn split(&self, map: &SlotMap) -> Result<Vec<(GroupId, Self)>, TxnError> {
+        let request = self.request();
+        if request.as_ref().is_some_and(|(command, args)| command.reaches_any_key(args))
+            && map.sole_group() != Some(GroupId(0))
+        {
+            return Err(TxnError::SpansGroups);
+        }
+        let mut groups = self.keys().map(|key| map.group_of(slot(key)));
+        let first = groups.next().unwrap_or(GroupId(0));
+        if groups.all(|group| group == first) {
+            return Ok(vec![(first, self.clone())]);
+        }
+        let args_per_key = request.and_then(|(command, _)| command.args_per_key()).ok_or(TxnError::SpansGroups)?;
+        let (name, operands) = self.args.split_at(1);
+        let part = |operands: &[Bytes]| {
+            let step = Self { db: self.db, args: [name, operands].concat(), ..Self::default() };
+            Some((map.group_of(slot(operands.first()?)), step))
+        };
+        Ok(operands.chunks(args_per_key).filter_map(part).collect())
+    }
+
+    /// Combines the results of the steps from [`Self::split`], in their order, into the result of this one.
+    pub fn merge(&self, mut parts: Vec<StepResult>) -> StepResult {
+        if let Some(failed) = parts.iter().position(|part| part.reply.starts_with(b"-")) {
+            return parts.swap_remove(failed);
+        }
+        let mut reply = Vec::new();
+        // Arrays and integers are the same in both protocols.
+        let mut out = Writer::new(&mut reply, Protocol::Resp2);
+        match self.request().filter(|_| parts.len() > 1).map(|(command, _)| command.name) {
+            None | Some("mset") => return parts.pop().unwrap_or_default(),
+            Some("mget") => {
+                out.array(parts.len());
+                parts.iter().for_each(|part| out.raw(part.reply.strip_prefix(b"*1\r\n").unwrap_or_default()));
+            }
+            Some(_) => {
+                let count = |part: &StepResult| parse_int(part.reply.strip_prefix(b":")?.trim_ascii_end());
+                out.int(parts.iter().filter_map(count).sum());
+            }
+        }
+        StepResult { reply: reply.into(), ..StepResult::default() }
+    }
+
+    pub(super) fn is_command(&self) -> bool {
+        !self.args.is_empty()
+    }
+
+    /// Returns `None` unless the step is a command.
+    pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
+        let args = self.is_command().then(|| slices(&self.args))?;
+        Some((Command::resolve(&args).ok()?, args))
+    }
+}
+
+impl Command {
+    /// Whether the command can be a step in this database.
+    pub(crate) fn fits_transaction(&self, db: u8, classes: Classes) -> bool {
+        match classes.of(db) {
+            Class::Memory => matches!(self.name, "get" | "set" | "del" | "unlink"),
+            Class::Durable => self.name != "flushall" || !classes.has(Class::Memory),
+        }
+    }
+
+    /// Whether the request can use keys that it does not name.
+    pub(crate) fn reaches_any_key(&self, args: &[&[u8]]) -> bool {
+        self.spans_slots() || self.option_with_key_pattern(args).is_some()
+    }
+
+    /// How many arguments belong to each key, if the command treats its keys independently.
+    pub(crate) fn args_per_key(&self) -> Option<usize> {
+        match self.name {
+            "del" | "unlink" | "exists" | "touch" | "mget" => Some(1),
+            "mset" => Some(2),
+            _ => None,
+        }
+    }
+}
+
+impl Txn {
+    /// Whether it has anything that is unknown to a member from before commands were steps.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn has_commands_or_watches(&self) -> bool {
+        !self.watches.is_empty() || self.all_steps().any(Step::is_command)
+    }
+
+    /// Refuses the commands that cannot run whatever the keys hold. A failed guard must not hide such a mistake.
+    pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
+        for step in self.all_steps() {
+            let Some((command, args)) = step.request() else { continue };
+            if !command.fits_transaction(step.db as u8, self.classes()) {
+                return Err(TxnError::MemoryCommand);
+            }
+            if !has_all_slots && command.reaches_any_key(&args) {
+                return Err(TxnError::SpansGroups);
+            }
+        }
+        // `check` predicts the results of the other steps, which it cannot do after a command.
+        let is_mixed = |held| {
+            let has = |is_command| self.steps(held, Class::Durable).any(|(_, step)| step.is_command() == is_command);
+            has(true) && has(false)
+        };
+        if is_mixed(true) || is_mixed(false) { Err(TxnError::MixedSteps) } else { Ok(()) }
+    }
+
+    /// Returns the durable commands of a branch as the body of a `MULTI`, and the position of each in it.
+    pub(super) fn batch(&self, held: bool) -> Option<(Batch, Vec<usize>)> {
+        let mut steps = self.steps(held, Class::Durable).filter(|(_, step)| step.is_command()).peekable();
+        let first_db = steps.peek()?.0;
+        let (mut commands, mut positions, mut selected, mut selects) = (Vec::new(), Vec::new(), first_db, 0);
+        for (db, step) in steps {
+            if std::mem::replace(&mut selected, db) != db {
+                encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
+                selects += 1;
+            }
+            encode_request(&slices(&step.args), &mut commands);
+            positions.push(positions.len() + selects);
+        }
+        let batch = Batch {
+            db: first_db.into(),
+            resp3: self.resp3,
+            commands: commands.into(),
+            multi: true,
+            bytes_max: self.bytes_max,
+            revision: REVISION,
+            stream_node_entries: crate::keyspace::STREAM_NODE_ENTRIES,
+            ..Batch::default()
+        };
+        Some((batch, positions))
+    }
+}
+
+fn slices(args: &[Bytes]) -> Vec<&[u8]> {
+    args.iter().map(|arg| &**arg).collect()
+}
+
+/// The [`Batch::REVISION`] of the commands in a transaction.
+const REVISION: u32 = 4;
+const _: () = assert!(REVISION == Batch::REVISION, "logged transactions keep their revision, so they need a field");

@@ -23,7 +23,7 @@ pub(super) struct CacheThread {
 }
 
 enum Message {
-    Input(Input),
+    Input(Box<Input>),
     Bytes(ConnectionId, String),
 }
 
@@ -127,7 +127,7 @@ impl World {
         let forwarded = server.counters().forwarded;
         for message in thread.inbox.drain(..) {
             match message {
-                Message::Input(input) => server.step(&clock, input),
+                Message::Input(input) => server.step(&clock, *input),
                 Message::Bytes(id, bytes) => {
                     server.receive(&clock, id, bytes.as_bytes());
                     woken.insert(id);
@@ -225,7 +225,7 @@ impl World {
     }
 
     fn tell_server(&mut self, n: usize, input: Input) {
-        self.post(n, Message::Input(input));
+        self.post(n, Message::Input(Box::new(input)));
     }
 
     fn post(&mut self, n: usize, message: Message) {

@@ -90,6 +90,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
+        summary.counters.require(&orders::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&shares::SOMETIMES).unwrap();
         summary.counters.require(&delays::SOMETIMES).unwrap();

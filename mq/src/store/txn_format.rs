@@ -88,3 +88,19 @@ impl LoggedStep {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use triune_member::store::Operation;
+
+    use super::*;
+    use crate::store::Op;
+
+    #[test]
+    fn an_old_entry_without_a_value_is_no_tombstone() {
+        let field = Bytes::from_static(b"\x0a\x03\x0a\x01t\x18\x01");
+        let success = vec![Publish::new("t", "").into()];
+        let expected = Txn { success, partitions_default: 1, is_legacy: true, ..Txn::default() };
+        assert_eq!(Op::decode(100, field, &mut Vec::new().into_iter()).unwrap(), Op::Txn(expected));
+    }
+}

@@ -4,7 +4,7 @@ use triune_member::api::*;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Record, Sequence};
+use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Sequence, Txn};
 use triune_transport::{GroupId, Nanos};
 
 use super::kit::*;
@@ -84,6 +84,25 @@ fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members(
     c.run_for(Nanos::from_secs(1));
     assert_eq!(stable_offsets(c), [2; 3]);
     c.check_digests();
+}
+
+#[test]
+fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_timer() {
+    let c = &mut spread();
+    let success = [2, 0, 1].map(|index| Publish { partition: Some(index), ..Publish::new("t", "") }.into());
+    let (txn, start) = (Txn { success: success.into(), ..Txn::default() }, c.now);
+    for member in 0..3 {
+        let answer = c.call(member, Call::write(Op::Txn(txn.clone())));
+        let Ok(Reply::Mq(QueueReply::Txn(mut decided))) = answer else { panic!("{answer:?}") };
+        while let Some((shard, position)) = decided.awaited() {
+            let answer = c.call(member, read_call(Query::Arrival(position), false).in_group(GroupId(shard)));
+            let Ok(Reply::Mq(QueueReply::Arrival(offsets))) = answer else { panic!("{answer:?}") };
+            decided.arrived(&offsets);
+        }
+        let places = Vec::from_iter(decided.records.iter().map(|record| (record.partition, record.offset)));
+        assert_eq!(places, [2, 0, 1].map(|partition| (partition, Some(member as i64))));
+    }
+    assert!(c.now.since(start) < Nanos::from_millis(50), "three transactions took {:?}", c.now.since(start));
 }
 
 #[test]

@@ -47,6 +47,8 @@ pub enum Kind {
     KeepAlive(i64),
     Compact,
     Order(u64),
+    /// Looks for an order's event in a group other than 0.
+    RemoteEvent(u64),
 }
 
 #[derive(Default)]
@@ -252,6 +254,10 @@ impl Clients {
                 Some(reply) => Ok(reply),
                 None => return Ok(()),
             },
+            (Kind::RemoteEvent(order), Ok(reply)) => {
+                self.orders.fetched_remotely(order, (at, now), reply);
+                return Ok(());
+            }
             (_, result) => result,
         };
         match result {

@@ -1,6 +1,11 @@
 //! Transactions across the three stores, and linearizable reads of each store. `process/atomic.rs` checks them.
 //!
 //! The key-value clients make these calls, so that their own checker can account for the rows.
+//!
+//! An order's topic and consumer group can be in any group. Its event may then appear after its row, and instead:
+//! 1. No read misses the event once its arrival was reported, or another read has shown it.
+//! 2. The event has the offset that was reported.
+//! 3. A topic has its events in the order of their rows, and its consumer group has the offset of the last.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +15,46 @@ use triune_cache::txn::{Step, Txn};
 use triune_consensus::{Machine as _, MachineEffect, MachineInput};
 use triune_kv::{mvcc, store as kv};
 use triune_member::Member;
-use triune_member::api::{Call, FIRST_GROUP, Output, Request, RequestId};
+use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Request, RequestId};
 use triune_member::store::Query;
-use triune_mq::{Fetch, FetchPartition, Plan as _, Publish, store as mq};
-use triune_sim::Rng;
+use triune_mq::{
+    CommitOffset, Decided, Fetch, FetchPartition, Plan as _, Publish, QueueError, group, store as mq, wire,
+};
 use triune_sim::checker::order::{Act, Compare, Op, Relation, Target};
-use triune_transport::Nanos;
+use triune_sim::{Counters, Rng};
+use triune_transport::{GroupId, Nanos};
 
 use crate::atomic::{Found, History};
 use crate::clients::{Asked, Kind};
 use crate::typed::{Reply, StoreQuery as _};
 
+/// Events that must occur over many seeds.
+pub const SOMETIMES: [&str; 2] = ["order arrived in another group", "offset of an order checked"];
+
 pub struct Orders {
     newest: u64,
     history: History<Nanos>,
+    /// Like `history`, for the events alone.
+    events: History<Nanos>,
+    /// The group of each topic that is known to be outside group 0.
+    groups: BTreeMap<String, GroupId>,
+    /// Committed orders that wait for other groups: between two calls, and in one. These calls have no time limit.
+    undelivered: Vec<(u64, Decided)>,
+    open: BTreeMap<RequestId, (u64, Decided)>,
+    offsets: BTreeMap<u64, i64>,
 }
 
 impl Orders {
     pub const fn new() -> Self {
-        Self { newest: 0, history: History::new() }
+        Self {
+            newest: 0,
+            history: History::new(),
+            events: History::new(),
+            groups: BTreeMap::new(),
+            undelivered: Vec::new(),
+            open: BTreeMap::new(),
+            offsets: BTreeMap::new(),
+        }
     }
 
     /// Places a new order, repeats the newest one, or looks for it in one store.
@@ -37,10 +63,11 @@ impl Orders {
         self.newest += u64::from(choice > 3);
         let (order, kind) = (self.newest, Kind::Order(self.newest));
         if let Some(query) = queries(order).into_iter().nth(choice) {
-            return (
-                Call::Read { group: FIRST_GROUP, query, linearizable: true },
-                Asked { op: None, single: None, kind },
-            );
+            let (group, kind) = match self.groups.get(&topic(order)) {
+                Some(group) if choice == 2 => (*group, Kind::RemoteEvent(order)),
+                _ => (FIRST_GROUP, kind),
+            };
+            return (Call::Read { group, query, linearizable: true }, Asked { op: None, single: None, kind });
         }
         let op = Op::Txn {
             compares: vec![Compare { key: key(order), target: Target::Version(0), relation: Relation::Equal }],
@@ -54,7 +81,11 @@ impl Orders {
     pub fn answered(&mut self, order: u64, (start, end): (Nanos, Nanos), reply: Reply) -> Option<Reply> {
         if let Reply::Commit { succeeded, replies } = reply {
             self.history.answered(order, end, succeeded);
-            return replies.into_iter().next();
+            let mut replies = replies.into_iter();
+            let (row, event) = (replies.next(), replies.last());
+            let Some(Reply::Mq(mq::QueueReply::Txn(decided))) = event else { panic!("unexpected {event:?}") };
+            self.await_rest(order, decided, end);
+            return row;
         }
         if let Some((store, present)) = shows(order, reply) {
             self.history.read(order, store, (start, end), present);
@@ -62,24 +93,109 @@ impl Orders {
         None
     }
 
-    /// Checks the history against a member that has applied everything. Returns the number of committed orders.
-    pub fn judge(&self, member: &mut Member, now: Nanos) -> Result<u64, String> {
-        let mut found = BTreeMap::new();
-        for order in 0..=self.newest {
-            let [row, entry, _] = queries(order);
-            let [row, cache_entry] = [row, entry].map(|query| shows(order, read(member, now, query)).unwrap().1);
-            let mut values = Vec::new();
-            while let (mut more, 1..) = fetched(read(member, now, fetch(order, values.len())))
-                && !more.is_empty()
-            {
-                values.append(&mut more);
+    /// Records the reply to a fetch from a group other than 0.
+    pub fn fetched_remotely(&mut self, order: u64, span: (Nanos, Nanos), reply: Reply) {
+        let Some((store, present)) = shows(order, reply) else { return };
+        self.events.read(order, store, span, present);
+        if present {
+            self.history.read(order, store, span, true);
+        }
+    }
+
+    /// Returns the next call of `triune_mq::store::delivered`. Any member can answer it.
+    pub fn ask_arrival(&mut self, id: RequestId) -> Option<Call> {
+        let (order, decided) = self.undelivered.pop()?;
+        let (shard, position) = decided.awaited()?;
+        self.open.insert(id, (order, decided));
+        Some(Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(shard)))
+    }
+
+    pub fn waits_for(&self, id: RequestId) -> bool {
+        self.open.contains_key(&id)
+    }
+
+    pub fn arrived(&mut self, id: RequestId, now: Nanos, result: Result<Reply, Refusal>, counters: &mut Counters) {
+        let (order, mut decided) = self.open.remove(&id).expect("the caller checked");
+        if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {
+            counters.hit(SOMETIMES[0]);
+            let shard = decided.awaited().filter(|_| !offsets.is_empty());
+            self.groups.extend(shard.map(|(shard, _)| (topic(order), GroupId(shard))));
+            decided.arrived(&offsets);
+        }
+        self.await_rest(order, decided, now);
+    }
+
+    fn await_rest(&mut self, order: u64, decided: Decided, now: Nanos) {
+        if decided.awaited().is_some() {
+            self.undelivered.push((order, decided));
+        } else if let [record] = decided.records[..] {
+            self.events.read(order, "its arrival", (now, now), true);
+            self.offsets.extend(record.offset.map(|offset| (order, offset)));
+        }
+    }
+
+    /// Checks the history against a member that has applied everything.
+    pub fn judge(&self, member: &mut Member, now: Nanos, counters: &mut Counters) -> Result<(), String> {
+        let (mut found, mut read) = (BTreeMap::new(), |group, query| read(member, now, group, query));
+        for orders in Vec::from_iter(0..=self.newest).chunk_by(|a, b| topic(*a) == topic(*b)) {
+            let (events, mut committed) = (all_events(&mut read, orders[0]), BTreeMap::new());
+            for &order in orders {
+                let [row, entry, _] = queries(order);
+                let Reply::Kv(kv::KvReply::Range(row)) = read(FIRST_GROUP, row) else { panic!("not a range") };
+                committed.extend(row.kvs.iter().map(|row| (row.create_revision, order)));
+                let cache_entry = shows(order, read(FIRST_GROUP, entry)).unwrap().1;
+                let count = events.iter().filter(|value| **value == key(order)).count() as u32;
+                found.insert(order, Found { row: row.count == 1, cache_entry, events: count });
+                if let Some(&offset) = self.offsets.get(&order) {
+                    counters.hit(SOMETIMES[1]);
+                    if events.get(offset as usize) != Some(&key(order)) {
+                        return Err(format!("order {order} was reported at offset {offset} of {events:?}"));
+                    }
+                }
             }
-            let events = values.iter().filter(|value| **value == key(order)).count() as u32;
-            found.insert(order, Found { row, cache_entry, events });
+            let last = committed.values().last().filter(|order| commits_offset(**order)).map(|order| *order as i64);
+            let offset = committed_offset(&mut read, orders[0]);
+            if !committed.values().map(|order| key(*order)).eq(events.iter().cloned()) || offset != last {
+                return Err(format!(
+                    "the orders {committed:?} have left the events {events:?} and the offset {offset:?}"
+                ));
+            }
         }
         self.history.check(&found)?;
-        Ok(found.values().filter(|found| found.row).count() as u64)
+        self.events.check(&found)?;
+        counters.add("order committed", found.values().filter(|found| found.row).count() as u64);
+        Ok(())
     }
+}
+
+/// Reads the whole topic of an order.
+fn all_events(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Vec<Bytes> {
+    let topics = read(FIRST_GROUP, mq::Query::Topics(Some(vec![topic(order)])).erase());
+    let Reply::Mq(mq::QueueReply::Topics(topics)) = topics else { panic!("unexpected {topics:?}") };
+    let (group, mut values) = (topics[0].as_ref().map_or(0, |topic| topic.placement.shard_of(0)), Vec::new());
+    while let Some((mut more, _)) = fetched(read(GroupId(group), fetch(order, values.len())))
+        && !more.is_empty()
+    {
+        values.append(&mut more);
+    }
+    values
+}
+
+/// Reads the offset of an order's consumer group.
+fn committed_offset(read: &mut impl FnMut(GroupId, Query) -> Reply, order: u64) -> Option<i64> {
+    let shard = read(FIRST_GROUP, mq::Query::Shard.erase());
+    let Reply::Mq(mq::QueueReply::Shard(Some(shard))) = shard else { panic!("unexpected {shard:?}") };
+    let request = wire::OffsetFetchRequest { group_id: topic(order), topics: None, ..Default::default() };
+    let reply =
+        read(GroupId(shard.of_name(&topic(order))), mq::Query::Group(group::Query::Offsets(request).into()).erase());
+    let Reply::Mq(mq::QueueReply::Group(reply)) = reply else { panic!("unexpected {reply:?}") };
+    let group::GroupReply::Offsets(topics) = *reply else { panic!("unexpected {reply:?}") };
+    Some(topics.first()?.partitions[0].committed_offset)
+}
+
+/// A consumer group from before the queue is spread would keep all later ones in group 0.
+const fn commits_offset(order: u64) -> bool {
+    order >= 16
 }
 
 fn key(order: u64) -> Bytes {
@@ -92,7 +208,10 @@ fn place(order: u64) -> Call {
     let row =
         mvcc::TxnOp { compares: vec![absent], success: vec![mvcc::Request::Put(put).into()], failure: Vec::new() };
     let entry = Txn::new(Vec::new(), vec![Step::set(DB, key(order), key(order), None)], Vec::new());
-    let event = triune_mq::Txn { success: vec![Publish::new(&topic(order), key(order)).into()], ..Default::default() };
+    let mut event =
+        triune_mq::Txn { success: vec![Publish::new(&topic(order), key(order)).into()], ..Default::default() };
+    let offset = CommitOffset { group: topic(order), topic: topic(order), partition: 0, offset: order as i64 };
+    event.success.extend(commits_offset(order).then(|| offset.into()));
     Call::commit(vec![kv::Op::Txn(row).into(), cache::Op::Txn(entry).into(), mq::Op::Txn(event).into()])
 }
 
@@ -105,7 +224,7 @@ fn queries(order: u64) -> [Query; 3] {
     let batch =
         triune_cache::Batch { db: DB.into(), commands: format!("EXISTS o{order}\n").into(), ..Default::default() };
     [
-        kv::Query::Range(mvcc::RangeOp { key: key(order), count_only: true, ..Default::default() }).erase(),
+        kv::Query::Range(mvcc::RangeOp { key: key(order), ..Default::default() }).erase(),
         cache::Query::Batch { batch, now_ms: 0 }.erase(),
         fetch(order, 0),
     ]
@@ -119,28 +238,32 @@ fn fetch(order: u64, offset: usize) -> Query {
 }
 
 /// Returns the values of a fetch and the partition's length. A missing topic counts as empty.
-fn fetched(reply: Reply) -> (Vec<Bytes>, usize) {
+fn fetched(reply: Reply) -> Option<(Vec<Bytes>, usize)> {
     let Reply::Mq(mq::QueueReply::Fetch(plan)) = reply else { panic!("unexpected {reply:?}") };
-    let Ok(fetched) = plan.finish().remove(0) else { return (Vec::new(), 0) };
+    let fetched = match plan.finish().remove(0) {
+        Ok(fetched) => fetched,
+        Err(QueueError::UnknownTopicOrPartition) => return Some((Vec::new(), 0)),
+        Err(_) => return None,
+    };
     let records = fetched.batches().flat_map(|batch| batch.records().unwrap());
-    (records.map(|record| record.value.unwrap()).collect(), fetched.high_watermark as usize)
+    Some((records.map(|record| record.value.unwrap()).collect(), fetched.high_watermark as usize))
 }
 
-/// Returns whether the reply shows the order, or `None` for a fetch that stops before the end of its partition.
+/// Returns whether the reply shows the order, or `None` for a fetch that fails, or stops before the end of its partition.
 fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     match reply {
         Reply::Kv(kv::KvReply::Range(range)) => Some(("the rows", range.count == 1)),
         Reply::Cache(cache::CacheReply::Replies(replies)) => Some(("the cache", replies.bytes == b":1\r\n")),
         reply => {
-            let (values, len) = fetched(reply);
+            let (values, len) = fetched(reply)?;
             (values.len() == len).then(|| ("the queue", values.contains(&key(order))))
         }
     }
 }
 
 /// Reads the member's local state. Its other effects are dropped, so the world must not run afterwards.
-fn read(member: &mut Member, now: Nanos, query: Query) -> Reply {
-    let (call, mut out) = (Call::Read { group: FIRST_GROUP, query, linearizable: false }, Vec::new());
+fn read(member: &mut Member, now: Nanos, group: GroupId, query: Query) -> Reply {
+    let (call, mut out) = (Call::Read { group, query, linearizable: false }, Vec::new());
     let request = Request::Call { id: RequestId(0), within: None, needs_leader: false, call };
     member.step(now, MachineInput::Request(request), &mut out);
     while member.has_backlog() {

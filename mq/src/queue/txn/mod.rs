@@ -330,3 +330,6 @@ impl From<CommitOffset> for Step {
 
 /// A tiny record can cost a whole batch header. This keeps a parcel within 320 KiB of the size of its transaction.
 const PARCEL_STEPS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests;

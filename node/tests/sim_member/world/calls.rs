@@ -24,13 +24,17 @@ impl World {
             self.next_call(client);
             return Ok(());
         };
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        if let Some(call) = self.clients.orders.ask_arrival(id) {
+            self.next_call(client);
+            return self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }));
+        }
         // What every member's watch has passed may be forgotten.
         let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
         let told =
             watching.map(|(order, _)| order).map(|order| order.last().map_or(1, |r| r.revision)).min().unwrap_or(1);
         let (call, asked) = self.clients.draw(told - 1);
-        self.next_request += 1;
-        let id = RequestId(self.next_request);
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))

@@ -105,6 +105,9 @@ impl World {
             result if self.shares.waits_for(id) || self.delays.waits_for(id) => {
                 self.pipeline_answered(id, result)?;
             }
+            result if self.clients.orders.waits_for(id) => {
+                self.clients.orders.arrived(id, self.now, result, &mut self.counters);
+            }
             result if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {

@@ -204,7 +204,7 @@ impl World {
     pub(super) fn judge(&mut self) -> Result<(), String> {
         let node = self.nodes.iter_mut().find(|node| node.member.is_some()).expect("the cluster serves");
         let (now, member) = (node.local(self.now), node.member.as_mut().expect("it runs"));
-        self.counters.add("order committed", self.clients.orders.judge(member, now)?);
+        self.clients.orders.judge(member, now, &mut self.counters)?;
         let orders = self.nodes.iter().zip(&self.orders);
         let longest = self.orders.iter().max_by_key(|order| order.len()).expect("at least one member");
         // A removed member must have seen a prefix of the same order.

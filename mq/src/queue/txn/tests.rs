@@ -1,0 +1,316 @@
+//! Transactions on three shards whose messages move only when a test says so: single rules, then seeded histories.
+
+use std::sync::Arc;
+
+use triune_sim::Rng;
+use triune_storage::{MemStore, StoreBatch};
+
+use super::*;
+use crate::transaction::Participants;
+use crate::wire::{JoinGroupRequest, JoinGroupRequestProtocol, OffsetFetchRequest};
+use crate::{Batch, Delivery, Fetch, FetchPartition, Plan, SharedLimits, TopicChange};
+
+struct Cluster {
+    queues: [Queue; 3],
+    groups: [Coordinator; 3],
+}
+
+impl Cluster {
+    /// Partition n of the topic `t` is in shard n.
+    fn new() -> Self {
+        let queues = [(); 3].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
+        let mut cluster = Self { queues, groups: Default::default() };
+        cluster.queues[0].spread(3, false, 0);
+        cluster.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
+        cluster.settle();
+        cluster
+    }
+
+    fn run(&mut self, txn: &Txn) -> Result<Decided, TxnError> {
+        self.queues[0].check_txn(&self.groups[0], txn, true, 1)?;
+        Ok(self.queues[0].execute_txn(&mut self.groups[0], txn, true, 1, 0))
+    }
+
+    fn commit(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<Decided, TxnError> {
+        self.run(&txn(steps))
+    }
+
+    fn delivery(&self, to: usize) -> Option<Delivery> {
+        self.queues[0].delivery_for(to as u32, &self.queues[to])
+    }
+
+    fn receive(&mut self, to: usize, delivery: &Delivery) {
+        let all = &mut Participants { queue: &mut self.queues[to], groups: &mut self.groups[to], stamp_ms: 2 };
+        for topic in Delivery::from_bytes(delivery.to_bytes()).unwrap().apply(all, &mut Default::default()) {
+            self.groups[to].topic_deleted(&topic.name);
+        }
+    }
+
+    fn trim(&mut self) {
+        let receipts = self.queues[0].receipts(&self.queues.each_ref());
+        self.queues[0].trim(&receipts);
+    }
+
+    fn settle(&mut self) {
+        for to in [1, 2] {
+            while let Some(delivery) = self.delivery(to) {
+                self.receive(to, &delivery);
+            }
+        }
+        self.trim();
+    }
+
+    fn delete_topic(&mut self, name: &str) {
+        if self.queues[0].delete_topic(name).is_ok() {
+            self.groups[0].topic_deleted(name);
+        }
+    }
+
+    fn restart(&mut self, shard: usize) {
+        let (queue, mut rows) = (&mut self.queues[shard], StoreBatch::default());
+        queue.take_rows(&mut rows);
+        queue.store.0.commit(rows).unwrap();
+        *queue = Queue::load(queue.store.0.clone()).unwrap();
+    }
+
+    /// Returns `None` while a parcel is on its way.
+    fn offsets(&self, mut decided: Decided) -> Option<Vec<Option<i64>>> {
+        while let Some((shard, position)) = decided.awaited() {
+            decided.arrived(&self.queues[shard as usize].arrival(position)?);
+        }
+        Some(decided.records.iter().map(|record| record.offset).collect())
+    }
+
+    fn batches(&self, topic: &str, partition: i32) -> Vec<Batch> {
+        let Some(shard) = self.queues[0].shard_of(topic, partition) else { return Vec::new() };
+        let mut batches: Vec<Batch> = Vec::new();
+        loop {
+            let offset = batches.last().map_or(0, Batch::end_offset);
+            let partitions = vec![FetchPartition { topic: topic.into(), partition, offset, bytes_max: usize::MAX }];
+            let fetch = Fetch { partitions, bytes_max: usize::MAX, ..Fetch::default() };
+            let fetched = self.queues[shard as usize].fetch(&fetch).finish().remove(0).unwrap();
+            if offset == fetched.high_watermark {
+                return batches;
+            }
+            batches.extend(fetched.batches());
+        }
+    }
+
+    fn records(&self, topic: &str, partition: i32) -> Vec<Record> {
+        self.batches(topic, partition).iter().flat_map(|batch| batch.records().unwrap()).collect()
+    }
+
+    /// Lists a consumer group's offsets by topic and partition.
+    fn committed(&self, group: &str) -> BTreeMap<(String, i32), i64> {
+        let request = OffsetFetchRequest { group_id: group.into(), topics: None, ..Default::default() };
+        let reply = self.groups[self.queues[0].shard().of_name(group) as usize].read(group::Query::Offsets(request));
+        let group::GroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
+        let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
+        all.map(|(name, one)| ((name.clone(), one.partition_index), one.committed_offset)).collect()
+    }
+
+    /// Returns the name of a consumer group in this shard.
+    fn group_in(&self, shard: u32) -> String {
+        (0..99).map(|n| format!("g{n}")).find(|name| self.queues[0].shard().of_name(name) == shard).unwrap()
+    }
+}
+
+fn txn(steps: impl IntoIterator<Item = Step>) -> Txn {
+    Txn { success: steps.into_iter().collect(), partitions_default: 3, ..Txn::default() }
+}
+
+fn record(topic: &str, partition: i32) -> Step {
+    Publish { partition: Some(partition), ..Publish::new(topic, "v") }.into()
+}
+
+fn offset(group: &str, partition: i32, offset: i64) -> Step {
+    CommitOffset { group: group.into(), topic: "t".into(), partition, offset }.into()
+}
+
+#[test]
+fn headers_and_tombstones_reach_every_shard() {
+    let mut c = Cluster::new();
+    let headers = vec![("type".into(), Some("Deleted".into())), ("type".into(), None)];
+    let tombstone = Publish { key: Some("k".into()), value: None, headers, ..Publish::new("t", "") };
+    let decided = c.commit((0..3).map(|index| Publish { partition: Some(index), ..tombstone.clone() }.into())).unwrap();
+    assert_eq!(c.offsets(decided.clone()), None);
+    c.settle();
+    assert_eq!(c.offsets(decided.clone()), Some(vec![Some(0); 3]));
+    assert!((0..3).all(|index| c.records("t", index) == [tombstone.record(1)]));
+    c.restart(1);
+    assert_eq!(c.offsets(decided), Some(vec![Some(0), None, Some(0)]), "a loaded replica does not guess");
+}
+
+#[test]
+fn records_share_a_batch_as_far_as_the_topic_allows() {
+    let mut c = Cluster::new();
+    let edits = vec![Setting::MaxMessageBytes.set("10000").unwrap()];
+    c.queues[0].alter_topic(&TopicChange { name: "t".into(), partitions: None, edits }).unwrap();
+    let decided = c.commit((0..6_000).map(|n| record("t", n % 2))).unwrap();
+    c.settle();
+    assert!(c.offsets(decided).unwrap().into_iter().eq((0..6_000).map(|n| Some(n / 2))));
+    for batches in [0, 1].map(|index| c.batches("t", index)) {
+        assert!(batches.len() < 8, "{} batches", batches.len());
+        assert!(batches.iter().all(|it| it.bytes().len() <= 10_000 && Batch::parse(it.bytes().clone()).is_ok()));
+    }
+}
+
+#[test]
+fn an_offset_is_committed_while_its_group_has_members() {
+    for shard in 0..3 {
+        let mut c = Cluster::new();
+        let name = c.group_in(shard);
+        let request = JoinGroupRequest {
+            group_id: name.clone(),
+            session_timeout_ms: 10_000,
+            protocol_type: "consumer".into(),
+            protocols: vec![JoinGroupRequestProtocol { name: "range".into(), ..Default::default() }],
+            ..Default::default()
+        };
+        let groups = &mut c.groups[shard as usize];
+        let join = group::Op::Join(group::Join { request, ..Default::default() });
+        groups.apply(group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
+        let members = |groups: &Coordinator| groups.read(group::Query::Describe(name.clone()));
+        let before = members(groups);
+        assert!(matches!(&before, group::GroupReply::Described(group) if group.members.len() == 1), "{before:?}");
+        [9, 4].into_iter().for_each(|to| _ = c.commit([offset(&name, 2, to)]).unwrap());
+        c.settle();
+        assert_eq!(c.committed(&name), [(("t".into(), 2), 4)].into());
+        assert_eq!(members(&c.groups[shard as usize]), before);
+    }
+}
+
+#[test]
+fn a_refusal_names_what_can_never_work() {
+    let mut c = Cluster::new();
+    let missing = c.run(&Txn { requires_topics: true, ..txn([record("t", 1), record("typo", 0)]) });
+    assert_eq!(missing, Err(TxnError::NoTopic { topic: "typo".into() }));
+    let failed = |error| Err(TxnError::Commit { group: "g".into(), topic: "t".into(), error });
+    assert_eq!(c.commit([offset("g", 3, 0)]), failed(QueueError::UnknownTopicOrPartition));
+    assert_eq!(c.commit([offset("g", 0, -1)]), failed(QueueError::OffsetOutOfRange));
+    assert_eq!(c.commit([offset("", 0, 0)]), Err(TxnError::InvalidGroup));
+}
+
+#[test]
+fn a_full_outbox_refuses_only_what_it_would_have_to_carry() {
+    let mut c = Cluster::new();
+    assert_eq!((0..1_000).find_map(|_| c.commit([record("t", 1)]).err()), Some(TxnError::OutboxFull));
+    for step in [record("new", 0), offset(&c.group_in(2), 0, 0), Publish::new("t", "v").into()] {
+        assert_eq!(c.commit([step]), Err(TxnError::OutboxFull));
+    }
+    c.commit([record("t", 0), offset(&c.group_in(0), 1, 0)]).unwrap();
+    c.settle();
+    c.commit([record("t", 1)]).unwrap();
+}
+
+#[test]
+fn a_backup_holds_back_offsets_but_not_records() {
+    let mut c = Cluster::new();
+    c.queues[0].hold(1, 10, 0);
+    assert_eq!(c.commit([offset("g", 0, 0)]), Err(TxnError::Paused));
+    c.commit([record("t", 0), record("t", 1)]).unwrap();
+}
+
+#[test]
+fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
+    let mut c = Cluster::new();
+    let group = c.group_in(1);
+    let decided = c.commit([record("t", 1), offset(&group, 0, 7)]).unwrap();
+    c.delete_topic("t");
+    assert_eq!(c.commit([record("t", 1)]), Err(TxnError::Paused));
+    c.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
+    c.settle();
+    assert_eq!((c.offsets(decided), c.records("t", 1), c.committed(&group)), (Some(vec![None]), vec![], [].into()));
+}
+
+#[test]
+fn new_offsets_are_bounded_in_every_shard() {
+    let mut c = Cluster::new();
+    let (own, other) = (c.group_in(0), c.group_in(1));
+    c.commit([offset(&own, 0, 1), offset(&other, 0, 1)]).unwrap();
+    c.settle();
+    for groups in &mut c.groups {
+        groups.rows.limits = SharedLimits { offset_bytes: groups.rows.offsets.total(), ..Default::default() };
+    }
+    assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { group: own.clone() }));
+    for step in [offset(&other, 1, 1), offset(&other, 2, 1), offset(&other, 0, 2), offset(&own, 0, 2)] {
+        c.commit([step]).unwrap();
+    }
+    c.settle();
+    assert_eq!(Vec::from_iter(c.committed(&other).into_values()), [2, 1]);
+}
+
+#[test]
+fn an_old_entry_keeps_its_meaning() {
+    let mut c = Cluster::new();
+    let mut run = |steps: &[Step]| c.run(&Txn { is_legacy: true, ..txn(steps.to_vec()) });
+    assert_eq!(run(&[record("t", 1)]), Err(TxnError::Publish { topic: "t".into(), error: QueueError::OtherShard }));
+    assert_eq!(run(&[record("old", 1), record("old", 1)]).unwrap().awaited(), None);
+    assert_eq!(c.batches("old", 1).len(), 2);
+    c.commit([record("new", 0)]).unwrap();
+    let shards = |topic| BTreeSet::from_iter((0..3).map(|index| c.queues[0].shard_of(topic, index))).len();
+    assert_eq!((shards("old"), shards("new")), (1, 3));
+}
+
+/// Deliveries are late, lost and repeated, shards restart, and topics are deleted and created again.
+#[test]
+fn every_step_takes_effect_once_and_in_order() {
+    let seeds = std::env::var("TRIUNE_SIM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
+    for seed in 0..seeds {
+        let (mut c, mut rng) = (Cluster::new(), Rng::new(seed));
+        let names = [0, 1, 2].map(|shard| c.group_in(shard));
+        let mut values = BTreeMap::<(String, i32), Vec<Bytes>>::new();
+        let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
+        let (mut deliveries, mut answers) = (Vec::new(), Vec::new());
+        for now in 0..200 {
+            let (to, topic) = (rng.range(1, 3).min(2) as usize, ["t", "u"][rng.below(2) as usize]);
+            match rng.below(40) {
+                0..16 => {
+                    let mut steps: Vec<Step> = Vec::new();
+                    for n in 0..rng.below(6) {
+                        let key = rng.coin().then(|| rng.below(4).to_string().into());
+                        steps.push(Publish { key, ..Publish::new(topic, format!("{now}.{n}")) }.into());
+                    }
+                    let (group, partition) = (rng.pick(&names).unwrap(), rng.below(3) as i32);
+                    steps.push(
+                        CommitOffset { group: group.clone(), topic: topic.into(), partition, offset: now }.into(),
+                    );
+                    let Ok(decided) = c.commit(steps) else { continue };
+                    offsets.entry(group).or_default().insert((topic.into(), partition), now);
+                    let mut expected = Vec::new();
+                    for (n, record) in decided.records.iter().enumerate() {
+                        let values = values.entry((topic.into(), record.partition)).or_default();
+                        expected.push(values.len() as i64);
+                        values.push(format!("{now}.{n}").into());
+                    }
+                    answers.push((decided, expected));
+                }
+                16..24 => deliveries.extend(c.delivery(to).map(|delivery| (to, delivery))),
+                24..36 => {
+                    let late = deliveries.iter().rev().take(4).nth(rng.below(4) as usize);
+                    late.into_iter().for_each(|(to, delivery)| c.receive(*to, delivery));
+                }
+                36 | 37 => c.trim(),
+                38 => c.restart(rng.below(3) as usize),
+                _ => {
+                    c.delete_topic(topic);
+                    values.retain(|(name, _), _| name != topic);
+                    offsets.values_mut().for_each(|all| all.retain(|(name, _), _| name != topic));
+                }
+            }
+        }
+        c.settle();
+        for at in ["t", "u"].into_iter().flat_map(|topic| (0..3).map(move |index| (topic.to_owned(), index))) {
+            let stored = Vec::from_iter(c.records(&at.0, at.1).into_iter().filter_map(|record| record.value));
+            assert_eq!(stored, values.remove(&at).unwrap_or_default(), "seed {seed}: {at:?}");
+        }
+        for name in &names {
+            assert_eq!(c.committed(name), offsets.remove(name).unwrap_or_default(), "seed {seed}: {name}");
+        }
+        for (decided, expected) in answers {
+            let told = c.offsets(decided).unwrap();
+            assert!(told.iter().zip(expected).all(|(told, at)| told.is_none_or(|told| told == at)), "seed {seed}");
+        }
+        c.queues.iter().for_each(Queue::check_invariants);
+    }
+}

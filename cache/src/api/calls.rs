@@ -152,12 +152,12 @@ impl Clients {
         }
         self.runnable.push_back(conn.id);
         conn.pending.overdue = false;
-        conn.pending.answered_by = (conn.pending.group, self.router.shards[conn.pending.group].epoch);
         if !conn.pending.pipeline.is_empty() {
             self.answer_pipeline(conn, &reply);
         } else {
             let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
             let class = conn.pending.script.take().map_or(class, |script| script.class);
+            conn.pending.epochs.insert(conn.pending.group, self.router.shards[conn.pending.group].epoch);
             conn.pending.replies.push((class, conn.pending.selected(class), reply));
         }
     }

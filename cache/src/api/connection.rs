@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Bytes, BytesMut};
-use triune_transport::{GroupId, Nanos};
+use triune_transport::Nanos;
 
 use super::ANONYMOUS_BYTES_MAX;
 use super::login::Login;
 use super::progress::{Doubts, PendingCommand, Progress};
 use crate::acl::DEFAULT_USER;
 use crate::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
-use crate::{Batch, Class, Classes, Command, Parser, Protocol, Watch, Writer};
+use crate::txn::Watched;
+use crate::{Batch, Class, Classes, Command, Parser, Protocol, Writer};
 
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -55,12 +56,10 @@ pub(crate) struct Connection {
     pub(super) tracker: Option<TrackerId>,
 
     pub(super) multi: Option<Multi>,
-    pub(super) watches: Vec<Watch>,
+    pub(super) watches: Vec<Watched>,
     pub(super) watched_key_bytes: usize,
     /// The term of the first memory-class watch. Versions of different terms are not comparable.
     pub(super) watch_epoch: Option<u64>,
-    /// The groups that gave the versions.
-    pub(super) watch_groups: BTreeSet<GroupId>,
     /// A watched key has changed its class since.
     pub(super) has_void_watch: bool,
     pub(super) subscriptions: Subscriptions,
@@ -132,7 +131,6 @@ impl Connection {
             watches: Vec::new(),
             watched_key_bytes: 0,
             watch_epoch: None,
-            watch_groups: BTreeSet::new(),
             has_void_watch: false,
             subscriptions: Subscriptions::default(),
         }
@@ -194,7 +192,7 @@ impl Connection {
     #[inline]
     pub(super) fn adopt_classes(&mut self, classes: Classes) {
         if self.classes != classes && !self.pending.has_run() {
-            let has_changed = |watch: &Watch| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
+            let has_changed = |watch: &Watched| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
             self.has_void_watch |= self.watches.iter().any(has_changed);
             self.classes = classes;
         }
@@ -217,7 +215,6 @@ impl Connection {
     pub(super) fn unwatch(&mut self) {
         (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
         (self.watch_epoch, self.has_void_watch) = (None, false);
-        self.watch_groups.clear();
     }
 
     /// Whether a durable script may have committed. An error would be a lie then.

@@ -21,7 +21,7 @@ use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Rep
 use crate::partition::SlotMap;
 use crate::router::Node;
 use crate::waiters::lines_of;
-use crate::{Call, Class, Command, Parser, encode_request};
+use crate::{Call, Class, Command, Flags, Parser, encode_request};
 
 impl Clients {
     /// Runs commands until the input is used up, the output is full, or a command has to wait.
@@ -247,7 +247,7 @@ impl Clients {
         if let Some(error) = self.authorize(conn, command, args).err().or_else(|| self.busy_error(conn, command)) {
             return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
         }
-        if conn.multi.is_some() && asks_users(command, args) {
+        if conn.multi.is_some() && (command.flags.contains(Flags::NO_MULTI) || asks_users(command, args)) {
             return Err("ERR Command not allowed inside a transaction".into());
         }
         if command.is_data() && self.activity.monitors.contains(&conn.id) {

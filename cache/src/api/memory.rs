@@ -16,10 +16,11 @@ use bytes::BytesMut;
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Progress;
+use crate::Parser;
 use crate::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
 use crate::owner::Owner;
 use crate::router::EVICTED_PART;
-use crate::{Parser, Watch};
+use crate::txn::Watched;
 
 impl Clients {
     #[inline]
@@ -93,7 +94,7 @@ impl Connection {
         let input = self.input_capacity + self.parser.held_bytes();
         let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
-        let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watch>();
+        let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
         input + copy + self.output.capacity() + self.unsent_bytes + queued + watches + self.subscriptions.bytes
     }
 

@@ -4,7 +4,8 @@
 //!                    ┌─ connection and server commands: answered here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
 //!                    │                └─ job ─ link ─▶ the owner on another member
-//!                    └─ durable class ── Effect::Durable ─▶ the log
+//!                    ├─ durable class ── Effect::Durable ─▶ the log
+//!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
 //! ```
 //!
 //! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of

@@ -5,6 +5,8 @@
 //! Ready ◀───┴─────── the call ends, and the command is dispatched again or has its reply
 //! ```
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
@@ -22,6 +24,7 @@ pub(crate) enum Progress {
     /// Room in the link to the owner. Nothing has been sent, but the wait is part of normal service.
     AwaitsLink(u64),
     AtOwner(Sent),
+    /// A group's log, or the embedder for a commit across stores.
     InLog(Sent),
     /// An element at a durable key.
     AwaitsElement(u64),
@@ -45,8 +48,8 @@ pub(crate) struct Sent {
 pub(crate) struct PendingCommand {
     /// Where the call goes.
     pub(super) group: GroupId,
-    /// The group that gave the last reply, and its term.
-    pub(super) answered_by: (GroupId, u64),
+    /// For each group that has given one of `replies`, its term at that time.
+    pub(super) epochs: BTreeMap<GroupId, u64>,
     /// The server's count of slot updates when the last call began, and when one began that went to the wrong group.
     pub(super) routed_at: u64,
     pub(super) misrouted_at: Option<u64>,
@@ -78,6 +81,8 @@ pub(crate) struct PendingCommand {
     /// The command must not share a batch with the following ones.
     pub(super) travels_alone: bool,
     pub(super) withholds_output: bool,
+    /// It has gone to the embedder. It keeps that plan even if slots move.
+    pub(super) is_commit: bool,
     pub(super) script: Option<Box<Attempts>>,
     pub(super) reports: Vec<Report>,
 }

@@ -10,6 +10,7 @@ mod server;
 
 use std::sync::LazyLock;
 
+use bytes::Bytes;
 pub(crate) use category::Category;
 pub use execute::Call;
 pub use flags::Flags;
@@ -52,6 +53,8 @@ enum Group {
     Stream,
     PubSub,
     Transactions,
+    /// Commands of the other stores, which the embedder runs.
+    Stores,
     Scripting,
     Connection,
     Server,
@@ -149,6 +152,7 @@ impl Command {
             Group::Stream => "stream",
             Group::PubSub => "pubsub",
             Group::Transactions => "transactions",
+            Group::Stores => "stores",
             Group::Scripting => "scripting",
             Group::Connection => "connection",
             Group::Server => "server",
@@ -186,6 +190,11 @@ impl Command {
         self.group == Group::Scripting && !self.name.ends_with("help")
     }
 
+    /// Whether it belongs to another store, so that only the embedder can run it.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.group == Group::Stores
+    }
+
     pub(crate) fn changes_functions(&self) -> bool {
         self.group == Group::Scripting && self.is_write()
     }
@@ -218,6 +227,11 @@ impl Command {
             Error::join(&[b"ERR unknown subcommand '", excerpt(name, QUOTED_MAX), advice.as_bytes()])
         })
     }
+}
+
+/// Borrows stored arguments in the form that a parser returns.
+pub(crate) fn slices(args: &[Bytes]) -> Vec<&[u8]> {
+    args.iter().map(|arg| &**arg).collect()
 }
 
 fn bucket(name: &[u8]) -> usize {

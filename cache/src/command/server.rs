@@ -1,4 +1,4 @@
-//! The commands that concern a connection or the server: name, arity, flags and keys.
+//! The commands that concern a connection, the server or another store: name, arity, flags and keys.
 
 use super::keys::{ALL, FIRST, Keys, NONE};
 use super::{Command, Flags, Group, commands};
@@ -32,6 +32,20 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
         "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
+    },
+    // Their names are no keys of the cache: they have no slot, and their own stores check the rights to them.
+    commands! { Stores:
+        "kv.get" -2 [READONLY NOSCRIPT] NONE;
+        "kv.put" -3 [WRITE NOSCRIPT] NONE;
+        "kv.del" 2 [WRITE NOSCRIPT] NONE;
+        "kv.check" -4 [READONLY NOSCRIPT] NONE;
+        "mq.produce" -4 [WRITE NOSCRIPT] NONE;
+        "mq.commit" 5 [WRITE NOSCRIPT] NONE;
+        "txn.once" 3 [WRITE NOSCRIPT] NONE;
+        "txn.advance" 4 [WRITE NOSCRIPT] NONE;
+        "txn.cursor" 2 [READONLY NOSCRIPT] NONE;
+        "txn.forget" 2 [WRITE NOSCRIPT] NONE;
+        "source.wait" 3 [READONLY NOSCRIPT BLOCKING NO_MULTI] NONE;
     },
     commands! { Scripting:
         "eval" -3 [NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS; RW] Keys::Counted(2);

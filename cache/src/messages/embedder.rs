@@ -8,6 +8,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::acl::{Password, Update, User};
 use crate::partition::{GROUPS_MAX, Step, StepResult};
+use crate::txn::Watched;
 use crate::{Batch, DATABASES, Replies, Stats, parse_int};
 
 /// The source of time and of the lease.
@@ -139,7 +140,7 @@ pub enum DurableRequest {
     CatchUp,
 }
 
-/// The outcome of a [`DurableRequest`].
+/// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
     /// Answers `Write`, `Read` and `Peek`. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
@@ -154,6 +155,24 @@ pub enum DurableResult {
     Refused(String),
     /// The request may have taken effect. An error would be a lie, so the connection is closed.
     Unknown,
+}
+
+/// Commands that must take effect together, in other stores, in both classes or in several groups.
+///
+/// The answer is [`DurableResult::Replies`] with one reply for each command, or with
+/// [`End::WatchFailed`](crate::End::WatchFailed) if a watch or a guard has failed.
+#[derive(Debug)]
+pub struct CommitRequest {
+    /// The client's user, if it has shown a password or a certificate.
+    pub by: Option<Arc<User>>,
+    /// Whether the replies must use RESP3.
+    pub resp3: bool,
+    /// Nothing may change unless they all hold.
+    pub watches: Vec<Watched>,
+    /// See [`Batch::tracker`].
+    pub tracker: Option<u64>,
+    /// Data commands and those of other stores, each with the database that is selected for it.
+    pub commands: Vec<(u8, Vec<Bytes>)>,
 }
 
 /// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.

@@ -14,8 +14,8 @@ use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::copies::{Changes, Loan, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key};
 pub use self::embedder::{
-    Client, Clock, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease, Member, MemoryUsage,
-    Mode, Reading, TxnId, UserRequest, UserResult,
+    Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease,
+    Member, MemoryUsage, Mode, Reading, TxnId, UserRequest, UserResult,
 };
 pub(crate) use self::pubsub::{Interest, Kind, Publication, Topic, matching, publications};
 pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};

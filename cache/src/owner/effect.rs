@@ -5,7 +5,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
 use super::rounds::Round;
-use crate::messages::{ConnectionId, DurableRequest, Load, TxnId, UserRequest};
+use crate::messages::{CommitRequest, ConnectionId, DurableRequest, Load, TxnId, UserRequest};
 use crate::txn::Txn;
 
 /// What the embedder must do.
@@ -17,6 +17,8 @@ pub enum Effect {
     Send(NodeId, Bytes),
     /// Carry out the request and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
     Durable(u64, GroupId, DurableRequest),
+    /// Commit the commands and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
+    Commit(u64, CommitRequest),
     /// Carry out the request and answer with [`Input::User`](crate::server::Input::User) under the same number.
     User(u64, UserRequest),
     /// Read the source and answer with [`SourceEvent::Loaded`](crate::server::SourceEvent::Loaded).
@@ -25,7 +27,7 @@ pub enum Effect {
     Synced(u64),
     /// Call [`Round::run`] on another thread.
     Scripts(Box<Round>),
-    /// Nobody waits for this durable or user request any more.
+    /// Nobody waits for this durable, commit or user request any more.
     Cancel(u64),
     /// The keys are fenced and the transaction carries its evaluation. Propose it.
     Prepared(TxnId, Txn),

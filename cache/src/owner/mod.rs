@@ -385,9 +385,7 @@ impl Owner {
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
             Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
                 self.keyspace.make_room();
-                let awaits_load = !self.keyspace.bindings().is_empty()
-                    && txn.keys_to_load().fold(false, |waits, (db, key)| waits | self.awaits_load(db, key));
-                if awaits_load || self.txn_awaits_recall(time, &txn) {
+                if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
                     return Some(Task::Prepare(id, txn));
                 }
                 txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));

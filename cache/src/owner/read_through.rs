@@ -8,6 +8,7 @@ use triune_transport::NodeId;
 use super::Owner;
 use super::effect::Effect;
 use crate::messages::{Load, Reading, SourceEvent, SourceValue, ToClients};
+use crate::txn::Txn;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadThrough {
@@ -58,6 +59,12 @@ impl Owner {
             self.read_through.start_load(Some(Bytes::copy_from_slice(key)));
         }
         has_room
+    }
+
+    /// Like [`Self::awaits_load`], for the commands and watches of a transaction.
+    pub(super) fn txn_awaits_load(&mut self, txn: &Txn) -> bool {
+        !self.keyspace.bindings().is_empty()
+            && txn.keys_to_load().fold(false, |waits, (db, key)| waits | self.awaits_load(db, key))
     }
 
     pub(crate) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {

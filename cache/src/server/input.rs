@@ -35,7 +35,8 @@ pub enum Input {
     Prepare(TxnId, Txn),
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
-    /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) with this number.
+    /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
+    /// [`Effect::Commit`](crate::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<(u8, Bytes)>>),

@@ -27,9 +27,9 @@ pub use self::input::Input;
 use self::transfer::Transfers;
 use crate::api::Clients;
 pub use crate::messages::{
-    Capacities, Client, Clock, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease, Load,
-    Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId, UserRequest,
-    UserResult,
+    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow,
+    Lease, Load, Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId,
+    UserRequest, UserResult,
 };
 use crate::messages::{FIRST, TICK};
 use crate::owner::Owner;
@@ -142,7 +142,7 @@ impl Server {
         self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.clients.next_deadline())
     }
 
-    /// Returns the connection that waits for this [`Effect::Durable`] or [`Effect::User`], if one does.
+    /// Returns the connection that waits for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`], if one does.
     pub fn caller_of(&self, call: u64) -> Option<ConnectionId> {
         self.clients.caller_of(call)
     }

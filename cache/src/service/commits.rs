@@ -1,12 +1,16 @@
 //! Hands a transaction across stores or groups to the program that has those stores.
 
 use std::fmt;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use triune_member::users::Principal;
 
+use super::users::principal;
+use crate::server::{CommitRequest, DurableResult};
 use crate::txn::Watched;
+use crate::{End, Replies};
 
 /// Commits what the cache cannot commit alone. See [`CacheService::set_commits`](super::CacheService::set_commits).
 #[async_trait]
@@ -44,3 +48,25 @@ pub enum ExecError {
     #[error("the outcome of the transaction is unknown")]
     Unknown,
 }
+
+pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
+    let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
+    let CommitRequest { by, resp3, watches, tracker, commands } = request;
+    let principal = by.is_some().then(|| principal(by));
+    match commits.exec(Exec { principal, resp3, watches, tracker, commands }).await {
+        Ok(Some(parts)) => {
+            let mut replies = Replies::default();
+            for part in parts {
+                replies.bytes.extend_from_slice(&part);
+                replies.ends.push(replies.bytes.len());
+            }
+            DurableResult::Replies(replies)
+        }
+        Ok(None) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
+        Err(ExecError::Refused(error)) => DurableResult::Refused(error),
+        Err(ExecError::Unknown) => DurableResult::Unknown,
+    }
+}
+
+const ONLY_CACHE: &str = "ERR this server cannot commit across stores, classes or groups; that needs a binary with \
+    the key-value store, the cache and the queue";

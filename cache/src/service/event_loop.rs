@@ -16,7 +16,7 @@ use triune_member::Bridge;
 use triune_member::api::{FIRST_GROUP, Request};
 use triune_transport::Nanos;
 
-use super::commits::Commits;
+use super::commits::{self, Commits};
 use super::connection::{self, Redis};
 use super::handle::{Figures, Inbox, Message, Port};
 use super::scripts::{Asked, Host};
@@ -140,6 +140,11 @@ impl EventLoop {
             Effect::Durable(call, group, request) => {
                 let result = durable::call(Arc::clone(&self.bridge), group, request);
                 let result = self.redis.presence_of(call).scope(result);
+                let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
+                self.calls.insert(call, task);
+            }
+            Effect::Commit(call, request) => {
+                let result = self.redis.presence_of(call).scope(commits::call(self.commits.clone(), request));
                 let task = self.tasks.spawn_local(async move { Ok(Some(Input::Durable(call, result.await))) });
                 self.calls.insert(call, task);
             }

@@ -132,7 +132,7 @@ fn convert(account: &Arc<Account>) -> acl::User {
     }
 }
 
-fn principal(user: Option<Arc<acl::User>>) -> Principal {
+pub(super) fn principal(user: Option<Arc<acl::User>>) -> Principal {
     user.map(|user| Principal { name: user.name.clone().into(), login_revision: user.generation }).unwrap_or_default()
 }
 

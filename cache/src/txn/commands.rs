@@ -5,7 +5,7 @@ use triune_transport::GroupId;
 
 use super::{Step, StepResult, Txn, TxnError};
 use crate::classes::{Class, Classes, DATABASES};
-use crate::command::Command;
+use crate::command::{Command, slices};
 use crate::durable::Batch;
 use crate::error::Error;
 use crate::number::parse_int;
@@ -184,10 +184,6 @@ impl Txn {
         };
         Some((batch, positions))
     }
-}
-
-fn slices(args: &[Bytes]) -> Vec<&[u8]> {
-    args.iter().map(|arg| &**arg).collect()
 }
 
 /// The [`Batch::REVISION`] of the commands in a transaction.

@@ -44,6 +44,7 @@ fn the_command_table_equals_that_of_redis() {
         matches!(name, "client|setinfo" | "client|resume" | "role")
             || name.starts_with("fill.")
             || name.starts_with("sentinel")
+            || ["kv.", "mq.", "txn.", "source."].iter().any(|family| name.starts_with(family))
     };
     let mut failures = String::new();
     for command in Command::rows().filter(|command| !differs(command.name)) {

@@ -142,9 +142,12 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
         let closed = (0..50).any(|_| {
             cluster.advance(100);
             while let Some((member, effect)) = cluster.effects.pop() {
-                if let Effect::User(call, _) = effect {
-                    cluster.step(member, Input::User(call, UserResult::Refused("ERR no table".into())));
-                }
+                let input = match effect {
+                    Effect::User(call, _) => Input::User(call, UserResult::Refused("ERR no table".into())),
+                    Effect::Commit(call, _) => Input::Durable(call, DurableResult::Refused("ERR no stores".into())),
+                    _ => continue,
+                };
+                cluster.step(member, input);
             }
             cluster.output(conn).ends_with("CLOSED")
         });

@@ -7,6 +7,7 @@ mod administration;
 mod cluster;
 mod coherence_seeds;
 mod commands;
+mod commits;
 mod failover;
 mod fills;
 mod memory;

@@ -6,6 +6,7 @@ mod acl;
 mod acl_log;
 mod client;
 mod cluster;
+mod commit;
 mod config;
 mod control;
 mod info;
@@ -40,6 +41,7 @@ pub(super) fn run_here(
             Err("ERR This instance has cluster support disabled".into())
         }
         _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+        _ if command.is_foreign() => commit::run_alone(clients, conn, args),
         "acl" => acl::run(clients, conn, subcommand, operands),
         "client" => client::run(clients, conn, subcommand, operands),
         "cluster" => cluster::run(&clients.router, conn, subcommand, operands),

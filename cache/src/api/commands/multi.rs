@@ -1,8 +1,9 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
-//! The keys of a transaction belong to one class and group, and its data commands run there as one batch. What concerns
-//! the other class (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once that batch has succeeded.
-//! Connection commands run last, while the replies are put in order.
+//! If the keys of a transaction belong to one class and group, its data commands run there as one batch. Otherwise, or
+//! if it has a command of another store, they go to the embedder: see `commit.rs`. What concerns the other class
+//! (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection commands
+//! run last, while the replies are put in order.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -10,15 +11,18 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
+use super::commit::{crosses_groups, misfit};
 use super::run_here;
 use crate::acl::Denial;
 use crate::api::Clients;
 use crate::api::activity::{Answered, error_at};
 use crate::api::connection::{Connection, Multi};
 use crate::api::progress::Stop;
-use crate::api::route::{Route, common, group_of_keys, has_effect};
+use crate::api::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect};
+use crate::command::slices;
 use crate::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
 use crate::partition::SlotMap;
+use crate::txn::Watched;
 use crate::{Batch, Class, Command, Watch, encode_request, slot};
 
 /// A transaction divided by class.
@@ -31,6 +35,8 @@ struct Plan {
     slots: Vec<u16>,
     /// The groups of all keys.
     groups: Vec<Result<GroupId, &'static str>>,
+    /// A command belongs to another store.
+    has_foreign: bool,
 }
 
 #[derive(Default)]
@@ -86,22 +92,26 @@ pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]
     if conn.multi.is_some() {
         return Err("ERR WATCH inside MULTI is not allowed".into());
     }
-    conn.pending.group = common(keys.iter().map(|key| clients.router.group_of(key)))?.unwrap_or(FIRST);
-    let db = conn.db;
-    let keys = keys.iter().map(|key| Bytes::copy_from_slice(key));
-    let watch = |key, version| Watch { db: db.into(), key, version };
-    let reply = if conn.class() == Class::Durable {
-        clients.ask_log(conn, DurableRequest::Versions(db, keys.clone().collect()))?
-    } else {
-        let watches = keys.clone().map(|key| watch(key, 0)).collect();
-        let reply = clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })?;
-        conn.watch_epoch.get_or_insert(conn.pending.answered_by.1);
-        reply
-    };
-    // The slots may have left that group while its reply was on the way.
-    conn.watch_groups.insert(conn.pending.answered_by.0);
-    conn.watched_key_bytes += keys.clone().map(|key| key.len()).sum::<usize>();
-    conn.watches.extend(keys.zip(reply.versions).map(|(key, version)| watch(key, version)));
+    let (db, class, mut keys_of) = (conn.db, conn.class(), BTreeMap::<GroupId, Vec<Bytes>>::new());
+    keys.iter()
+        .for_each(|key| keys_of.entry(clients.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key)));
+    // If slots move while a reply is on its way, the keys are divided and asked again.
+    conn.pending.generation = Some(clients.router.layout.generation());
+    let replies = clients.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
+        let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
+        if class == Class::Durable {
+            return clients.ask_log(conn, DurableRequest::Versions(db, keys));
+        }
+        let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
+        clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
+    })?;
+    for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
+        let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
+        conn.watch_epoch = conn.watch_epoch.or(epoch);
+        conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
+        let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
+        conn.watches.extend(keys.into_iter().zip(reply.versions).map(watch));
+    }
     conn.reply().ok();
     Ok(())
 }
@@ -142,31 +152,80 @@ fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
 
 fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
     clients.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
-    match plan.group() {
-        // The slots may have moved since the first part ran.
-        group if conn.pending.has_run() => conn.pending.group = group.unwrap_or(FIRST),
-        Err(error) => return Err(error.into()),
-        // Versions of different groups or classes are not comparable.
-        Ok(group) if conn.has_void_watch || conn.watch_groups.iter().any(|watched| *watched != group) => {
-            if conn.doubts.calls.is_empty() {
-                conn.reply().null_array()
-            } else {
-                clients.close_in_doubt(conn)
-            }
-            return Ok(());
-        }
-        Ok(group) => conn.pending.group = group,
+    let has_run = conn.pending.has_run();
+    let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
+    if is_commit {
+        return run_commit(clients, conn, &plan);
     }
-    let (first, second) = match (plan.memory.has_keys, plan.durable.has_keys) {
-        (true, true) => return Err(discarded(BOTH_CLASSES.into())),
-        (false, true) => (Class::Durable, Class::Memory),
-        (_, false) => (Class::Memory, Class::Durable),
-    };
+    // The slots may have moved since the first part ran.
+    conn.pending.group = plan.group().unwrap_or(FIRST);
+    if !has_run && has_void_watch(&clients.router.layout.map, conn) {
+        if conn.doubts.calls.is_empty() {
+            conn.reply().null_array()
+        } else {
+            clients.close_in_doubt(conn)
+        }
+        return Ok(());
+    }
+    let (first, second) =
+        if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
     run_part(clients, conn, first, plan.part(first)).map_err(discarded)?;
     if plan.part(first).reply.status() == Status::WatchFailed {
         conn.reply().null_array();
         return Ok(());
     }
+    finish(clients, conn, plan, second)
+}
+
+/// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
+fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
+    let (map, Some(multi)) = (&clients.router.layout.map, &conn.multi) else { return Ok(()) };
+    let (mut plan, commands) = Plan::for_commit(map, conn, multi);
+    if !conn.pending.has_run() {
+        // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
+        if !conn.doubts.calls.is_empty() {
+            clients.close_in_doubt(conn);
+            return Ok(());
+        }
+        // A guard that is left out would let the other commands run unguarded.
+        if let Some(action) = multi.denied.values().next() {
+            return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
+        }
+        // The channels of `SPUBLISH` have slots too.
+        plan.group()?;
+        if has_void_watch(map, conn) {
+            conn.reply().null_array();
+            return Ok(());
+        }
+        for (db, args) in &commands {
+            let args = slices(args);
+            let command = Command::resolve(&args)?;
+            if crosses_groups(map, command, &args) || command.is_scripting() && divided.group().is_err() {
+                return Err(CROSS_SLOT.into());
+            }
+            if let Some(reason) = misfit(command, *db, conn.classes) {
+                return Err(discarded(reason.into()));
+            }
+        }
+    }
+    plan.durable.reply = clients.ask_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+    if plan.durable.reply.status() == Status::WatchFailed {
+        conn.reply().null_array();
+        return Ok(());
+    }
+    // The watches have held. The owner that publishes must not compare their term with its own.
+    conn.unwatch();
+    conn.pending.group = plan.group().unwrap_or(FIRST);
+    finish(clients, conn, plan, Class::Memory)
+}
+
+/// Whether a watched key has changed its class or its group. Its versions are then not comparable.
+fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
+    conn.has_void_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
+}
+
+/// Runs the part of the `second` class and the connection commands, and writes all replies.
+fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
     let late_error = match run_part(clients, conn, second, plan.part(second)) {
         Err(Stop::Wait) => return Err(Stop::Wait),
         Err(Stop::Error(text)) => text,
@@ -213,26 +272,29 @@ fn run_part(clients: &mut Clients, conn: &mut Connection, class: Class, part: &m
 }
 
 impl Plan {
-    fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
+    fn empty(conn: &Connection) -> Self {
         let [memory, durable] =
             [Class::Memory, Class::Durable].map(|class| Part { db: conn.any_database(class), ..Part::default() });
-        let mut plan = Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new() };
+        Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
+    }
+
+    fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
+        let mut plan = Self::empty(conn);
         for watch in &conn.watches {
             let part = plan.part(conn.classes.of(watch.db as u8));
-            part.watches.push(watch.clone());
+            part.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
             part.has_keys = true;
             plan.groups.push(Ok(map.group_of(slot(&watch.key))));
         }
         let (mut db, mode) = (conn.db, conn.client.mode);
         for (index, (command, args)) in multi.commands.iter().enumerate() {
+            plan.has_foreign |= command.is_foreign();
             if multi.denied.contains_key(&index) {
                 plan.sources.push(None);
                 continue;
             }
             let args = slices(args);
-            if let ("select", [_, index]) = (command.name, &*args) {
-                db = mode.database(index).map_or(db, |index| conn.initial_db + index);
-            }
+            db = selected(conn, command, &args).unwrap_or(db);
             if mode == Mode::Cluster {
                 plan.slots.extend(command.keys(&args).map(slot));
             }
@@ -256,6 +318,31 @@ impl Plan {
             plan.sources.push(source);
         }
         plan
+    }
+
+    /// Returns the commands for the embedder, each with its database. Its reply takes the place of the durable part's.
+    fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
+        let (mut plan, mut commands, mut db) = (Self::empty(conn), Vec::new(), conn.db);
+        for (command, stored) in &multi.commands {
+            let args = slices(stored);
+            db = selected(conn, command, &args).unwrap_or(db);
+            plan.sources.push(match Route::of(command, db, conn) {
+                Route::Here if !command.is_foreign() => None,
+                _ if command.group() == "pubsub" => {
+                    plan.groups.extend(group_of_keys(map, command, &args).transpose());
+                    Some((Class::Memory, plan.memory.push(command, &args)))
+                }
+                _ => {
+                    commands.push((db, stored.clone()));
+                    Some((Class::Durable, commands.len() - 1))
+                }
+            });
+        }
+        (plan, commands)
+    }
+
+    fn needs_commit(&self) -> bool {
+        self.has_foreign || self.memory.has_keys && self.durable.has_keys || self.group().is_err()
     }
 
     fn group(&self) -> Result<GroupId, &'static str> {
@@ -286,8 +373,10 @@ impl Part {
     }
 }
 
-fn slices(args: &[Bytes]) -> Vec<&[u8]> {
-    args.iter().map(|arg| &**arg).collect()
+/// Returns the database if the command is a valid `SELECT`.
+fn selected(conn: &Connection, command: &Command, args: &[&[u8]]) -> Option<u8> {
+    let ("select", [_, index]) = (command.name, args) else { return None };
+    Some(conn.initial_db + conn.client.mode.database(index).ok()?)
 }
 
 fn discarded(stop: Stop) -> Stop {
@@ -295,7 +384,5 @@ fn discarded(stop: Stop) -> Stop {
     Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())
 }
 
-const BOTH_CLASSES: &str =
-    "a transaction cannot use both memory databases (--cache-memory-databases) and durable databases";
 const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
     call. This command is no longer allowed for the following reason";

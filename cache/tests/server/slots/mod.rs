@@ -31,8 +31,9 @@ fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
         let (mut world, conn) = start(db);
         for commands in [
             "MSET a 0 b 0",
-            "MULTI;DEL a;DEL b;EXEC",
-            "WATCH a;MULTI;DEL b;EXEC",
+            "MULTI;RENAME a b;EXEC",
+            "MULTI;DEL a;EVAL return 1 b;EXEC",
+            "MULTI;DEL a;SORT b BY *;EXEC",
             "MULTI;FLUSHDB;EXEC",
             "SWAPDB 0 1",
             "SORT l BY *",
@@ -45,6 +46,27 @@ fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
         assert_eq!((0..20).map(|_| world.call(conn, "RANDOMKEY")).collect::<BTreeSet<_>>().len(), 3);
         assert_eq!(world.call(conn, "FLUSHALL x"), "-ERR syntax error");
         assert_eq!(world.call(conn, "FLUSHALL;RANDOMKEY"), "$-1");
+    }
+}
+
+#[test]
+fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_place_of_each_watch() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        world.hand_over(2);
+        world.until(|world| world.groups[2].epoch > world.groups[0].epoch && world.groups[2].leader.is_some());
+        assert_eq!(world.call(conn, "WATCH a b {a}x;MULTI;DEL a c;PUBLISH x y;EXEC"), "*2 +DEL :0");
+        let request = world.commits.pop().unwrap();
+        let places: Vec<_> = request.watches.iter().map(|watch| (&*watch.key, watch.group, watch.epoch)).collect();
+        let epoch = |group: usize| (db == 0).then_some(world.groups[group].epoch);
+        assert_eq!(places, [(&b"b"[..], 0, epoch(0)), (b"a", 2, epoch(2)), (b"{a}x", 2, epoch(2))]);
+
+        assert_eq!(world.call(conn, "MULTI;DEL a;DEL {a}x;EXEC"), "*2 :1 :0");
+        world.call(conn, "WATCH a b");
+        world.assign(15495..=15495, 1);
+        world.until(|world| world.layout().map.group_of(15495).0 == 1 && world.is_settled());
+        assert_eq!(world.call(conn, "GET a;MULTI;DEL c;EXEC"), "*-1");
+        assert!(world.commits.is_empty());
     }
 }
 

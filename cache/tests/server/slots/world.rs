@@ -6,8 +6,8 @@ use std::mem;
 use bytes::Bytes;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::server::{
-    self, Client, Clock, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Question, Reading, Round,
-    ScriptHost, Server, Settings, TxnId,
+    self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Mode, Question,
+    Reading, Round, ScriptHost, Server, Settings, TxnId,
 };
 use triune_cache::txn::Txn;
 use triune_cache::{Budget, Classes, Durable, End, Loader, Replies, Stamp};
@@ -15,6 +15,7 @@ use triune_sim::Rng;
 use triune_transport::{GroupId, Nanos};
 
 use crate::cluster::{Auditor, Conn, id};
+use crate::commits::echo;
 
 pub(super) struct World {
     pub(super) rng: Rng,
@@ -31,6 +32,8 @@ pub(super) struct World {
     /// For members that start from now on.
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
+    /// Each has been answered with the names of its commands.
+    pub(super) commits: Vec<CommitRequest>,
     auditor: Auditor,
 }
 
@@ -121,6 +124,7 @@ impl World {
             txns: BTreeMap::new(),
             frames: Vec::new(),
             warnings: Vec::new(),
+            commits: Vec::new(),
             auditor: Auditor::default(),
             settings: Settings { groups: 3, keeps_values: true, ..settings },
         };
@@ -422,6 +426,10 @@ impl World {
                 }
                 Effect::Prepared(id, txn) if self.groups[0].leader == Some(index) => {
                     self.groups[0].proposals.push(Entry::Txn { boot, id, txn })
+                }
+                Effect::Commit(call, request) => {
+                    self.input(index, Input::Durable(call, echo(&request)));
+                    self.commits.push(request);
                 }
                 Effect::Scripts(round) => self.members[index].rounds.push_back(round),
                 Effect::Warn(text) => self.warnings.push(text),

@@ -1,5 +1,42 @@
 //! Applies what the transactions of a SQL database name: exactly once, together, and in commit order.
+//!
+//! A SQL transaction writes its *calls* into an [`Outbox`], so they are committed with its rows. A row stays there until
+//! Triune has applied it. A *source* is one such database, and its *reader* moves the calls in numbered batches:
+//!
+//! ```text
+//!  database                              reader                     group 0
+//!  mark m, transactions by seq ─ read ──▶       ─ look ───────────▶ cursor n, ids of recent batches
+//!                                         m = n ─ one entry ──────▶ if the cursor is n: the effects, the ids, n + 1
+//!  delete the ids, set the mark ◀─ settle ─ m < n
+//! ```
+//! 1. A batch and its effects are one commit, whose guard is "the cursor is *n*". Its page showed the mark *n*.
+//! 2. The mark becomes *n* only in a SQL transaction that deletes the ids of all batches since the old mark.
+//! 3. So a page with the mark *n* has nothing of the batches up to *n*, and no transaction is applied twice. This needs
+//!    no leader and no clock: two readers only waste work.
+//! 4. A failover or a restore takes the mark back together with the rows. The kept ids then delete those rows again.
+//! 5. Where the mark and the cursor do not prove all this, the source stops until an operator resumes it.
+//!
+//! This is the transactional outbox (Richardson, *Microservices Patterns*, section 3.3.7) with a polling publisher. The
+//! consumer's record of what it has seen is in the same commit as the effects, so the consumer sees no duplicates.
+//!
+//! It does not read a replication stream, and it names no store: a [`Sink`] turns calls into a commit.
+//!
+//! [`SourceStore`] and the reader are pure. [`Sources`] runs them on a member.
 
+mod cursor;
 mod outbox;
+mod reader;
+mod relay;
+mod sources;
+mod store;
+mod task;
+#[cfg(test)]
+mod tests;
+mod waits;
 
+pub use cursor::Cursor;
 pub use outbox::{Backlog, Call, Error, Mark, Outbox, Page, TxnId, Waiting};
+pub use reader::Outcome;
+pub use sources::{Connect, Report, SourceError, Sources};
+pub use store::{Answer, Op, Query, SOURCES_MAX, Settlement, SourceStore, Stored, View};
+pub use task::Sink;

@@ -57,11 +57,13 @@ pub struct Call {
 }
 
 /// How far the database has been cleaned, and for whom: the row of `triune.state`. The default is a new database's.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Mark {
     /// The reader that owns the outbox, as text that only Triune interprets. `None` until one has claimed it.
+    #[prost(string, optional, tag = "1")]
     pub cluster: Option<String>,
     /// The transactions of all batches up to this one are gone from the outbox.
+    #[prost(uint64, tag = "2")]
     pub batch: u64,
 }
 
@@ -88,13 +90,16 @@ pub struct Page {
 }
 
 /// What an operator wants to know about an outbox.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Backlog {
     /// The number of transactions that wait.
+    #[prost(uint64, tag = "1")]
     pub transactions: u64,
     /// The age of the oldest of them by the database's clock, or 0 if there is none.
+    #[prost(uint64, tag = "2")]
     pub oldest_ms: u64,
     /// The number of transactions in the table of rejections.
+    #[prost(uint64, tag = "3")]
     pub rejected: u64,
 }
 

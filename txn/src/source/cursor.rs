@@ -1,0 +1,103 @@
+//! Where a source stands in Triune, and whether its database agrees.
+//!
+//! ```text
+//! absent ─ start ─▶ running ─ stop ─▶ stopped ─ an operator resumes ─▶ resumed ─ start, adopting the mark ─▶ running
+//! ```
+
+use super::outbox::Mark;
+
+/// The replicated position of one source.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Cursor {
+    /// The cluster and the source's name, as they appear in the database's mark. A backup carries it to a new cluster.
+    #[prost(string, tag = "1")]
+    pub owner: String,
+    /// The number of the last batch.
+    #[prost(uint64, tag = "2")]
+    pub batch: u64,
+    /// The lowest mark from which the kept ids lead to `batch`.
+    #[prost(uint64, tag = "3")]
+    pub floor: u64,
+    /// A mark that an operator has accepted, although it proves nothing. All kept ids are deleted from such a database.
+    #[prost(message, optional, tag = "4")]
+    pub adopted: Option<Mark>,
+    /// Why the source has stopped.
+    #[prost(string, optional, tag = "5")]
+    pub stopped: Option<String>,
+    /// An operator has ended a stop, and no reader has started again yet.
+    #[prost(bool, tag = "6")]
+    pub is_resumed: bool,
+    /// How many transactions were applied so far.
+    #[prost(uint64, tag = "7")]
+    pub applied: u64,
+    /// How many were rejected.
+    #[prost(uint64, tag = "8")]
+    pub rejected: u64,
+}
+
+impl Cursor {
+    /// Returns the mark of a database that has nothing left of any batch.
+    pub(super) fn mark(&self) -> Mark {
+        Mark { cluster: Some(self.owner.clone()), batch: self.batch }
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        self.stopped.is_none() && !self.is_resumed
+    }
+
+    /// Returns the batch after which a database with this mark may still have rows.
+    pub(super) fn settled_until(&self, mark: &Mark) -> Result<u64, Conflict> {
+        match &mark.cluster {
+            _ if self.adopted.as_ref() == Some(mark) => Ok(0),
+            Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
+            _ if mark.batch > self.batch => Err(Conflict::Ahead { mark: mark.batch, cursor: self.batch }),
+            _ if mark.batch < self.floor => Err(Conflict::Behind { mark: mark.batch, floor: self.floor }),
+            _ => Ok(mark.batch),
+        }
+    }
+}
+
+/// Why a source cannot prove where it stands. Each text says what resuming it would mean.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Conflict {
+    #[error(
+        "the database's outbox belongs to another cluster or source ({other}); check the URL, or remove the source \
+         there before you take the outbox over"
+    )]
+    Foreign { other: String },
+    #[error(
+        "this cluster was restored or recovered from another ({other}); make sure that the other one no longer reads \
+         the database. What it has applied since the backup is not applied again"
+    )]
+    Restored { other: String },
+    #[error(
+        "this source has read the database before, but its cursor was deleted; the last batch may still wait in the \
+         database, and would be applied again"
+    )]
+    Forgotten,
+    #[error(
+        "the database is at batch {mark}, but this cluster only at batch {cursor}; the effects of the batches in \
+         between are missing here, and the database no longer has them"
+    )]
+    Ahead { mark: u64, cursor: u64 },
+    #[error(
+        "the database is at batch {mark}, but this cluster remembers only the transactions after batch {floor}; it is \
+         an old backup or another database, and what waits in it may have been applied before"
+    )]
+    Behind { mark: u64, floor: u64 },
+}
+
+impl Conflict {
+    /// Compares a database's mark with the cursor, for the reader that calls itself `owner`.
+    pub(super) fn find(owner: &str, cursor: Option<&Cursor>, mark: &Mark) -> Option<Self> {
+        match (cursor, &mark.cluster) {
+            (None, None) if mark.batch == 0 => None,
+            (None, Some(other)) if other != owner => Some(Self::Foreign { other: other.clone() }),
+            // A cursor is created before its database is claimed, so this one was lost.
+            (None, _) => Some(Self::Forgotten),
+            // Even if the numbers agree: a copy for testing would otherwise take transactions away from the original.
+            (Some(cursor), _) if cursor.owner != owner => Some(Self::Restored { other: cursor.owner.clone() }),
+            (Some(cursor), _) => cursor.settled_until(mark).err(),
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! The round of a source, as a pure state machine. It asks for one [`Action`] at a time, and takes its result.
+//!
+//! ```text
+//! read ─┬─ empty, and the mark is unchanged ─▶ end
+//!       └─ look ─┬─ new or resumed ─▶ write "start"
+//!                ├─ conflict, twice ─▶ write "stop"
+//!                ├─ the mark is behind ─▶ flush ─▶ settle
+//!                └─ commit ─┬─ applied ─▶ settle
+//!                     ▲     └─ refused ─┬─ one transaction ─▶ reject ─▶ settle
+//!                     └─── first half ──┘
+//! ```
+//! A round may be abandoned after any action, whether that took effect or not. The next one starts with what the
+//! database and the store say, so nothing here has to survive a crash.
+
+use super::cursor::{Conflict, Cursor};
+use super::outbox::{Call, Mark, Page, TxnId, Waiting};
+use super::store::{Advance, Batch, Change, Op, Query, Settlement, Start, Stop, View};
+use super::waits::Waits;
+
+/// Reads one source.
+#[derive(Debug)]
+pub(super) struct Reader {
+    /// What an operator should learn. The caller drains it.
+    pub(super) notes: Vec<Note>,
+    name: String,
+    /// See [`Cursor::owner`].
+    owner: String,
+    limits: Limits,
+    /// The most transactions in the next batch. A refusal halves it, and a batch doubles it.
+    window: usize,
+    phase: Phase,
+    /// The view of the last round that had one, without its ids.
+    previous: Option<View>,
+    /// The last mark that was known to equal the cursor.
+    settled: Option<Mark>,
+    waits: Waits,
+}
+
+/// The bounds of a batch. Its first transaction may exceed them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) transactions_max: usize,
+    /// Of the arguments.
+    pub(super) bytes_max: usize,
+    pub(super) calls_max: usize,
+    /// The ids to keep, of all batches together.
+    pub(super) kept_max: u64,
+}
+
+impl Limits {
+    /// With their framing, this many calls and bytes fit the default size of a request, which is 1.5 MiB.
+    pub(super) const DEFAULT: Self =
+        Self { transactions_max: 1_000, bytes_max: 1 << 20, calls_max: 4_000, kept_max: 100_000 };
+}
+
+/// What the reader needs next.
+#[derive(Debug)]
+pub(super) enum Action {
+    /// Answer with [`Input::Page`].
+    Read { transactions_max: usize, bytes_max: usize },
+    /// Answer with [`Input::View`]. The read must be linearizable.
+    Look(Query),
+    /// Log this alone, and answer with [`Input::Outcome`].
+    Write(Op),
+    /// Commit both together, and answer with [`Input::Outcome`].
+    Commit(Op, Vec<Call>),
+    /// The same, but with only the invalidations of these calls.
+    Reject(Op, Vec<Call>),
+    /// Answer with [`Input::Flushed`] when the effects of all earlier commits are readable.
+    Flush,
+    /// Answer with [`Input::Settled`].
+    Settle { from: Mark, to: Mark, settlement: Settlement },
+    /// The round is over.
+    End(End),
+}
+
+/// The result of an [`Action`]. After an error, begin a new round instead.
+#[derive(Debug)]
+pub(super) enum Input {
+    Page(Page),
+    View(View),
+    Outcome(Outcome),
+    Flushed,
+    Settled(bool),
+}
+
+/// What became of a commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It took effect, and the effects are readable.
+    Applied,
+    /// The guard failed, and nothing has changed.
+    Overtaken,
+    /// It can never be accepted, for this reason. Nothing has changed.
+    Refused(String),
+    /// It may succeed later, or its outcome is unknown. The guard makes another attempt safe.
+    Failed(String),
+}
+
+/// When the next round should begin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    /// At once.
+    Again,
+    /// At the next poll or wait.
+    Idle,
+    /// After a pause that grows.
+    Failed(String),
+    /// Now and then, to notice that it was resumed. The waits that came before this round have failed.
+    Stopped(String),
+}
+
+/// An event for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Note {
+    /// The database had lost the cleanup of these batches, and perhaps commits as well.
+    WentBack {
+        from: u64,
+        to: u64,
+    },
+    Rejected {
+        id: TxnId,
+        reason: String,
+    },
+}
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Resting,
+    Reading,
+    Looking(Page),
+    Writing,
+    /// The page is cut down to the batch.
+    Committing(Page),
+    Rejecting {
+        page: Page,
+        op: Op,
+        is_bare: bool,
+    },
+    Flushing {
+        from: Mark,
+        to: Mark,
+        settlement: Settlement,
+        note: Option<Note>,
+    },
+    Settling {
+        to: Mark,
+        has_more: bool,
+        note: Option<Note>,
+    },
+}
+
+impl Reader {
+    pub(super) fn new(cluster_id: u64, name: &str, limits: Limits) -> Self {
+        Self {
+            notes: Vec::new(),
+            name: name.to_owned(),
+            owner: format!("{cluster_id:016x}/{name}"),
+            limits,
+            window: limits.transactions_max,
+            phase: Phase::Resting,
+            previous: None,
+            settled: None,
+            waits: Waits::default(),
+        }
+    }
+
+    /// Begins a round, and abandons any other. The waits up to the number `asked` have arrived.
+    pub(super) fn begin(&mut self, asked: u64) -> Action {
+        (self.phase, self.waits.asked) = (Phase::Reading, asked);
+        Action::Read { transactions_max: self.window, bytes_max: self.limits.bytes_max }
+    }
+
+    /// Takes the result of the last action.
+    ///
+    /// # Panics
+    /// If `input` does not answer it.
+    pub(super) fn step(&mut self, input: Input) -> Action {
+        match (std::mem::take(&mut self.phase), input) {
+            (Phase::Reading, Input::Page(page)) => self.on_page(page),
+            (Phase::Looking(page), Input::View(view)) => self.on_view(page, view),
+            (Phase::Committing(page), Input::Outcome(outcome)) => self.on_commit(page, outcome),
+            (Phase::Rejecting { page, op, is_bare }, Input::Outcome(outcome)) => {
+                self.on_reject(page, op, is_bare, outcome)
+            }
+            (Phase::Writing, Input::Outcome(outcome)) => end(outcome),
+            (Phase::Flushing { from, to, settlement, note }, Input::Flushed) => {
+                self.phase = Phase::Settling { to: to.clone(), has_more: true, note };
+                Action::Settle { from, to, settlement }
+            }
+            (Phase::Settling { to, has_more, note }, Input::Settled(true)) => {
+                self.settled = Some(to);
+                self.notes.extend(note);
+                Action::End(if has_more || self.waits.are_open() { End::Again } else { End::Idle })
+            }
+            // Another reader was faster, or the database has failed over.
+            (Phase::Settling { .. }, Input::Settled(false)) => Action::End(End::Idle),
+            (phase, input) => unreachable!("{input:?} does not answer {phase:?}"),
+        }
+    }
+
+    /// The waits up to this number are over: what was committed before them is applied or rejected.
+    pub(super) const fn answered(&self) -> u64 {
+        self.waits.answered
+    }
+
+    fn on_page(&mut self, page: Page) -> Action {
+        // An idle source costs one query, and nothing in the cluster.
+        if page.transactions.is_empty() && self.settled.as_ref() == Some(&page.mark) {
+            self.waits.observe(&page);
+            return Action::End(End::Idle);
+        }
+        let ids = page.transactions.iter().map(|waiting| waiting.id).collect();
+        let query = Query::View { name: self.name.clone(), mark: page.mark.clone(), ids };
+        self.phase = Phase::Looking(page);
+        Action::Look(query)
+    }
+
+    fn on_view(&mut self, page: Page, View { cursor, unsettled }: View) -> Action {
+        let previous = self.previous.replace(View { cursor: cursor.clone(), ..View::default() });
+        let is_unchanged = previous.is_some_and(|previous| previous.cursor == cursor);
+        let conflict = Conflict::find(&self.owner, cursor.as_ref(), &page.mark);
+        let (batch, owner) = (cursor.as_ref().map_or(0, |cursor| cursor.batch), self.owner.clone());
+        let change = match (cursor, conflict) {
+            (Some(Cursor { stopped: Some(reason), .. }), _) => {
+                // Only the mark matters for now.
+                (self.window, self.settled) = (1, None);
+                return Action::End(End::Stopped(reason));
+            }
+            // An operator who has corrected the cause, such as a wrong URL, gives up no guarantee by resuming.
+            (Some(Cursor { is_resumed: true, .. }), conflict) => {
+                Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
+            }
+            (None, None) => Change::Start(Start { owner, adopts: None }),
+            (Some(cursor), None) => return self.proceed(page, &cursor, unsettled),
+            // The page may be much older than the view. A conflict is real if the cursor stood still around the read.
+            (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
+            (_, Some(conflict)) => Change::Stop(Stop { owner, reason: conflict.to_string() }),
+        };
+        (self.phase, self.settled) = (Phase::Writing, None);
+        Action::Write(self.op(batch, change))
+    }
+
+    fn proceed(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
+        let to = cursor.mark();
+        if page.mark != to || settlement.len() > 0 {
+            // The last batch may just not be settled yet. Any earlier one was, or there would be no later one.
+            let reached = self.settled.take().map_or(0, |mark| mark.batch).max(cursor.batch.saturating_sub(1));
+            let went_back = page.mark.batch < reached && cursor.adopted.as_ref() != Some(&page.mark);
+            let note = went_back.then_some(Note::WentBack { from: reached, to: page.mark.batch });
+            // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
+            self.phase = Phase::Flushing { from: page.mark, to, settlement, note };
+            return Action::Flush;
+        }
+        self.settled = Some(to);
+        self.waits.observe(&page);
+        if page.transactions.is_empty() {
+            return Action::End(End::Idle);
+        }
+        let mut calls = 0;
+        let fitting = page.transactions.iter().take_while(|waiting| {
+            calls += waiting.calls.len();
+            calls <= self.limits.calls_max
+        });
+        let count = fitting.count().max(1);
+        cut(&mut page, count);
+        self.commit(page)
+    }
+
+    fn commit(&mut self, page: Page) -> Action {
+        let action = Action::Commit(self.advance(&page, None), calls_of(&page));
+        self.phase = Phase::Committing(page);
+        action
+    }
+
+    fn on_commit(&mut self, mut page: Page, outcome: Outcome) -> Action {
+        let half = page.transactions.len().div_ceil(2);
+        match outcome {
+            Outcome::Applied => {
+                self.window = (self.window * 2).min(self.limits.transactions_max);
+                self.waits.release(page.transactions.last().map_or(0, |last| last.seq.saturating_add(1)));
+                let applied = page.transactions.iter().map(|waiting| waiting.id).collect();
+                self.settle(&page, Settlement { applied, rejected: Vec::new() })
+            }
+            // The reason may lie in one transaction, or in the size of the batch. Either way, less of it may pass.
+            Outcome::Refused(_) if page.transactions.len() > 1 => {
+                self.window = half;
+                cut(&mut page, half);
+                self.commit(page)
+            }
+            Outcome::Refused(mut reason) => {
+                reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+                // A reason may quote a key, and SQL text cannot hold this character.
+                let op = self.advance(&page, Some(reason.replace('\0', "?")));
+                let action = Action::Reject(op.clone(), calls_of(&page));
+                self.phase = Phase::Rejecting { page, op, is_bare: false };
+                action
+            }
+            // A smaller batch may fit the space that is left, or finish in time.
+            Outcome::Failed(_) => {
+                self.window = half;
+                end(outcome)
+            }
+            Outcome::Overtaken => end(outcome),
+        }
+    }
+
+    fn on_reject(&mut self, page: Page, op: Op, is_bare: bool, outcome: Outcome) -> Action {
+        match (outcome, &op.change) {
+            (Outcome::Applied, Some(Change::Advance(Advance { batch, .. }))) => {
+                let mut settlement = Settlement::default();
+                settlement.add(batch, batch.ids());
+                self.notes
+                    .extend(settlement.rejected.iter().cloned().map(|(id, reason)| Note::Rejected { id, reason }));
+                self.settle(&page, settlement)
+            }
+            // Not even the invalidations are possible. They must not hold up all later transactions.
+            (Outcome::Refused(_), _) if !is_bare => {
+                self.phase = Phase::Rejecting { page, op: op.clone(), is_bare: true };
+                Action::Write(op)
+            }
+            (outcome, _) => end(outcome),
+        }
+    }
+
+    /// Cleans up after this reader's own batch.
+    fn settle(&mut self, page: &Page, settlement: Settlement) -> Action {
+        let to = Mark { batch: page.mark.batch.saturating_add(1), ..page.mark.clone() };
+        self.phase = Phase::Settling { to: to.clone(), has_more: page.more_until.is_some(), note: None };
+        Action::Settle { from: page.mark.clone(), to, settlement }
+    }
+
+    fn advance(&self, page: &Page, rejection: Option<String>) -> Op {
+        let batch = Batch::new(page.transactions.iter().map(|waiting| waiting.id), rejection);
+        self.op(page.mark.batch, Change::Advance(Advance { batch, kept_max: self.limits.kept_max }))
+    }
+
+    fn op(&self, batch: u64, change: Change) -> Op {
+        Op { name: self.name.clone(), batch, change: Some(change) }
+    }
+}
+
+fn end(outcome: Outcome) -> Action {
+    Action::End(match outcome {
+        Outcome::Applied => End::Again,
+        Outcome::Overtaken => End::Idle,
+        Outcome::Refused(reason) | Outcome::Failed(reason) => End::Failed(reason),
+    })
+}
+
+/// Keeps the first `count` transactions.
+fn cut(page: &mut Page, count: usize) {
+    let dropped = page.transactions.drain(count..).next_back();
+    page.more_until = page.more_until.or(dropped.map(|last| last.seq));
+}
+
+fn calls_of(page: &Page) -> Vec<Call> {
+    page.transactions.iter().flat_map(|Waiting { calls, .. }| calls).cloned().collect()
+}
+
+/// A reason is replicated, and may quote a long key.
+const REASON_BYTES_MAX: usize = 512;

@@ -1,0 +1,264 @@
+//! The sources of a member: starts their tasks, and takes waits and questions to the leader of group 0, which runs them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use triune_member::host::Host;
+use triune_member::{Bridge, Handle};
+
+use super::cursor::Cursor;
+use super::outbox::{Backlog, Outbox};
+use super::relay::{Relay, SERVICE};
+use super::store::{Answer, Query, SourceStore};
+use super::task::{Signals, Sink, Task, leads, within};
+
+/// Returns a new way to one database. It must not connect yet.
+pub type Connect = Box<dyn Fn() -> Box<dyn Outbox> + Send + Sync>;
+
+/// The sources of a cluster, as any of its members reaches them. A clone is cheap.
+///
+/// Only the databases that the leader of group 0 was given are read, so all members should get the same.
+#[derive(Clone)]
+pub struct Sources(Arc<Shared>);
+
+struct Shared {
+    bridge: Arc<Bridge>,
+    store: Handle<SourceStore>,
+    relay: Arc<Relay>,
+    databases: BTreeMap<String, Arc<Database>>,
+}
+
+struct Database {
+    connect: Connect,
+    signals: Signals,
+    /// A second connection, so that a report does not wait for a round.
+    for_reports: Mutex<Box<dyn Outbox>>,
+}
+
+/// The state of one source.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Report {
+    /// As in the settings.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Whether the leader has a database of this name.
+    #[prost(bool, tag = "2")]
+    pub is_configured: bool,
+    /// `None` until the database has been reached once.
+    #[prost(message, optional, tag = "3")]
+    pub cursor: Option<Cursor>,
+    /// `None` if the database does not answer.
+    #[prost(message, optional, tag = "4")]
+    pub backlog: Option<Backlog>,
+    /// Why the last round failed, or why there is no backlog. The source tries again by itself.
+    #[prost(string, optional, tag = "5")]
+    pub failure: Option<String>,
+}
+
+impl Report {
+    /// All values of [`Self::state`].
+    pub const STATES: [&str; 5] = ["running", "starting", "waiting", "stopped", "removed"];
+
+    /// Returns one word for the state, and its reason if it has one.
+    pub fn state(&self) -> (&'static str, Option<&str>) {
+        match (&self.cursor, &self.failure) {
+            _ if !self.is_configured => ("removed", None),
+            (Some(Cursor { stopped: Some(reason), .. }), _) => ("stopped", Some(reason)),
+            (_, Some(reason)) => ("waiting", Some(reason)),
+            (Some(cursor), None) if cursor.is_running() => ("running", None),
+            (_, None) => ("starting", None),
+        }
+    }
+}
+
+/// Why a wait or a question failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SourceError {
+    /// The transactions are still applied later.
+    #[error("the source has not caught up in time, or the cluster has no leader; see `triune source list`")]
+    TimedOut,
+    /// The source is unknown or stopped, or the cluster does not serve. The text says what to do.
+    #[error("{0}")]
+    Failed(String),
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    /// The source to wait for. `None` asks for the reports.
+    #[prost(string, optional, tag = "1")]
+    wait_for: Option<String>,
+    #[prost(uint64, tag = "2")]
+    timeout_ms: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Response {
+    #[prost(bool, tag = "1")]
+    is_done: bool,
+    /// A response that is neither done nor failed has timed out.
+    #[prost(string, optional, tag = "2")]
+    failure: Option<String>,
+    #[prost(message, repeated, tag = "3")]
+    reports: Vec<Report>,
+}
+
+impl Sources {
+    /// Adds the store to `host`. Every member needs it, even without `databases`. Call [`Self::start`] next.
+    pub fn add_store(host: &mut Host, databases: impl IntoIterator<Item = (String, Connect)>) -> Self {
+        let database =
+            |connect: Connect| Database { for_reports: connect().into(), signals: Signals::default(), connect };
+        let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
+        let (relay, inbox) = Relay::new(Arc::clone(host.bridge()));
+        let (bridge, store, relay) = (Arc::clone(host.bridge()), host.add_store(()), Arc::new(relay));
+        host.route(SERVICE, relay.clone());
+        let sources = Self(Arc::new(Shared { bridge, store, relay: Arc::clone(&relay), databases }));
+        let served = sources.clone();
+        host.spawn(async move { relay.serve(inbox, move |body| served.clone().respond(body)).await });
+        sources
+    }
+
+    /// Reads the databases into `sink` whenever this member leads group 0.
+    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>) {
+        for (name, database) in &self.0.databases {
+            host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink)));
+        }
+    }
+
+    /// Returns when every transaction that the database committed before this call is applied and readable, or rejected.
+    ///
+    /// It starts a round at once. Waits that arrive during one round share the next, and none writes to the log.
+    ///
+    /// # Errors
+    /// If `limit` passes first, or if the source is unknown or stopped.
+    pub async fn wait(&self, name: &str, limit: Duration) -> Result<(), SourceError> {
+        self.ask_leader(Some(name), limit).await.map(drop)
+    }
+
+    /// Describes every source that has a cursor or that the leader has a database for, in the order of their names.
+    ///
+    /// It costs one query in each database, which may take two seconds.
+    ///
+    /// # Errors
+    /// If no leader answers within four seconds.
+    pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
+        self.ask_leader(None, 2 * BACKLOG_TIMEOUT).await
+    }
+
+    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>) {
+        let mut topology = self.0.bridge.topology();
+        while topology.wait_for(leads).await.is_ok() {
+            let (outbox, store) = ((database.connect)(), self.0.store.clone());
+            let task = Task { name: &name, signals: &database.signals, outbox, store, sink: &*sink };
+            tokio::select! {
+                () = task.run(&self.0.bridge) => {}
+                _ = topology.wait_for(|topology| !leads(topology)) => {}
+            }
+        }
+    }
+
+    async fn ask_leader(&self, wait_for: Option<&str>, limit: Duration) -> Result<Vec<Report>, SourceError> {
+        let (began, mut topology) = (Instant::now(), self.0.bridge.topology());
+        let ask = async {
+            loop {
+                let (leader, node) = {
+                    let topology = topology.borrow_and_update();
+                    (topology.leader, topology.node)
+                };
+                let timeout_ms = limit.saturating_sub(began.elapsed()).as_millis().try_into().unwrap_or(u64::MAX);
+                let request = Request { wait_for: wait_for.map(str::to_owned), timeout_ms }.encode_to_vec().into();
+                let response = async {
+                    match leader {
+                        Some(leader) if leader == node => self.clone().respond(request).await,
+                        Some(leader) => self.0.relay.ask(leader, request).await,
+                        None => std::future::pending().await,
+                    }
+                };
+                tokio::select! {
+                    response = response => return response,
+                    _ = topology.wait_for(|topology| topology.leader != leader) => {}
+                }
+            }
+        };
+        match timeout(limit, ask).await.ok().and_then(|response| Response::decode(response).ok()) {
+            Some(Response { is_done: true, reports, .. }) => Ok(reports),
+            Some(Response { failure: Some(text), .. }) => Err(SourceError::Failed(text)),
+            _ => Err(SourceError::TimedOut),
+        }
+    }
+
+    /// A member that no longer leads runs no rounds, so it lets a wait time out. Its sender has turned to the new leader.
+    async fn respond(self, request: Bytes) -> Bytes {
+        let Request { wait_for, timeout_ms } = Request::decode(request).unwrap_or_default();
+        let work = async {
+            match wait_for {
+                Some(name) => self.wait_here(&name).await.map(|()| Vec::new()),
+                None => self.report_here().await,
+            }
+        };
+        let response = match timeout(Duration::from_millis(timeout_ms), work).await {
+            Ok(Ok(reports)) => Response { is_done: true, failure: None, reports },
+            Ok(Err(text)) => Response { failure: Some(text), ..Response::default() },
+            Err(_) => Response::default(),
+        };
+        response.encode_to_vec().into()
+    }
+
+    async fn wait_here(&self, name: &str) -> Result<(), String> {
+        let unknown = || format!("the leader has no source named {name:?}; start every member with --source NAME=URL");
+        let signals = &self.0.databases.get(name).ok_or_else(unknown)?.signals;
+        let (mut number, mut progress) = (0, signals.progress.subscribe());
+        signals.asked.send_modify(|asked| {
+            *asked += 1;
+            number = *asked;
+        });
+        loop {
+            match &*progress.borrow_and_update() {
+                progress if progress.answered >= number => return Ok(()),
+                progress => {
+                    if let Some((_, reason)) = progress.stopped.as_ref().filter(|(failed, _)| *failed >= number) {
+                        return Err(format!("the source {name} has stopped: {reason}"));
+                    }
+                }
+            }
+            progress.changed().await.expect("the sender outlives this call");
+        }
+    }
+
+    async fn report_here(&self) -> Result<Vec<Report>, String> {
+        let mut reports: BTreeMap<_, _> = JoinSet::from_iter(self.0.databases.clone().into_iter().map(report))
+            .join_all()
+            .await
+            .into_iter()
+            .map(|report| (report.name.clone(), report))
+            .collect();
+        if let Answer::Cursors(cursors) = self.0.store.read(Query::Cursors).await.map_err(|it| it.to_string())? {
+            for (name, cursor) in cursors {
+                reports.entry(name.clone()).or_insert_with(|| Report { name, ..Report::default() }).cursor =
+                    Some(cursor);
+            }
+        }
+        Ok(reports.into_values().collect())
+    }
+}
+
+impl fmt::Debug for Sources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.databases.keys()).finish()
+    }
+}
+
+async fn report((name, database): (String, Arc<Database>)) -> Report {
+    let backlog = within(BACKLOG_TIMEOUT, async { database.for_reports.lock().await.backlog().await }).await;
+    let failure = database.signals.progress.borrow().failure.clone().or_else(|| backlog.clone().err());
+    Report { name, is_configured: true, cursor: None, backlog: backlog.ok(), failure }
+}
+
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,467 @@
+//! The replicated store of sources: each one's [`Cursor`], and the ids of its recent batches. Only group 0 has it.
+//!
+//! | table | key | row |
+//! |--|--|--|
+//! | 42 | the name | the cursor |
+//! | 43 | the name, then the batch's number in 8 big-endian bytes | the batch |
+//!
+//! A batch therefore writes two rows, and later deletes one. The store never learns the database's address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::ops::Bound::Unbounded;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::{AuthError, Refusal, Reply};
+use triune_member::store::{
+    self, Body, CommandError, Context, Deferrable, Engine, Failure, LeaderState, Operation, Origin, Outcome, Payload,
+    Setup, StateError, Step, Ticket, Weight,
+};
+use triune_member::users::Account;
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+
+use super::cursor::Cursor;
+use super::outbox::{Mark, TxnId};
+use crate::global::{Branch, Participant};
+
+/// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
+pub const SOURCES_MAX: usize = 64;
+
+/// The cursors of all sources, as a store of a member.
+#[derive(Debug, Default)]
+pub struct SourceStore {
+    sources: BTreeMap<String, Source>,
+    /// The rows to write: a source's cursor, or one of its batches.
+    changed: BTreeSet<(String, Option<u64>)>,
+}
+
+/// The rows of a [`SourceStore`], once they are read.
+#[derive(Debug)]
+pub struct Stored(BTreeMap<String, Source>);
+
+/// A change of one source. It takes effect only if its guard holds.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Op {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    /// The guard of a reader's change: the cursor is at this batch.
+    #[prost(uint64, tag = "2")]
+    pub(super) batch: u64,
+    #[prost(oneof = "Change", tags = "3, 4, 5, 6, 7")]
+    pub(super) change: Option<Change>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub(super) enum Change {
+    /// Lets a new or resumed source run.
+    #[prost(message, tag = "3")]
+    Start(Start),
+    #[prost(message, tag = "4")]
+    Advance(Advance),
+    #[prost(message, tag = "5")]
+    Stop(Stop),
+    #[prost(message, tag = "6")]
+    Resume(()),
+    #[prost(message, tag = "7")]
+    Forget(()),
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Start {
+    #[prost(string, tag = "1")]
+    pub(super) owner: String,
+    /// See [`Cursor::adopted`].
+    #[prost(message, optional, tag = "2")]
+    pub(super) adopts: Option<Mark>,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Advance {
+    #[prost(message, required, tag = "1")]
+    pub(super) batch: Batch,
+    /// Older batches are dropped above this many ids. It is in the entry so that all members use the same.
+    #[prost(uint64, tag = "2")]
+    pub(super) kept_max: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Stop {
+    /// For a source that stops before it has a cursor.
+    #[prost(string, tag = "1")]
+    pub(super) owner: String,
+    #[prost(string, tag = "2")]
+    pub(super) reason: String,
+}
+
+/// Transactions that were applied together, or one that was rejected.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(super) struct Batch {
+    /// 16 big-endian bytes each.
+    #[prost(bytes = "vec", tag = "1")]
+    ids: Vec<u8>,
+    #[prost(string, optional, tag = "2")]
+    pub(super) rejection: Option<String>,
+}
+
+/// A read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Query {
+    /// Lists the cursors.
+    Cursors,
+    /// Returns the [`View`] for a page of a source's database.
+    View {
+        /// Of the source.
+        name: String,
+        /// Of the page.
+        mark: Mark,
+        /// Of the page's transactions.
+        ids: Vec<TxnId>,
+    },
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Whether an [`Op`] took effect.
+    Changed(bool),
+    /// By the names of their sources.
+    Cursors(BTreeMap<String, Cursor>),
+    /// Answers [`Query::View`].
+    View(Box<View>),
+}
+
+/// What a reader needs to know after it has read a page.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct View {
+    /// `None` for a new source.
+    pub cursor: Option<Cursor>,
+    /// What is done, but may still be in the database. Empty unless the source runs and accepts the mark.
+    pub unsettled: Settlement,
+}
+
+/// Transactions that must leave the outbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settlement {
+    /// They are deleted.
+    pub applied: Vec<TxnId>,
+    /// They are moved, with these reasons.
+    pub rejected: Vec<(TxnId, String)>,
+}
+
+/// A source's part of a transaction. Its compare is the guard, and its success branch is the change.
+#[derive(Debug, Default)]
+pub(super) struct Part {
+    pub(super) op: Op,
+    steps: Vec<Infallible>,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    cursor: Cursor,
+    batches: BTreeMap<u64, Batch>,
+    /// The number of each kept id's batch.
+    ids: BTreeMap<TxnId, u64>,
+    /// The sums of [`Batch::weight`] and [`Batch::checksum`].
+    weight: u64,
+    checksum: u64,
+}
+
+impl Op {
+    /// Lets a stopped source go on from whatever its database holds. The guard is that it is stopped.
+    pub const fn resume(name: String) -> Self {
+        Self { name, batch: 0, change: Some(Change::Resume(())) }
+    }
+
+    /// Deletes a source's cursor and ids. The guard is that it has a cursor.
+    pub const fn forget(name: String) -> Self {
+        Self { name, batch: 0, change: Some(Change::Forget(())) }
+    }
+}
+
+impl Batch {
+    pub(super) fn new(ids: impl Iterator<Item = TxnId>, rejection: Option<String>) -> Self {
+        Self { ids: ids.flat_map(|id| id.0.to_be_bytes()).collect(), rejection }
+    }
+
+    pub(super) fn ids(&self) -> impl ExactSizeIterator<Item = TxnId> {
+        self.ids.as_chunks::<ID_BYTES>().0.iter().map(|id| TxnId(u128::from_be_bytes(*id)))
+    }
+
+    /// A reason counts as the ids that would fit in its place, so that rejections cannot take more memory.
+    fn weight(&self) -> u64 {
+        ((self.ids.len() + self.rejection.as_ref().map_or(0, String::len)) / ID_BYTES).max(1) as u64
+    }
+
+    fn checksum(&self) -> u64 {
+        crc32c::crc32c(&self.ids).into()
+    }
+}
+
+impl Settlement {
+    pub(super) const fn len(&self) -> usize {
+        self.applied.len() + self.rejected.len()
+    }
+
+    pub(super) fn add(&mut self, batch: &Batch, ids: impl IntoIterator<Item = TxnId>) {
+        match &batch.rejection {
+            None => self.applied.extend(ids),
+            Some(reason) => self.rejected.extend(ids.into_iter().map(|id| (id, reason.clone()))),
+        }
+    }
+}
+
+impl Source {
+    fn start(&mut self, Start { owner, adopts }: Start) {
+        let cursor = &mut self.cursor;
+        if let Some(mark) = adopts {
+            // A number that neither side has used, so no earlier state of the database can pass for a settled one.
+            cursor.batch = cursor.batch.max(mark.batch).saturating_add(1);
+            (cursor.floor, cursor.adopted) = (cursor.batch, Some(mark));
+        }
+        (cursor.owner, cursor.is_resumed) = (owner, false);
+    }
+
+    /// Returns the numbers of the batches that were added or dropped.
+    fn advance(&mut self, Advance { batch, kept_max }: Advance) -> Vec<u64> {
+        let total = if batch.rejection.is_some() { &mut self.cursor.rejected } else { &mut self.cursor.applied };
+        *total += batch.ids().len() as u64;
+        self.cursor.batch = self.cursor.batch.saturating_add(1);
+        self.keep(self.cursor.batch, batch);
+        let mut changed = vec![self.cursor.batch];
+        // The last batch always stays, because it is not settled yet.
+        while self.weight > kept_max && self.batches.len() > 1 {
+            changed.extend(self.drop_oldest());
+        }
+        changed
+    }
+
+    fn keep(&mut self, number: u64, batch: Batch) {
+        self.ids.extend(batch.ids().map(|id| (id, number)));
+        self.weight += batch.weight();
+        self.checksum = self.checksum.wrapping_add(batch.checksum());
+        self.batches.insert(number, batch);
+    }
+
+    fn drop_oldest(&mut self) -> Option<u64> {
+        let (number, batch) = self.batches.pop_first()?;
+        for id in batch.ids() {
+            if self.ids.get(&id) == Some(&number) {
+                self.ids.remove(&id);
+            }
+        }
+        self.weight -= batch.weight();
+        self.checksum = self.checksum.wrapping_sub(batch.checksum());
+        // The operator accepted the doubt about earlier batches only.
+        if number > self.cursor.floor {
+            (self.cursor.floor, self.cursor.adopted) = (number, None);
+        }
+        Some(number)
+    }
+
+    fn view(&self, mark: &Mark, ids: &[TxnId]) -> View {
+        let mut unsettled = Settlement::default();
+        if self.cursor.is_running()
+            && let Ok(settled) = self.cursor.settled_until(mark)
+        {
+            let later = self.batches.range(settled.saturating_add(1)..);
+            later.for_each(|(_, batch)| unsettled.add(batch, batch.ids()));
+            // A failover can lose a `COMMIT PREPARED`. If it is repeated, its rows appear after they were settled.
+            for id in ids {
+                let number = self.ids.get(id).filter(|number| **number <= settled);
+                number.and_then(|number| self.batches.get(number)).inspect(|batch| unsettled.add(batch, [*id]));
+            }
+        }
+        View { cursor: Some(self.cursor.clone()), unsettled }
+    }
+}
+
+impl SourceStore {
+    fn change(&mut self, name: String, change: Change) {
+        let source = self.sources.entry(name.clone()).or_default();
+        let mut batches = Vec::new();
+        match change {
+            Change::Start(start) => source.start(start),
+            Change::Advance(advance) => batches = source.advance(advance),
+            Change::Stop(Stop { owner, reason }) => {
+                if source.cursor.owner.is_empty() {
+                    source.cursor.owner = owner;
+                }
+                source.cursor.stopped = Some(reason);
+            }
+            Change::Resume(()) => (source.cursor.stopped, source.cursor.is_resumed) = (None, true),
+            Change::Forget(()) => {
+                batches.extend(source.batches.keys());
+                self.sources.remove(&name);
+            }
+        }
+        self.changed.extend(batches.into_iter().map(|number| (name.clone(), Some(number))));
+        self.changed.insert((name, None));
+    }
+}
+
+impl Engine for SourceStore {
+    type Op = Op;
+    type Query = Query;
+    type Answer = Answer;
+    type Input = Infallible;
+    type Event = Infallible;
+    type Settings = ();
+    type Stored = Stored;
+
+    const TABLES: &'static [Table] = &[CURSORS, BATCHES];
+    const IN_EVERY_GROUP: bool = false;
+    const CAN_BE_ADDED: bool = true;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
+        let (view, mut sources) = (rows.view()?, BTreeMap::<String, Source>::new());
+        let mut add = |table, key: &[u8], row: &[u8]| {
+            if table == CURSORS {
+                let source = Source { cursor: Cursor::decode(row).ok()?, ..Source::default() };
+                sources.insert(str::from_utf8(key).ok()?.to_owned(), source);
+            } else {
+                let (name, number) = key.split_last_chunk()?;
+                let source = sources.get_mut(str::from_utf8(name).ok()?)?;
+                source.keep(u64::from_be_bytes(*number), Batch::decode(row).ok()?);
+            }
+            Some(())
+        };
+        for table in [CURSORS, BATCHES] {
+            let mut damaged = None;
+            view.scan(table, (Unbounded, Unbounded), false, &mut |key, row| {
+                damaged = add(table, key, row).is_none().then(|| key.to_vec());
+                damaged.is_none()
+            })?;
+            damaged.map_or(Ok(()), |key| Err(StateError::Corrupt { key }))?;
+        }
+        Ok(Stored(sources))
+    }
+
+    fn new(Stored(sources): Stored, (): &(), _: &Setup) -> Self {
+        Self { sources, changed: BTreeSet::new() }
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, Stored(sources): Stored) {
+        *self = Self { sources, changed: BTreeSet::new() };
+    }
+
+    /// A batch runs as the source's user. No client can send one, and the other stores check the rights to its effects.
+    fn may_apply(&self, _: &Account, op: &Op) -> Result<(), Refusal> {
+        if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
+    }
+
+    fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
+        let cursor = self.sources.get(&op.name).map(|source| &source.cursor);
+        Ok(match (&op.change, cursor) {
+            (Some(Change::Start(_) | Change::Stop(_)), None) => op.batch == 0,
+            (Some(Change::Start(_)), Some(cursor)) => cursor.is_resumed && cursor.batch == op.batch,
+            (Some(Change::Advance(_) | Change::Stop(_)), Some(cursor)) => {
+                cursor.is_running() && cursor.batch == op.batch
+            }
+            (Some(Change::Resume(())), Some(cursor)) => cursor.stopped.is_some(),
+            (Some(Change::Forget(())), Some(_)) => true,
+            _ => false,
+        })
+    }
+
+    fn check(&self, _: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
+        if held && self.sources.len() >= SOURCES_MAX && !self.sources.contains_key(&op.name) {
+            let text = format!("a cluster has at most {SOURCES_MAX} sources; delete one with `triune source forget`");
+            return Err(Refusal::Exhausted(text.into()).into());
+        }
+        Ok(())
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, held: bool) -> Outcome<Answer> {
+        if held && let Some(change) = op.change {
+            self.change(op.name, change);
+        }
+        Ok(Step::Done(Answer::Changed(held)))
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
+        Ok(Some(match query {
+            Query::Cursors => {
+                Answer::Cursors(self.sources.iter().map(|(name, it)| (name.clone(), it.cursor.clone())).collect())
+            }
+            Query::View { name, mark, ids } => {
+                Answer::View(Box::new(self.sources.get(&name).map(|it| it.view(&mark, &ids)).unwrap_or_default()))
+            }
+        }))
+    }
+
+    fn take_rows(&mut self, _: Index, rows: &mut StoreBatch) {
+        for (name, number) in std::mem::take(&mut self.changed) {
+            let source = self.sources.get(&name);
+            rows.ops.push(match number {
+                None => (CURSORS, name.into(), source.map(|source| source.cursor.encode_to_vec().into())),
+                Some(number) => {
+                    let (key, batch) = (
+                        [name.as_bytes(), &number.to_be_bytes()].concat(),
+                        source.and_then(|it| it.batches.get(&number)),
+                    );
+                    (BATCHES, key.into(), batch.map(|batch| batch.encode_to_vec().into()))
+                }
+            });
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.sources.iter().fold(0, |digest, (name, source)| {
+            let cursor = crc32c::crc32c_append(crc32c::crc32c(name.as_bytes()), &source.cursor.encode_to_vec());
+            digest.wrapping_add(u64::from(cursor) << 32).wrapping_add(source.checksum)
+        })
+    }
+}
+
+impl LeaderState for SourceStore {
+    type Request = ();
+    type Response = bool;
+}
+
+impl From<bool> for Answer {
+    fn from(is_changed: bool) -> Self {
+        Self::Changed(is_changed)
+    }
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 140..=145;
+
+    fn encode(self, body: &mut Body) {
+        body.put_field(*Self::NUMBERS.start(), &self);
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        let op = (number == *Self::NUMBERS.start()).then(|| <Self as Message>::decode(field)).transpose()?;
+        op.filter(|op| op.change.is_some()).ok_or(CommandError::Unknown { op: number })
+    }
+
+    /// The state is bounded. If the effects of a batch add data, their own stores say so.
+    fn weight(&self) -> Weight {
+        Weight::Neutral
+    }
+}
+
+impl Participant for Part {
+    type Step = Infallible;
+    type Results = bool;
+
+    fn steps(&mut self, _: Branch) -> &mut Vec<Infallible> {
+        &mut self.steps
+    }
+
+    fn into_op(self) -> store::Op {
+        self.op.into()
+    }
+
+    fn results(reply: Reply) -> Option<bool> {
+        if let Answer::Changed(is_changed) = reply.answer()? { Some(is_changed) } else { None }
+    }
+}
+
+const CURSORS: Table = Table(42);
+const BATCHES: Table = Table(43);
+const ID_BYTES: usize = 16;

@@ -1,0 +1,190 @@
+//! Runs the rounds of one source while this member leads group 0: performs the reader's actions, and keeps the pace.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use triune_member::{Bridge, Handle, Topology};
+
+use super::outbox::{self, Call, Outbox};
+use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader};
+use super::store::{Answer, Op, Part, SourceStore};
+use crate::global::Transaction;
+
+/// The stores that the calls of sources go to.
+#[async_trait]
+pub trait Sink: Send + Sync {
+    /// Adds `calls` to the success branch of `transaction`, and commits it with the rights of the source's user.
+    async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome;
+
+    /// Returns the deletions that must happen although `calls` are rejected, so that no cache keeps an old value.
+    ///
+    /// # Errors
+    /// Why that cannot be decided now.
+    async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String>;
+
+    /// Returns when the effects of all commits so far are readable, whichever member made them.
+    ///
+    /// # Errors
+    /// Why that cannot be confirmed now.
+    async fn flush(&self) -> Result<(), String>;
+}
+
+/// What the task of a source shares with those who wait for it.
+#[derive(Debug, Default)]
+pub(super) struct Signals {
+    /// The number of the last wait.
+    pub(super) asked: watch::Sender<u64>,
+    pub(super) progress: watch::Sender<Progress>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// The waits up to this number have succeeded.
+    pub(super) answered: u64,
+    /// The other waits up to this number have found the source stopped, for this reason.
+    pub(super) stopped: Option<(u64, String)>,
+    /// Why the last round failed.
+    pub(super) failure: Option<String>,
+}
+
+/// One term of one source.
+pub(super) struct Task<'a> {
+    pub(super) name: &'a str,
+    pub(super) signals: &'a Signals,
+    pub(super) outbox: Box<dyn Outbox>,
+    pub(super) store: Handle<SourceStore>,
+    pub(super) sink: &'a dyn Sink,
+}
+
+impl Task<'_> {
+    /// Runs until it is dropped.
+    pub(super) async fn run(mut self, bridge: &Arc<Bridge>) {
+        let cluster_id = bridge.topology().borrow().cluster_id;
+        let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT);
+        let (mut waits, mut pause, mut last) = (self.signals.asked.subscribe(), POLL_INTERVAL, End::Idle);
+        loop {
+            let (began, asked) = (Instant::now(), *waits.borrow_and_update());
+            let end = self.round(&mut reader, asked).await.unwrap_or_else(End::Failed);
+            self.publish(&last, &end, asked);
+            let interval = match &end {
+                End::Again => Duration::ZERO,
+                End::Idle => POLL_INTERVAL,
+                End::Stopped(_) => PAUSE_MAX,
+                // Waits do not shorten this pause, or they would flood a database that is in trouble.
+                End::Failed(_) => {
+                    sleep(pause).await;
+                    Duration::ZERO
+                }
+            };
+            pause = if matches!(end, End::Failed(_)) { (pause * 2).min(PAUSE_MAX) } else { POLL_INTERVAL };
+            last = end;
+            if !interval.is_zero() {
+                tokio::select! {
+                    () = sleep_until(began + interval) => {}
+                    _ = waits.changed() => {}
+                }
+            }
+        }
+    }
+
+    async fn round(&mut self, reader: &mut Reader, asked: u64) -> Result<End, String> {
+        let mut action = reader.begin(asked);
+        loop {
+            let input = match action {
+                Action::Read { transactions_max, bytes_max } => {
+                    Input::Page(within(DATABASE_TIMEOUT, self.outbox.read(transactions_max, bytes_max)).await?)
+                }
+                Action::Look(query) => match self.store.read(query).await.map_err(|refusal| refusal.to_string())? {
+                    Answer::View(view) => Input::View(*view),
+                    other => unreachable!("{other:?} is no view"),
+                },
+                Action::Write(op) => Input::Outcome(match self.store.write(op).await {
+                    Ok(Answer::Changed(true)) => Outcome::Applied,
+                    Ok(_) => Outcome::Overtaken,
+                    Err(refusal) => Outcome::Failed(refusal.to_string()),
+                }),
+                Action::Commit(op, calls) => Input::Outcome(self.sink.commit(self.name, guarded(op), calls).await),
+                Action::Reject(op, calls) => {
+                    let calls = self.sink.invalidations(self.name, calls).await?;
+                    Input::Outcome(self.sink.commit(self.name, guarded(op), calls).await)
+                }
+                Action::Flush => self.sink.flush().await.map(|()| Input::Flushed)?,
+                Action::Settle { from, to, settlement } => {
+                    let settle = self.outbox.settle(&from, &to, &settlement.applied, &settlement.rejected);
+                    Input::Settled(within(DATABASE_TIMEOUT, settle).await?)
+                }
+                Action::End(end) => return Ok(end),
+            };
+            action = reader.step(input);
+            reader.notes.drain(..).for_each(|note| log(self.name, &note));
+            let answered = reader.answered();
+            self.signals
+                .progress
+                .send_if_modified(|progress| std::mem::replace(&mut progress.answered, answered) != answered);
+        }
+    }
+
+    /// Logs a change of the source's state, and fails the waits of a stopped one.
+    fn publish(&self, last: &End, end: &End, asked: u64) {
+        let source = self.name;
+        match (last, end) {
+            _ if last == end => {}
+            (_, End::Failed(reason)) => tracing::warn!(source, %reason, "the source waits, and will try again"),
+            (_, End::Stopped(reason)) => {
+                tracing::error!(source, %reason, "the source has stopped; `triune source resume` continues it");
+            }
+            (End::Failed(_) | End::Stopped(_), _) => tracing::info!(source, "the source runs again"),
+            _ => {}
+        }
+        self.signals.progress.send_if_modified(|progress| {
+            progress.failure = if let End::Failed(reason) = end { Some(reason.clone()) } else { None };
+            if let End::Stopped(reason) = end {
+                progress.stopped = Some((asked, reason.clone()));
+            }
+            matches!(end, End::Stopped(_))
+        });
+    }
+}
+
+pub(super) fn leads(topology: &Topology) -> bool {
+    topology.leader == Some(topology.node)
+}
+
+/// Ends a call that hangs, as one does when the database's machine has vanished.
+pub(super) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, outbox::Error>>,
+) -> Result<T, String> {
+    let late = |_| Err(outbox::Error::Unavailable(format!("it did not answer within {limit:?}")));
+    timeout(limit, call).await.unwrap_or_else(late).map_err(|error| error.to_string())
+}
+
+fn guarded(op: Op) -> Transaction {
+    let mut transaction = Transaction::default();
+    transaction.part::<Part>().op = op;
+    transaction
+}
+
+fn log(source: &str, note: &Note) {
+    match note {
+        Note::WentBack { from, to } => tracing::warn!(
+            source,
+            from_batch = from,
+            to_batch = to,
+            "the database went back, after a failover or a restore. Nothing is applied twice, but it may have lost \
+             transactions whose effects are already visible"
+        ),
+        Note::Rejected { id, reason } => {
+            tracing::warn!(source, txn = %id, %reason, "rejected a transaction; it moves to the table triune.rejected");
+        }
+    }
+}
+
+/// From the start of one round to the next, unless more waits than one batch holds. A commit waits half of it on average.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Long enough to delete all kept ids on a busy server.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);

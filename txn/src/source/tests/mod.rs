@@ -1,0 +1,232 @@
+//! The round under random faults, single cases of it, and the store's conformance.
+//!
+//! `TRIUNE_SIM_SEED` is the first seed, and `TRIUNE_SIM_SEEDS` their number.
+
+mod database;
+mod world;
+
+use triune_member::store::{Engine as _, conformance};
+use triune_sim::{Plan, Rng, SeedRun, Summary};
+
+use self::world::{Mistake, NAME, World};
+use super::reader::{End, Limits, Note};
+use super::store::{Advance, Batch, Change, Start, Stop};
+use super::{Mark, Op, Query, SOURCES_MAX, SourceStore, TxnId};
+
+const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
+
+fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>) -> Summary {
+    let replay = "TRIUNE_SIM_SEED={seed} TRIUNE_SIM_SEEDS=1 cargo test --workspace --lib source::tests::nothing".into();
+    Plan { first_seed, seeds, steps_max: 0, replay }.run(|seed| {
+        let mut rng = Rng::new(seed).fork("limits");
+        let (transactions_max, calls_max) = (rng.range(1, 8) as usize, rng.range(2, 20) as usize);
+        let limits = Limits { transactions_max, calls_max, kept_max: *rng.pick(&[1, 8, 1_000]).unwrap(), ..SMALL };
+        let mut world = World::new(seed, limits, mistake);
+        world.run(800);
+        Ok::<_, String>(SeedRun { steps: 800, counters: world.counters, ..SeedRun::default() })
+    })
+}
+
+#[test]
+fn nothing_is_lost_repeated_torn_or_out_of_order() {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let summary = run_seeds(number("TRIUNE_SIM_SEED", 1), number("TRIUNE_SIM_SEEDS", 200), None);
+    assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
+    println!("{summary}");
+    if summary.seeds >= 100 {
+        let events = [
+            "visible out of order",
+            "overtaken",
+            "rejected",
+            "went back",
+            "a lost COMMIT PREPARED",
+            "adopted",
+            "waits",
+        ];
+        summary.counters.require(&events).unwrap();
+    }
+}
+
+#[test]
+fn the_checker_finds_planted_mistakes() {
+    for (mistake, symptoms) in [
+        (Mistake::NoGuard, &["repeated"][..]),
+        (Mistake::ResumeAfterHighestSeq, &["lost", "out of order", "a wait ended before"]),
+        (Mistake::NoKeptIds, &["repeated"]),
+        (Mistake::SeqAtCall, &["out of order"]),
+        (Mistake::NoFlush, &["a wait ended before"]),
+    ] {
+        let failure = run_seeds(1, 200, Some(mistake)).failure.unwrap_or_else(|| panic!("{mistake:?} is not found"));
+        assert!(symptoms.iter().any(|symptom| failure.message.contains(symptom)), "{mistake:?}: {failure}");
+    }
+}
+
+/// A source that has applied `count` transactions, one in each batch.
+fn after_batches(count: usize) -> World {
+    let mut world = World::new(0, SMALL, None);
+    add_batches(&mut world, count);
+    world
+}
+
+fn add_batches(world: &mut World, count: usize) {
+    for _ in 0..count {
+        world.commit(false);
+        assert_eq!(world.drain(0), End::Idle);
+    }
+}
+
+/// The source stops for `reason` and applies nothing, until it is resumed.
+fn stops_until_resumed(mut world: World, reason: &str) -> World {
+    world.may_stop = true;
+    let (id, mark) = (world.commit(false), world.database.mark.clone());
+    (0..2).for_each(|at| world.restart(at));
+    let end = world.drain(0);
+    assert!(matches!(&end, End::Stopped(text) if text.contains(reason)), "{end:?}");
+    assert_eq!(world.drain(1), end);
+    assert!(!world.is_done(id) && world.database.mark == mark);
+    world.finish();
+    world
+}
+
+#[test]
+fn an_idle_source_writes_nothing() {
+    let mut world = after_batches(2);
+    let writes = world.writes;
+    world.wait(0);
+    world.wait(1);
+    assert_eq!([world.round(0), world.round(1), world.round(0)], [End::Idle, End::Idle, End::Idle]);
+    assert_eq!((world.writes, world.readers[0].answered, world.readers[1].answered), (writes, 1, 1));
+}
+
+#[test]
+fn only_the_bad_transaction_of_a_batch_is_rejected() {
+    let mut world = after_batches(1);
+    let ids = [false, false, true, false].map(|is_bad| world.commit(is_bad));
+    world.finish();
+    assert_eq!(world.notes, [Note::Rejected { id: ids[2], reason: "no such partition".into() }]);
+    assert_eq!(world.cursor().map(|cursor| (cursor.applied, cursor.rejected)), Some((4, 1)));
+}
+
+#[test]
+fn a_wait_ends_although_the_backlog_grows() {
+    let mut world = after_batches(1);
+    let last = (0..10).map(|_| world.commit(false)).last().unwrap();
+    world.wait(0);
+    // Batches have four transactions.
+    for answered in [0, 0, 1] {
+        world.round(0);
+        assert_eq!(world.readers[0].answered, answered);
+        (0..10).for_each(|_| _ = world.commit(false));
+    }
+    assert!(world.is_done(last) && !world.database.waiting.is_empty());
+}
+
+#[test]
+fn a_database_that_went_back_is_cleaned_and_reported() {
+    let mut world = after_batches(1);
+    world.commit(false);
+    world.back_up();
+    add_batches(&mut world, 3);
+    world.restore();
+    world.finish();
+    assert_eq!(world.notes, [Note::WentBack { from: 4, to: 1 }]);
+}
+
+#[test]
+fn a_database_older_than_the_kept_ids_stops_the_source() {
+    let mut world = after_batches(1);
+    world.back_up();
+    add_batches(&mut world, 9);
+    world.restore();
+    stops_until_resumed(world, "at batch 1, but this cluster remembers only the transactions after batch 2");
+}
+
+#[test]
+fn a_database_ahead_of_the_cluster_stops_the_source() {
+    let mut world = after_batches(2);
+    world.database.mark.batch = 7;
+    let mut world = stops_until_resumed(world, "at batch 7, but this cluster only at batch 2");
+    assert_eq!(world.cursor().unwrap().batch, 9);
+}
+
+#[test]
+fn a_second_cluster_stops_and_after_a_takeover_the_first_does() {
+    let mut world = after_batches(2);
+    let first = std::mem::take(&mut world.store);
+    world.cluster_id = 2;
+    let mut world = stops_until_resumed(world, "another cluster or source (0000000000000001/shop)");
+    (world.store, world.cluster_id) = (first, 1);
+    stops_until_resumed(world, "another cluster or source (0000000000000002/shop)");
+}
+
+#[test]
+fn a_restored_cluster_stops_and_then_repeats_nothing_that_it_remembers() {
+    let mut world = after_batches(1);
+    world.commit(false);
+    world.back_up();
+    add_batches(&mut world, 1);
+    world.restore();
+    world.cluster_id = 2;
+    let mut world = stops_until_resumed(world, "restored or recovered from another");
+    assert_eq!(world.cursor().unwrap().applied, 4);
+}
+
+#[test]
+fn a_forgotten_source_leaves_nothing_and_stops_if_it_returns() {
+    let mut world = after_batches(2);
+    assert!(world.apply(Op::forget(NAME.into())));
+    assert_eq!(world.store.digest(), 0);
+    stops_until_resumed(world, "its cursor was deleted");
+}
+
+#[test]
+fn resuming_with_the_right_database_gives_up_nothing() {
+    let mut world = after_batches(2);
+    let right = std::mem::replace(&mut world.database.mark, Mark { cluster: Some("other".into()), batch: 50 });
+    world.may_stop = true;
+    assert!(matches!(world.drain(0), End::Stopped(_)));
+    world.database.mark = right;
+    world.finish();
+    assert_eq!(world.cursor().map(|cursor| (cursor.batch, cursor.floor, cursor.adopted)), Some((2, 0, None)));
+}
+
+#[test]
+fn the_number_of_sources_is_bounded() {
+    let mut world = after_batches(0);
+    let start = |n: usize| Op { name: n.to_string(), batch: 0, change: Some(Change::Start(Start::default())) };
+    assert_eq!((0..=SOURCES_MAX).filter(|n| world.apply(start(*n))).count(), SOURCES_MAX);
+    assert!(world.apply(Op::forget("0".into())) && world.apply(start(SOURCES_MAX)));
+}
+
+#[test]
+fn the_store_conforms() {
+    // One name begins with the other, and so do the keys of their rows.
+    const NAMES: [&str; 2] = ["a", "ab"];
+    let owner = || "owner".to_owned();
+    let draw = |rng: &mut triune_member::store::Rng| {
+        let mut below = |bound| rng.draw() % bound;
+        let change = match below(40) {
+            0 => Change::Forget(()),
+            1..3 => Change::Stop(Stop { owner: owner(), reason: "why".into() }),
+            3..6 => Change::Resume(()),
+            6..16 => Change::Start(Start { owner: owner(), adopts: (below(4) == 0).then(Mark::default) }),
+            _ => {
+                let (first, rejection) = (below(20), (below(4) == 0).then(|| "no".to_owned()));
+                let batch = Batch::new((first..first + 2).map(|id| TxnId(id.into())), rejection);
+                Change::Advance(Advance { batch, kept_max: 4 })
+            }
+        };
+        Op { name: NAMES[below(2) as usize].into(), batch: below(6), change: Some(change) }
+    };
+    let view = |name: &str, batch| {
+        let (mark, ids) = (Mark { cluster: Some(owner()), batch }, (0..21).map(TxnId).collect());
+        Query::View { name: name.into(), mark, ids }
+    };
+    let views = NAMES.into_iter().flat_map(|name| [0, 2, 4].map(|batch| view(name, batch)));
+    conformance::run::<SourceStore>(draw, &Vec::from_iter(views.chain([Query::Cursors])));
+}
+
+#[test]
+fn an_id_is_written_as_a_uuid() {
+    assert_eq!(TxnId(0x0123_4567_89ab_cdef_0011_2233_4455_6677).to_string(), "01234567-89ab-cdef-0011-223344556677");
+}

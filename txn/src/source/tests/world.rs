@@ -1,0 +1,437 @@
+//! The real reader and the real store, between a model database and a checker.
+//!
+//! Each action of a reader takes two steps: it is performed, and later its result arrives. Anything can happen before
+//! and between them. An action whose reader has died or given up may still be performed, much later.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_member::api::{CommandId, RequestId};
+use triune_member::store::{Context, Engine as _, Origin, Step, Ticket};
+use triune_sim::{Counters, Rng};
+use triune_storage::Index;
+use triune_transport::Nanos;
+
+use super::database::{Committing, Database};
+use crate::source::reader::{Action, End, Input, Limits, Note, Outcome, Reader};
+use crate::source::store::{Advance, Change, Start};
+use crate::source::{Answer, Call, Cursor, Mark, Op, Query, Settlement, SourceStore, TxnId, Waiting};
+
+pub(super) const NAME: &str = "shop";
+
+/// A mistake that the checker must find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mistake {
+    /// A batch is applied wherever the cursor is.
+    NoGuard,
+    /// A read continues after the highest `seq` that was applied.
+    ResumeAfterHighestSeq,
+    /// Only the last batch is deleted from a database that went back.
+    NoKeptIds,
+    /// A transaction draws its `seq` at its first call, before it has its locks.
+    SeqAtCall,
+    /// A batch is settled while its effects are still on their way.
+    NoFlush,
+}
+
+pub(super) struct World {
+    pub(super) rng: Rng,
+    pub(super) database: Database,
+    pub(super) store: SourceStore,
+    pub(super) cluster_id: u64,
+    pub(super) readers: Vec<Process>,
+    pub(super) counters: Counters,
+    pub(super) notes: Vec<Note>,
+    /// The number of log entries and of writes to the database.
+    pub(super) writes: u64,
+    limits: Limits,
+    mistake: Option<Mistake>,
+    /// The states that an asynchronous standby may have, oldest first.
+    history: Vec<Database>,
+    backup: Database,
+    /// Transactions that have made their calls, with the `seq` of [`Mistake::SeqAtCall`].
+    open: Vec<(TxnId, Option<u64>)>,
+    late: Vec<Action>,
+    transactions: BTreeMap<TxnId, Facts>,
+    undelivered: BTreeSet<TxnId>,
+    highest_seq: u64,
+    /// Whether the database and the cursor have really disagreed.
+    pub(super) may_stop: bool,
+}
+
+pub(super) struct Process {
+    reader: Reader,
+    next: Next,
+    /// For each wait, what was committed before it.
+    waits: Vec<Vec<TxnId>>,
+    pub(super) answered: usize,
+    end: Option<End>,
+}
+
+#[derive(Default)]
+enum Next {
+    #[default]
+    Begin,
+    Perform(Action),
+    Deliver(Input),
+}
+
+/// What the checker knows about a transaction.
+#[derive(Default)]
+struct Facts {
+    calls: Vec<Call>,
+    seq: u64,
+    is_bad: bool,
+    /// What was visible when it began to commit. That includes the earlier holders of its locks.
+    after: Vec<TxnId>,
+    is_done: bool,
+    /// A failover has taken it out of the database.
+    was_lost: bool,
+    /// It is prepared again, because a failover has lost its commit.
+    is_recommitted: bool,
+    /// It was done before an operator accepted a database that proves nothing.
+    may_repeat: bool,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, limits: Limits, mistake: Option<Mistake>) -> Self {
+        let mut world = Self {
+            rng: Rng::new(seed),
+            database: Database::default(),
+            store: SourceStore::default(),
+            cluster_id: 1,
+            readers: Vec::new(),
+            counters: Counters::new(),
+            notes: Vec::new(),
+            writes: 0,
+            limits,
+            mistake,
+            history: vec![Database::default()],
+            backup: Database::default(),
+            open: Vec::new(),
+            late: Vec::new(),
+            transactions: BTreeMap::new(),
+            undelivered: BTreeSet::new(),
+            highest_seq: 0,
+            may_stop: false,
+        };
+        world.readers = vec![world.process(), world.process()];
+        world
+    }
+
+    /// Takes random steps, then lets everything finish, and checks that nothing is missing.
+    pub(super) fn run(&mut self, steps: usize) {
+        let (loses_data, mut paused) = (self.rng.coin(), None);
+        for _ in 0..steps {
+            let at = self.rng.below(2) as usize;
+            match self.rng.below(200) {
+                0..12 => {
+                    let is_bad = self.rng.below(8) == 0;
+                    self.open(is_bad);
+                }
+                12..24 => self.begin_commit(),
+                24..36 => self.finish_commit(),
+                36..40 => self.wait(at),
+                40..43 => self.abandon(at),
+                43 => self.restart(at),
+                44..47 => self.perform_late(),
+                47..49 => paused = self.rng.coin().then_some(at),
+                49 => self.fail_over(0),
+                50 if loses_data => {
+                    let lag = self.rng.below(12) as usize;
+                    self.fail_over(lag);
+                }
+                51 if loses_data && self.rng.coin() => self.back_up(),
+                52 if loses_data && self.rng.below(4) == 0 => self.restore(),
+                53..56 => self.resume(),
+                _ if paused == Some(at) => {}
+                _ => self.step(at, true),
+            }
+        }
+        while !self.open.is_empty() || !self.database.committing.is_empty() {
+            self.begin_commit();
+            self.finish_commit();
+        }
+        self.finish();
+    }
+
+    /// Runs the readers without faults, and resumes the source if necessary.
+    pub(super) fn finish(&mut self) {
+        // A round that began long ago can stop the source once more.
+        for _ in 0..3 {
+            self.resume();
+            (0..self.readers.len()).for_each(|at| drop(self.drain(at)));
+        }
+        for id in &self.database.committed {
+            let facts = &self.transactions[id];
+            assert!(facts.is_done, "lost: {id}");
+            assert_eq!(self.database.rejected.contains(id), facts.is_bad, "the table of rejections: {id}");
+        }
+        assert!(self.database.waiting.is_empty(), "the outbox is not empty");
+        assert!(self.readers.iter().all(|process| process.answered == process.waits.len()), "a wait never ends");
+    }
+
+    /// Runs rounds until two in a row have nothing to do, and returns how the last one ended.
+    pub(super) fn drain(&mut self, at: usize) -> End {
+        let mut quiet = 0;
+        for _ in 0..1_000 {
+            let writes = self.writes;
+            let end = self.round(at);
+            quiet = if end == End::Again || self.writes != writes { 0 } else { quiet + 1 };
+            if quiet == 2 {
+                return end;
+            }
+        }
+        panic!("the reader never rests");
+    }
+
+    pub(super) fn round(&mut self, at: usize) -> End {
+        loop {
+            self.step(at, false);
+            if let Some(end) = self.readers[at].end.take() {
+                return end;
+            }
+        }
+    }
+
+    /// Commits one transaction at once.
+    pub(super) fn commit(&mut self, is_bad: bool) -> TxnId {
+        let id = self.open(is_bad);
+        self.begin_commit();
+        self.finish_commit();
+        id
+    }
+
+    pub(super) fn open(&mut self, is_bad: bool) -> TxnId {
+        let id = TxnId(self.transactions.len() as u128);
+        let call = |n| Call { db: n, args: vec![id.0.to_be_bytes().to_vec().into()], invalidates: false };
+        let calls = (0..=self.rng.below(3) as u8).map(call).collect();
+        self.transactions.insert(id, Facts { calls, is_bad, ..Facts::default() });
+        let seq = (self.mistake == Some(Mistake::SeqAtCall)).then(|| self.database.draw_seq());
+        self.open.push((id, seq));
+        id
+    }
+
+    pub(super) fn begin_commit(&mut self) {
+        let Some(at) = self.rng.index(self.open.len()) else { return };
+        let (id, seq) = self.open.swap_remove(at);
+        let (seq, is_prepared) = (seq.unwrap_or_else(|| self.database.draw_seq()), self.rng.below(4) == 0);
+        let facts = self.transactions.get_mut(&id).unwrap();
+        (facts.seq, facts.after) = (seq, self.database.committed.clone());
+        self.database.committing.push(Committing { id, seq, is_prepared });
+        self.history.push(self.database.clone());
+    }
+
+    pub(super) fn finish_commit(&mut self) {
+        let Some(at) = self.rng.index(self.database.committing.len()) else { return };
+        self.counters.add("visible out of order", (self.database.committing[at].seq < self.highest_seq).into());
+        self.database.finish_commit(at);
+        self.history.push(self.database.clone());
+    }
+
+    pub(super) fn wait(&mut self, at: usize) {
+        self.readers[at].waits.push(self.database.committed.clone());
+    }
+
+    /// Promotes a standby that lacks the last `lag` changes. With 0, it is synchronous, or the server has only crashed.
+    pub(super) fn fail_over(&mut self, lag: usize) {
+        self.history.truncate(self.history.len().saturating_sub(lag).max(1));
+        let standby = self.history.pop().unwrap();
+        self.replace_database(standby);
+    }
+
+    pub(super) fn back_up(&mut self) {
+        self.backup = self.database.clone();
+    }
+
+    pub(super) fn restore(&mut self) {
+        self.history.clear();
+        self.replace_database(self.backup.clone());
+    }
+
+    pub(super) fn resume(&mut self) {
+        if self.cursor().is_some_and(|cursor| cursor.stopped.is_some()) {
+            assert!(self.apply(Op::resume(NAME.into())));
+        }
+    }
+
+    /// Replaces a reader with one that knows nothing.
+    pub(super) fn restart(&mut self, at: usize) {
+        self.abandon(at);
+        self.readers[at] = self.process();
+    }
+
+    pub(super) fn cursor(&mut self) -> Option<Cursor> {
+        let Answer::Cursors(mut cursors) = self.read(Query::Cursors) else { unreachable!() };
+        cursors.remove(NAME)
+    }
+
+    pub(super) fn is_done(&self, id: TxnId) -> bool {
+        self.transactions[&id].is_done
+    }
+
+    pub(super) fn apply(&mut self, op: Op) -> bool {
+        self.writes += 1;
+        let command = CommandId { session: 1, seq: self.writes };
+        let origin = Origin { index: Index(self.writes), stamp_ms: 0, seed: 0, command, ticket: None };
+        self.store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(Answer::Changed(true)))
+    }
+
+    /// Performs a reader's action, or hands it the result.
+    pub(super) fn step(&mut self, at: usize, has_faults: bool) {
+        let process = &mut self.readers[at];
+        process.end = None;
+        let action = match std::mem::take(&mut process.next) {
+            Next::Begin => process.reader.begin(process.waits.len() as u64),
+            Next::Deliver(input) => process.reader.step(input),
+            Next::Perform(action) => {
+                self.readers[at].next = Next::Deliver(self.perform(action, has_faults));
+                return;
+            }
+        };
+        match action {
+            Action::End(end) => process.end = Some(end),
+            action => process.next = Next::Perform(action),
+        }
+        for note in process.reader.notes.drain(..) {
+            self.counters.hit(if matches!(note, Note::WentBack { .. }) { "went back" } else { "rejected" });
+            self.notes.push(note);
+        }
+        let answered = process.reader.answered() as usize;
+        for id in process.waits[process.answered..answered].iter().flatten() {
+            let facts = &self.transactions[id];
+            assert!(facts.was_lost || (facts.is_done && !self.undelivered.contains(id)), "a wait ended before {id}");
+        }
+        self.counters.add("waits", (answered - std::mem::replace(&mut process.answered, answered)) as u64);
+    }
+
+    fn process(&self) -> Process {
+        let reader = Reader::new(self.cluster_id, NAME, self.limits);
+        Process { reader, next: Next::Begin, waits: Vec::new(), answered: 0, end: None }
+    }
+
+    fn replace_database(&mut self, mut database: Database) {
+        database.committing.retain(|commit| commit.is_prepared);
+        for id in self.database.committed.iter().filter(|id| !database.committed.contains(id)) {
+            self.transactions.get_mut(id).unwrap().was_lost = true;
+        }
+        for Committing { id, .. } in &database.committing {
+            let facts = self.transactions.get_mut(id).unwrap();
+            facts.is_recommitted |= facts.was_lost;
+            self.counters.add("a lost COMMIT PREPARED", facts.was_lost.into());
+        }
+        self.history.push(database.clone());
+        self.database = database;
+        self.open.clear();
+        self.note_conflict();
+    }
+
+    fn note_conflict(&mut self) {
+        self.may_stop |= self.cursor().is_some_and(|cursor| self.database.mark.batch < cursor.floor);
+    }
+
+    /// A request or its reply is lost, and the round ends with an error.
+    fn abandon(&mut self, at: usize) {
+        if let Next::Perform(action) = std::mem::take(&mut self.readers[at].next) {
+            self.late.push(action);
+        }
+    }
+
+    fn perform_late(&mut self) {
+        if let Some(at) = self.rng.index(self.late.len()) {
+            let action = self.late.swap_remove(at);
+            self.perform(action, true);
+        }
+    }
+
+    fn perform(&mut self, action: Action, has_faults: bool) -> Input {
+        match action {
+            Action::Read { transactions_max, .. } => {
+                let seq_min = if self.mistake == Some(Mistake::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
+                let load = |id, seq| Waiting { id, seq, calls: self.transactions[&id].calls.clone() };
+                Input::Page(self.database.read(seq_min, transactions_max, load))
+            }
+            Action::Look(mut query) => {
+                if let (Some(Mistake::NoKeptIds), Query::View { mark, ids, .. }) = (self.mistake, &mut query) {
+                    let cursor = self.cursor().unwrap_or_default();
+                    mark.batch = mark.batch.max(cursor.batch.saturating_sub(1));
+                    ids.clear();
+                }
+                let Answer::View(view) = self.read(query) else { unreachable!() };
+                Input::View(*view)
+            }
+            Action::Commit(..) | Action::Reject(..) if has_faults && self.rng.below(10) == 0 => {
+                Input::Outcome(Outcome::Failed("no space".into()))
+            }
+            Action::Reject(..) if has_faults && self.rng.below(4) == 0 => {
+                Input::Outcome(Outcome::Refused("no right to invalidate".into()))
+            }
+            Action::Write(op) | Action::Reject(op, _) => Input::Outcome(self.log(op, &[], has_faults)),
+            Action::Commit(op, calls) => Input::Outcome(self.log(op, &calls, has_faults)),
+            Action::Flush => {
+                self.undelivered.retain(|_| self.mistake == Some(Mistake::NoFlush));
+                Input::Flushed
+            }
+            Action::Settle { from, to, settlement } => Input::Settled(self.settle(&from, to, &settlement)),
+            Action::End(_) => unreachable!(),
+        }
+    }
+
+    fn settle(&mut self, from: &Mark, to: Mark, settlement: &Settlement) -> bool {
+        self.writes += 1;
+        let is_settled = self.database.settle(from, to, settlement);
+        self.history.extend(is_settled.then(|| self.database.clone()));
+        is_settled
+    }
+
+    fn log(&mut self, mut op: Op, calls: &[Call], has_faults: bool) -> Outcome {
+        let id_of = |call: &Call| TxnId(u128::from_be_bytes(call.args[0][..].try_into().unwrap()));
+        if calls.iter().any(|call| self.transactions[&id_of(call)].is_bad) {
+            return Outcome::Refused("no such partition".into());
+        }
+        if self.mistake == Some(Mistake::NoGuard) {
+            op.batch = self.cursor().map_or(0, |cursor| cursor.batch);
+        }
+        let change = op.change.clone().unwrap();
+        if !self.apply(op) {
+            self.counters.hit("overtaken");
+            return Outcome::Overtaken;
+        }
+        match change {
+            Change::Advance(advance) => self.check_batch(&advance, calls),
+            Change::Start(Start { adopts: Some(_), .. }) => {
+                self.counters.hit("adopted");
+                self.transactions.values_mut().for_each(|facts| facts.may_repeat = facts.is_done);
+            }
+            Change::Stop(stop) => assert!(self.may_stop, "stopped without need: {}", stop.reason),
+            _ => {}
+        }
+        self.note_conflict();
+        if has_faults && self.rng.below(6) == 0 {
+            return Outcome::Failed("outcome unknown".into());
+        }
+        self.undelivered.clear();
+        Outcome::Applied
+    }
+
+    fn check_batch(&mut self, Advance { batch, .. }: &Advance, calls: &[Call]) {
+        let applied = batch.ids().filter(|_| batch.rejection.is_none());
+        assert!(applied.flat_map(|id| &self.transactions[&id].calls).eq(calls), "torn: {calls:?}");
+        for id in batch.ids() {
+            let facts = &self.transactions[&id];
+            assert_eq!(facts.is_bad, batch.rejection.is_some(), "the wrong verdict: {id}");
+            // A documented limit: the mark says nothing about such a transaction, so only its kept id protects it.
+            let is_forgotten = facts.is_recommitted && self.transactions.len() as u64 > self.limits.kept_max / 2;
+            assert!(!facts.is_done || facts.may_repeat || is_forgotten, "repeated: {id}");
+            let skipped = facts.after.iter().find(|earlier| !self.is_done(**earlier));
+            assert!(skipped.is_none(), "out of order: {id} before {skipped:?}");
+            self.highest_seq = self.highest_seq.max(facts.seq);
+            self.undelivered.extend((!facts.is_done).then_some(id));
+            let facts = self.transactions.get_mut(&id).unwrap();
+            (facts.is_done, facts.may_repeat) = (true, false);
+        }
+    }
+
+    fn read(&mut self, query: Query) -> Answer {
+        self.store.read(&mut Context::new(Nanos::ZERO), Ticket::Call(RequestId(1)), query).unwrap().unwrap()
+    }
+}

@@ -1,0 +1,50 @@
+//! Decides when everything that was committed before a wait is applied.
+//!
+//! Waits are numbered as they arrive. The first page that is read after a wait sees every transaction that it waits
+//! for, and so gives it a *target*: the highest `seq` in that snapshot. The wait ends when a snapshot has nothing left up
+//! to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
+//!
+//! It is not enough that the target itself was applied earlier: a lower `seq` can become visible after it.
+
+use std::collections::VecDeque;
+
+use super::outbox::Page;
+
+/// The waits of one reader. All that arrive during one round share an entry.
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    /// The last wait that arrived before this round began.
+    pub(super) asked: u64,
+    /// All waits up to this one are over.
+    pub(super) answered: u64,
+    /// The last wait of each entry, and its target. Both ascend.
+    pending: VecDeque<(u64, u64)>,
+}
+
+impl Waits {
+    /// Takes a page of this round. What has left the outbox before it must be readable.
+    pub(super) fn observe(&mut self, page: &Page) {
+        let highest = page.more_until.or(page.transactions.last().map(|last| last.seq)).unwrap_or(0);
+        // After a restore, the database may never reach an old target again.
+        self.pending.iter_mut().for_each(|(_, target)| *target = highest.min(*target));
+        if self.asked > self.pending.back().map_or(self.answered, |(wait, _)| *wait) {
+            // The waits of a dropped entry end with the new one, which is late but correct.
+            self.pending.truncate(PENDING_MAX - 1);
+            self.pending.push_back((self.asked, highest));
+        }
+        self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
+    }
+
+    /// The snapshot of the last page has nothing left below `seq`.
+    pub(super) fn release(&mut self, seq: u64) {
+        while let Some((wait, _)) = self.pending.pop_front_if(|(_, target)| *target < seq) {
+            self.answered = wait;
+        }
+    }
+
+    pub(super) const fn are_open(&self) -> bool {
+        self.answered < self.asked
+    }
+}
+
+const PENDING_MAX: usize = 1_024;

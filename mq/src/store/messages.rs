@@ -58,6 +58,8 @@ pub enum Query {
     Producers(Vec<TopicPartitions>),
     /// Waits for the steps of a transaction across stores, without a time limit. See [`Decided::awaited`].
     Arrival(u64),
+    /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
+    Flush,
 }
 
 /// The result of an operation or a query.
@@ -95,6 +97,8 @@ pub enum QueueReply {
     Txn(Decided),
     /// For [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
+    /// Answers [`Query::Flush`].
+    Flushed,
     /// The API finishes the plan, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The API finishes this plan too.

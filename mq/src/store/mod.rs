@@ -310,6 +310,7 @@ impl Engine for MqStore {
                     .into(),
             ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
+            Query::Flush => return Ok(self.await_flush(ticket)),
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),

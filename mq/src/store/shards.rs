@@ -52,6 +52,14 @@ impl MqStore {
         }
     }
 
+    pub(super) fn await_flush(&mut self, ticket: Ticket) -> Option<QueueReply> {
+        if !self.queue.has_messages() {
+            return Some(QueueReply::Flushed);
+        }
+        self.shards.undelivered.insert(ticket, (self.queue.sent(), QueueReply::Flushed));
+        None
+    }
+
     pub(super) fn await_arrival(&mut self, ticket: Ticket, position: u64) -> Option<QueueReply> {
         let offsets = self.queue.arrival(position);
         if offsets.is_none() {

@@ -19,6 +19,8 @@ mod settings;
 mod sim;
 #[cfg(feature = "all-stores")]
 mod slots;
+#[cfg(feature = "all-stores")]
+mod source;
 #[cfg(feature = "kv")]
 mod start_command;
 #[cfg(any(feature = "kv", feature = "mq"))]
@@ -57,6 +59,8 @@ pub fn run() -> ExitCode {
         Action::Member(action) => client::run(member::run(action)),
         #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
+        #[cfg(feature = "all-stores")]
+        Action::Source(action) => client::run(source::run(action)),
         #[cfg(feature = "mq")]
         Action::Topic(options) => queue::finish(queue::topic::run(options)),
         #[cfg(feature = "mq")]
@@ -130,6 +134,10 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     Slots(slots::Action),
+    /// Set up, list or resume the SQL databases whose transactions take effect in Triune
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Source(source::Action),
     /// Create, list, describe, change or delete topics
     #[cfg(feature = "mq")]
     Topic(queue::topic::Options),
@@ -234,6 +242,14 @@ mod tests {
         assert_eq!(settings.flags.len(), 6);
         let layers = Layers::read(None, std::iter::empty(), settings.flags).expect("read");
         assert_eq!(Resolved::start(&layers).expect("holds").node.name, "m0");
+    }
+
+    #[test]
+    fn the_flag_of_a_source_can_be_repeated() {
+        let line = "triune start --source a=postgres://db1,db2/a --source b=postgres://db/b";
+        let Ok(Action::Start(settings)) = parse(line) else { panic!("start parses") };
+        let layers = Layers::read(None, std::iter::empty(), settings.flags).expect("read");
+        assert!(Resolved::start(&layers).expect("holds").sources.keys().eq(["a", "b"]));
     }
 
     #[test]

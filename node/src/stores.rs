@@ -13,7 +13,7 @@ pub fn list() -> StoreList {
     #[cfg(feature = "cache")]
     let list = list.with::<triune_cache::store::CacheStore>(Default::default());
     #[cfg(feature = "all-stores")]
-    let list = list.with::<triune_txn::global::Cursors>(());
+    let list = list.with::<triune_txn::global::Cursors>(()).with::<triune_txn::source::SourceStore>(());
     list
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod backup;
 mod commit;
 pub(crate) mod read_through;
 pub(crate) mod slots;
+pub(crate) mod sources;
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use triune_cache::service::CacheService;
 use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, decode, unary};
 use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use triune_listener::Listeners;
 use triune_member::api::{Call, Header, Refusal};
 use triune_member::host::Host;
 
@@ -32,7 +34,12 @@ struct AllStores {
 }
 
 /// Connects the cache to the other stores, and returns what the etcd port gains from them.
-pub(crate) fn connect(host: &mut Host, config: &Resolved, cache: CacheService) -> Arc<dyn Extension> {
+pub(crate) fn connect(
+    host: &mut Host,
+    listeners: &Listeners,
+    config: &Resolved,
+    cache: CacheService,
+) -> Arc<dyn Extension> {
     host.add_store::<triune_txn::global::Cursors>(());
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
@@ -41,7 +48,11 @@ pub(crate) fn connect(host: &mut Host, config: &Resolved, cache: CacheService) -
         bridge: Arc::clone(host.bridge()),
         bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
         txn_ops_max: config.kv.txn_ops_max,
+        sources: sources::add_store(host, &config.sources),
     });
+    if !config.sources.is_empty() {
+        sources::start(host, listeners, &commits);
+    }
     cache.set_commits(Arc::clone(&commits) as _);
     Arc::new(AllStores { commits, backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)) })
 }
@@ -69,10 +80,13 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH]
+        &[slots::PATH, sources::PATH]
     }
 
-    async fn call(&self, etcd: &EtcdApi, _: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
-        slots::serve(etcd, decode(request)?).await.and_then(unary)
+    async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
+        match path {
+            sources::PATH => sources::serve(etcd, &self.commits.sources, decode(request)?).await.and_then(unary),
+            _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
+        }
     }
 }

@@ -86,6 +86,19 @@ impl Target {
         Ok(Channel::new(channel, token))
     }
 
+    /// Connects to the first endpoint that answers, and returns it too.
+    #[cfg(feature = "all-stores")]
+    pub(super) async fn connect_any(&self) -> anyhow::Result<(&str, Channel)> {
+        let mut failure = anyhow::anyhow!("--endpoints is empty");
+        for endpoint in &self.endpoints {
+            match self.connect(endpoint).await {
+                Ok(channel) => return Ok((endpoint, channel)),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
     async fn log_in(&self, channel: Channel) -> anyhow::Result<Token> {
         let Some((user, password)) = self.credentials.login()? else { return Ok(Token(None)) };
         let request = AuthenticateRequest { name: user.into(), password: password.into() };

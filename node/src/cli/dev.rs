@@ -81,6 +81,10 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
         let mut dirs = (2..u16::MAX).map(|n| format!("{}-{n}", dev.root.trim_end_matches('/')));
         set_option(&mut args, "--data-dir", dirs.find(|dir| !Path::new(dir).exists())?);
     }
+    // The URL of a source may have a password.
+    for arg in &mut args {
+        arg.find("://").inspect(|at| arg.replace_range(*at.., "://..."));
+    }
     Some(args.iter().map(|arg| shell_quote(arg)).collect::<Vec<_>>().join(" "))
 }
 

@@ -45,6 +45,8 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
             let arg = Arg::new(key.path).long(key.flag).help(help).help_heading(heading(key)).hide(!applies);
             command = command.arg(if key.default == "false" {
                 arg.num_args(0..=1).require_equals(true).default_missing_value("true").value_name(value_name(key))
+            } else if key.flag == "source" {
+                arg.action(ArgAction::Append).value_name(value_name(key))
             } else {
                 arg.action(ArgAction::Set).value_name(value_name(key))
             });
@@ -59,7 +61,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
 
 impl<const IS_START: bool> FromArgMatches for Settings<IS_START> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let text = |key: &Key| matches.get_one::<String>(key.path).cloned();
+        let text = |key: &Key| Some(Vec::from_iter(matches.get_many::<String>(key.path)?.cloned()).join(","));
         let flags = KEYS.iter().filter_map(|key| Some((key, text(key)?))).collect();
         Ok(Self { file: matches.get_one::<PathBuf>("config").cloned(), flags })
     }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use tonic::Request;
 use tonic::client::Grpc;
@@ -53,7 +53,8 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Move { slots, to, options } => (Some(Span::new(slots, GroupId(to))), false, options),
         Action::Rebalance(options) => (None, true, options),
     };
-    let (endpoint, mut client) = connect(&target).await?;
+    let (endpoint, channel) = target.connect_any().await?;
+    let mut client = Grpc::new(channel);
     let mut response = call(endpoint, &mut client, SlotsRequest { assign, rebalance }).await?;
     if (rebalance || assign.is_some()) && response.ownership.goal.sole_group().is_none() {
         eprintln!("{SPREAD_NOTICE}");
@@ -71,17 +72,6 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     }
     [table.to_string()].into_iter().chain(remaining(&response)).for_each(|line| print_line(&line));
     Ok(ExitCode::SUCCESS)
-}
-
-async fn connect(target: &Target) -> anyhow::Result<(&str, Grpc<Channel>)> {
-    let mut failure = anyhow!("--endpoints is empty");
-    for endpoint in target.endpoints() {
-        match target.connect(endpoint).await {
-            Ok(channel) => return Ok((endpoint, Grpc::new(channel))),
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
 }
 
 async fn call(endpoint: &str, client: &mut Grpc<Channel>, request: SlotsRequest) -> anyhow::Result<SlotsResponse> {

@@ -32,6 +32,9 @@ pub enum ConfigError {
     /// Write what is expected.
     #[error("{key} = {value:?} ({origin}): expected {expected}")]
     BadValue { key: &'static str, value: String, origin: Origin, expected: &'static str },
+    /// Correct the source. Its text is not shown, because it may have a password.
+    #[error("source.urls ({origin}): {reason}")]
+    BadSource { origin: Origin, reason: String },
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
     #[error("{key} ({origin}) applies only to `triune start`; `triune dev` sets it for each member")]
     NotInDev { key: &'static str, origin: Origin },

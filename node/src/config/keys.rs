@@ -24,6 +24,8 @@ pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         &[&port(Listener::Redis), &port(Listener::RedisCluster), triune_cache::config::Settings::KEYS].concat(),
         #[cfg(feature = "mq")]
         &[&port(Listener::Kafka), triune_mq::config::Settings::KEYS].concat(),
+        #[cfg(feature = "all-stores")]
+        &[super::sources::KEY],
         &port(Listener::Admin),
         StorageSettings::KEYS,
         ConsensusSettings::KEYS,

@@ -83,9 +83,10 @@ impl Layers {
     fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
         let text = std::fs::read_to_string(&path)
             .map_err(|source| ConfigError::FileUnreadable { path: path.clone(), source })?;
-        let table: toml::Table = text
-            .parse()
-            .map_err(|source| ConfigError::FileMalformed { path: path.clone(), source: Box::new(source) })?;
+        let table: toml::Table = text.parse().map_err(|mut source: toml::de::Error| {
+            source.set_input(Some(&mask_urls(&text)));
+            ConfigError::FileMalformed { path: path.clone(), source: Box::new(source) }
+        })?;
         let origin = Origin::File(path);
         for (section, body) in table {
             let toml::Value::Table(body) = body else { return Err(unknown(&section, origin)) };
@@ -99,6 +100,15 @@ impl Layers {
         }
         Ok(())
     }
+}
+
+/// A syntax error quotes its line, and a URL may have a password. The positions in the text stay as they are.
+fn mask_urls(text: &str) -> String {
+    let mask = |line: &str| match line.split_once("://") {
+        Some((start, rest)) => format!("{start}://{}", "*".repeat(rest.len())),
+        None => line.to_owned(),
+    };
+    Vec::from_iter(text.split('\n').map(mask)).join("\n")
 }
 
 fn unknown(written: &str, origin: Origin) -> ConfigError {
@@ -171,6 +181,14 @@ mod tests {
         assert!(refused("near", "[etcd]\nadr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("section", "[etdc]\naddr = 'x'\n").contains("did you mean etcd.addr?"));
         assert!(refused("top", "name = 'x'\n").contains("did you mean node.name?"));
+    }
+
+    #[test]
+    fn a_syntax_error_shows_no_password() {
+        let file = Temporary::new("secret", "[source.urls]\nshop = 'postgres://me:hunter2@db/shop\n");
+        let error = Layers::read(Some(file.0.clone()), environment(&[]), []).expect_err("refused");
+        let text = format!("{:#}", anyhow::Error::new(error));
+        assert!(text.contains("shop = 'postgres://*") && !text.contains("hunter2"), "{text}");
     }
 
     #[test]

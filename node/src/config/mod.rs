@@ -13,6 +13,8 @@ mod listener;
 mod origin;
 mod resolve;
 mod sections;
+#[cfg(feature = "all-stores")]
+mod sources;
 #[cfg(test)]
 mod tests;
 mod throwaway;
@@ -23,4 +25,6 @@ pub use listener::{Api, Listener, Port, connectable, parse_bind};
 pub use origin::Origin;
 pub use resolve::{Dev, Resolved, Setting};
 pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_name};
+#[cfg(feature = "all-stores")]
+pub use sources::SourceUrls;
 pub(crate) use throwaway::Throwaway;

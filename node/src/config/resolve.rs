@@ -14,6 +14,8 @@ use super::layers::Layers;
 use super::listener::{Api, Listener, Port, connectable, parse_bind};
 use super::origin::Origin;
 use super::sections::{Auth, Node, Peer, Tls, parse_name};
+#[cfg(feature = "all-stores")]
+use super::sources::{self, SourceUrls};
 use super::throwaway::Throwaway;
 use crate::stores;
 
@@ -29,6 +31,8 @@ pub struct Resolved {
     pub cache: triune_cache::config::Settings,
     #[cfg(feature = "mq")]
     pub mq: triune_mq::config::Settings,
+    #[cfg(feature = "all-stores")]
+    pub sources: SourceUrls,
     pub storage: StorageSettings,
     pub consensus: ConsensusSettings,
     pub tls: Tls,
@@ -44,7 +48,7 @@ pub struct Resolved {
 pub struct Setting {
     /// In the form `section.name`.
     pub key: &'static str,
-    /// The text that was parsed.
+    /// The text that was parsed, without passwords.
     pub value: String,
     /// The layer that supplied the value.
     pub origin: Origin,
@@ -125,6 +129,8 @@ impl Resolved {
             cache: texts.section()?,
             #[cfg(feature = "mq")]
             mq: texts.section()?,
+            #[cfg(feature = "all-stores")]
+            sources: texts.sources()?,
             storage: texts.section()?,
             consensus: texts.section()?,
             tls: texts.section()?,
@@ -275,6 +281,12 @@ impl Texts<'_> {
         Ok(Port { addr, advertise: self.value(&key, connectable)? })
     }
 
+    #[cfg(feature = "all-stores")]
+    fn sources(&self) -> Result<SourceUrls, ConfigError> {
+        let refuse = |reason| ConfigError::BadSource { origin: self.setting(sources::KEY.path).origin, reason };
+        sources::parse(&self.text(sources::KEY.path)).map_err(refuse)
+    }
+
     fn section<S: Section>(&self) -> Result<S, ConfigError> {
         self.read(S::parse)
     }
@@ -294,7 +306,10 @@ impl Texts<'_> {
 
     fn setting(&self, key: &'static str) -> Setting {
         let origin = self.layers.find(key).map_or(Origin::Default, |written| written.origin.clone());
-        Setting { key, value: self.text(key), origin }
+        let value = self.text(key);
+        #[cfg(feature = "all-stores")]
+        let value = if key == sources::KEY.path { sources::without_passwords(&value) } else { value };
+        Setting { key, value, origin }
     }
 
     fn text(&self, path: &str) -> String {

@@ -160,3 +160,22 @@ fn a_crate_reads_its_section_of_a_file_by_itself() {
     let read: triune_mq::config::Settings = toml::from_str("quota_bytes = '1GiB'\nretention_ms = -1").unwrap();
     assert_eq!(read, start(&[("mq.quota_bytes", "1GiB"), ("mq.retention_ms", "0")]).unwrap().mq);
 }
+
+#[test]
+fn the_password_of_a_source_is_never_shown() {
+    let resolved = start(&[("source.urls", "b=postgres://me:secret@db1,db2/b,a=postgresql://db/a?password=secret")]);
+    let resolved = resolved.unwrap();
+    let shown = resolved.settings().iter().find(|setting| setting.key == "source.urls").unwrap();
+    assert_eq!(shown.value, "a=postgres://triune@db:5432/a,b=postgres://me@db1:5432,db2:5432/b");
+    assert!(!format!("{resolved:?} {:?}", resolved.shared_settings()).contains("secret"));
+    for (text, advice) in [
+        ("postgres://me:secret@db/a", "expected NAME=postgres://"),
+        ("postgres://me:secret@db/a?b=postgres://", "the name of a source"),
+        ("a=mysql://me:secret@db/a", "expected NAME=postgres://"),
+        ("a=postgres://me:secret@db/a?sslmode=on", "the URL of a: "),
+        ("a=postgres://me:secret@db/a,a=postgres://db/b", "two sources are named a"),
+    ] {
+        let error = start(&[("source.urls", text)]).unwrap_err();
+        assert!(error.to_string().contains(advice) && !format!("{error} {error:?}").contains("secret"), "{error}");
+    }
+}

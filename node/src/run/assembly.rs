@@ -78,7 +78,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
     #[cfg(feature = "all-stores")]
-    let etcd = etcd.with_extension(across::connect(host, config, cache));
+    let etcd = etcd.with_extension(across::connect(host, listeners, config, cache));
     #[cfg(feature = "kv")]
     if let Some(port) = config.port(Listener::Etcd) {
         triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, exporter.routes()).await?;

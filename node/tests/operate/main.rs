@@ -27,6 +27,8 @@ mod member_add;
 mod monitoring;
 mod networks;
 mod open_files;
+#[path = "../../../txn/tests/postgres/server.rs"]
+mod postgres;
 mod ranges;
 mod read_through;
 mod redis;
@@ -35,6 +37,7 @@ mod redis_scripts;
 mod redis_users;
 mod requests;
 mod slots;
+mod sources;
 mod tls;
 mod users;
 

@@ -27,6 +27,7 @@ use triune_member::api::{AuthError, Header, Refusal};
 use triune_mq::Published;
 use triune_transport::Nanos;
 use triune_txn::global::{Branch, Committed, Error, Options, Transaction};
+use triune_txn::source::Sources;
 
 use super::read_through::BoundKeys;
 
@@ -37,6 +38,8 @@ pub(super) struct Commits {
     pub(super) bound_keys: BoundKeys,
     /// etcd's limit. It applies only to etcd's clients.
     pub(super) txn_ops_max: usize,
+    /// For `SOURCE.WAIT`.
+    pub(super) sources: Sources,
 }
 
 /// Why commands have no replies. A text is a Redis error, which begins with its code.
@@ -116,6 +119,12 @@ impl Commits {
 #[tonic::async_trait]
 impl cache_service::Commits for Commits {
     async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError> {
+        if let [(_, command)] = &exec.commands[..]
+            && let Some((name, args)) = command.split_first()
+            && name.eq_ignore_ascii_case(b"SOURCE.WAIT")
+        {
+            return redis::wait(&self.sources, args).await.map(|reply| Some(vec![reply])).map_err(ExecError::Refused);
+        }
         self.run_commands(Transaction::default(), exec).await.map_err(|error| match error {
             CommitError::Rejected(text) | CommitError::Passing(text) => ExecError::Refused(text),
             CommitError::Unknown => ExecError::Unknown,

@@ -4,6 +4,7 @@
 //! fails, nothing changes.
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use triune_cache::service::Exec;
@@ -15,6 +16,7 @@ use triune_kv::mvcc::{
 use triune_kv::store::Sequence;
 use triune_mq::{CommitOffset, Publish, Published};
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
+use triune_txn::source::{SourceError, Sources};
 
 /// How the reply to each command is made.
 #[derive(Debug)]
@@ -43,6 +45,21 @@ pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Lay
         (cache.resp3, cache.watches, cache.tracker) = (resp3, watches, tracker);
     }
     Ok(Layout { protocol: if resp3 { Protocol::Resp3 } else { Protocol::Resp2 }, replies })
+}
+
+/// Runs `SOURCE.WAIT name timeout-ms`, which commits nothing and is never part of a transaction.
+pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, String> {
+    let (mut args, invalid) = (Args(args), |reason| format!("ERR SOURCE.WAIT: {reason}"));
+    let (name, timeout_ms) = (args.text("name").map_err(invalid)?, args.number("timeout").map_err(invalid)?);
+    // The leader keeps a wait until its time is over, even if the client has gone.
+    if !(1..=WAIT_MS_MAX).contains(&timeout_ms) {
+        return Err(invalid(format!("the timeout must be from 1 to {WAIT_MS_MAX} ms")));
+    }
+    match sources.wait(&name, Duration::from_millis(timeout_ms)).await {
+        Ok(()) => Ok(Bytes::from_static(b"+OK\r\n")),
+        Err(error @ SourceError::TimedOut) => Err(format!("TIMEOUT {error}")),
+        Err(error) => Err(format!("ERR {error}")),
+    }
 }
 
 fn add(to: &mut Transaction, db: u8, args: &[Bytes]) -> Result<Reply, String> {
@@ -248,6 +265,7 @@ impl Args<'_> {
     }
 }
 
+const WAIT_MS_MAX: u64 = 600_000;
 const TARGETS: [(&str, CompareTarget); 5] = [
     ("MOD", CompareTarget::Mod),
     ("CREATE", CompareTarget::Create),

@@ -1,0 +1,45 @@
+//! The metrics of the sources. Only the leader of group 0 has them, so that a database is asked once for each scrape.
+
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use triune_listener::metrics::{Collector, Page};
+use triune_member::api::{Header, Role, Status};
+use triune_txn::source::{Report, Sources};
+
+pub(super) struct SourceMetrics(pub(super) Sources);
+
+#[tonic::async_trait]
+impl Collector for SourceMetrics {
+    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+        if member.is_some_and(|(_, status)| status.role == Role::Leader)
+            && let Ok(reports) = self.0.reports().await
+        {
+            export(page, &reports);
+        }
+    }
+}
+
+fn export(page: &mut Page, reports: &[Report]) {
+    let label = |report: &Report| [("source", report.name.clone())];
+    let states = reports.iter().flat_map(|report| {
+        Report::STATES.map(|state| {
+            let labels = [("source", report.name.clone()), ("state", state.to_owned())];
+            (labels, ConstGauge::new(i64::from(report.state().0 == state)))
+        })
+    });
+    page.family("triune_source_state", "Whether the source is in this state", states);
+
+    let cursors = || reports.iter().filter_map(|report| Some((label(report), report.cursor.as_ref()?)));
+    let applied = cursors().map(|(label, cursor)| (label, ConstCounter::new(cursor.applied)));
+    page.family("triune_source_applied", "SQL transactions applied", applied);
+    let rejected = cursors().map(|(label, cursor)| (label, ConstCounter::new(cursor.rejected)));
+    page.family("triune_source_rejected", "SQL transactions rejected", rejected);
+
+    let backlogs = || reports.iter().filter_map(|report| Some((label(report), report.backlog?)));
+    let waiting = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.transactions as f64)));
+    page.family("triune_source_backlog", "Committed SQL transactions that wait", waiting);
+    let oldest = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.oldest_ms as f64 / 1_000.0)));
+    page.family("triune_source_oldest_seconds", "Age of the oldest SQL transaction that waits", oldest);
+    let rejections = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.rejected as f64)));
+    page.family("triune_source_rejections", "Transactions in the table triune.rejected", rejections);
+}

@@ -1,0 +1,105 @@
+//! Commits the calls of a source as the body of a `MULTI`, with the rights of the user that has the source's name.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use triune_cache::service::Exec;
+use triune_cache::store::{self as cache, CacheReply, CacheStore, rules_of};
+use triune_cache::{Class, Command};
+use triune_listener::login::Logins;
+use triune_member::Handle;
+use triune_member::api::{Call as MemberCall, Refusal};
+use triune_member::users::Principal;
+use triune_mq::store::{self as mq, MqStore};
+use triune_txn::global::Transaction;
+use triune_txn::source::{Call, Outcome, Sink};
+
+use crate::across::commit::{CommitError, Commits};
+
+pub(super) struct StoreSink {
+    pub(super) commits: Arc<Commits>,
+    pub(super) logins: Logins,
+}
+
+#[tonic::async_trait]
+impl Sink for StoreSink {
+    async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
+        let principal = Principal::of_certificate(source);
+        // Without its user every transaction would be rejected, although the mistake is in the setup.
+        if self.logins.accounts().authorize(&principal, |_| true).is_err() {
+            return Outcome::Failed(format!("authentication is on, but the user {source} is missing or disabled"));
+        }
+        // The SQL functions write no guard. One that failed would look like another reader, in every round.
+        if calls.iter().any(is_guard) {
+            return Outcome::Refused("a source cannot use KV.CHECK or TXN commands".into());
+        }
+        let commands = calls.into_iter().map(|call| (call.db, call.args)).collect();
+        let exec = Exec { principal: Some(principal), commands, ..Exec::default() };
+        match self.commits.run_commands(transaction, exec).await {
+            Ok(Some(replies)) => {
+                warn_of_errors(source, &replies);
+                Outcome::Applied
+            }
+            Ok(None) => Outcome::Overtaken,
+            Err(CommitError::Rejected(reason)) => Outcome::Refused(reason),
+            Err(CommitError::Passing(reason)) => Outcome::Failed(reason),
+            Err(CommitError::Unknown) => Outcome::Failed("a commit was not confirmed in time".into()),
+        }
+    }
+
+    /// Leaves out the keys that the user may not delete, so that one of them does not protect the others.
+    async fn invalidations(&self, source: &str, calls: Vec<Call>) -> Result<Vec<Call>, String> {
+        let store = Handle::<CacheStore>::new(Arc::clone(&self.commits.bridge));
+        let classes = match store.read_local(cache::Query::Ownership).await.map_err(|refusal| refusal.to_string())? {
+            CacheReply::Ownership(ownership) => ownership.layout.classes(),
+            other => unreachable!("{other:?} does not answer the query"),
+        };
+        let accounts = self.logins.accounts();
+        let rules =
+            accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|it| rules_of(it));
+        let mut deletions = Vec::new();
+        for call in calls.iter().filter(|call| call.invalidates || classes.of(call.db) == Class::Memory) {
+            let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
+            let Ok(command) = Command::resolve(&args) else { continue };
+            for key in command.keys(&args).filter(|_| command.is_data()) {
+                let is_bound = self.commits.bound_keys.bindings.binds(call.db, key);
+                if !is_bound && rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
+                    let args = vec!["DEL".into(), Bytes::copy_from_slice(key)];
+                    deletions.push(Call { db: call.db, args, invalidates: true });
+                }
+            }
+        }
+        Ok(deletions)
+    }
+
+    /// Cache keys of other groups need no wait: they are held until their group has applied the decision.
+    async fn flush(&self) -> Result<(), String> {
+        let Commits { bridge, bound_keys, .. } = &*self.commits;
+        let flush = async {
+            let read = bridge.call(MemberCall::read::<MqStore>(mq::Query::Flush, true), None, false);
+            let (header, _) =
+                timeout(FLUSH_TIMEOUT, read).await.or(Err(Refusal::TimedOut))?.map_err(|it| it.refusal)?;
+            if bound_keys.bindings.is_empty() { Ok(()) } else { bound_keys.sync(header.revision).await }
+        };
+        flush.await.map_err(|refusal| format!("the last batch has not reached all groups: {refusal}"))
+    }
+}
+
+fn is_guard(call: &Call) -> bool {
+    let begins_with =
+        |name: &Bytes, start: &[u8]| name.get(..start.len()).is_some_and(|it| it.eq_ignore_ascii_case(start));
+    call.args.first().is_some_and(|name| begins_with(name, b"KV.CHECK") || begins_with(name, b"TXN."))
+}
+
+/// As in `MULTI`, a command that fails, such as on a key of another type, does not undo the others. No client sees it.
+fn warn_of_errors(source: &str, replies: &[Bytes]) {
+    let mut errors = replies.iter().filter_map(|reply| reply.strip_prefix(b"-"));
+    if let Some(first) = errors.next() {
+        let (commands, first) = (errors.count() + 1, first.trim_ascii_end().escape_ascii());
+        tracing::warn!(source, commands, %first, "Redis commands failed; the rest of their transactions is applied");
+    }
+}
+
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(8);

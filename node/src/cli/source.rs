@@ -1,0 +1,79 @@
+//! `triune source`: prints the migration for a SQL database, and lists, resumes and forgets sources.
+
+use std::process::ExitCode;
+
+use clap::{Subcommand, ValueEnum};
+use tonic::Request;
+use tonic::client::Grpc;
+use tonic_prost::ProstCodec;
+use triune_txn::source::Report;
+
+use super::client::{Target, refused};
+use super::output::print_line;
+use super::table::Table;
+use crate::across::sources::{PATH, SourcesRequest, SourcesResponse};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Action {
+    /// Print the SQL migration that installs the outbox and its functions in a database
+    Sql {
+        /// The kind of database
+        dialect: Dialect,
+    },
+    /// Show each source's state, backlog and rejections
+    List(Target),
+    /// Continue a stopped source. This accepts the risk that its reason describes; see `triune source list`
+    Resume {
+        /// The source, as in --source NAME=URL
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Delete what the cluster remembers of a source that was removed from the settings
+    Forget {
+        /// The source, as `triune source list` shows it
+        name: String,
+        #[command(flatten)]
+        target: Target,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Dialect {
+    Postgres,
+}
+
+pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
+    let (resume, forget, target) = match action {
+        Action::Sql { dialect: Dialect::Postgres } => {
+            print_line(triune_txn::postgres::MIGRATION.trim_end());
+            return Ok(ExitCode::SUCCESS);
+        }
+        Action::List(target) => (None, None, target),
+        Action::Resume { name, target } => (Some(name), None, target),
+        Action::Forget { name, target } => (None, Some(name), target),
+    };
+    let (endpoint, channel) = target.connect_any().await?;
+    let mut client = Grpc::new(channel);
+    client.ready().await?;
+    let response = client.unary(Request::new(SourcesRequest { resume, forget }), PATH.parse()?, ProstCodec::default());
+    let SourcesResponse { reports } = response.await.map_err(|status| refused(endpoint, &status))?.into_inner();
+    let mut table = Table::new(&["NAME", "STATE", "APPLIED", "BACKLOG", "OLDEST", "REJECTED"]);
+    reports.iter().for_each(|report| table.push(row(report)));
+    print_line(&table.to_string());
+    for report in &reports {
+        if let (state, Some(reason)) = report.state() {
+            print_line(&format!("\n{} is {state}: {reason}", report.name));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn row(report: &Report) -> Vec<String> {
+    let applied = report.cursor.as_ref().map_or(0, |cursor| cursor.applied);
+    let backlog = report.backlog.map_or(["-"; 3].map(str::to_owned), |backlog| {
+        let oldest = format!("{:.1}s", backlog.oldest_ms as f64 / 1_000.0);
+        [backlog.transactions.to_string(), oldest, backlog.rejected.to_string()]
+    });
+    [report.name.clone(), report.state().0.to_owned(), applied.to_string()].into_iter().chain(backlog).collect()
+}

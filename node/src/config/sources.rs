@@ -1,0 +1,49 @@
+//! The setting that names the SQL databases. Its text may have passwords, so nothing here repeats it.
+
+use std::collections::BTreeMap;
+
+use triune_member::settings::{Key, local};
+use triune_txn::postgres::Connector;
+
+use super::sections::parse_name;
+
+/// The database of each source, by the source's name.
+pub type SourceUrls = BTreeMap<String, Connector>;
+
+/// It is not shared, because `triune member add` prints the shared settings.
+pub(super) const KEY: Key = Key {
+    help: "PostgreSQL database whose transactions take effect in Triune, such as shop=postgres://triune@db/shop; \
+           repeat it for more, and give all members the same. With authentication, the Triune user NAME needs the rights",
+    ..local("source.urls", "source", "").named("NAME=URL")
+};
+
+/// Parses comma-separated `name=url` pairs.
+pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
+    // A URL has commas of its own, between its hosts.
+    let mut pairs: Vec<(&str, String)> = Vec::new();
+    for piece in text.split(',').filter(|_| !text.is_empty()) {
+        match (piece.split_once('=').filter(|(_, url)| is_url(url)), pairs.last_mut()) {
+            (Some((name, url)), _) => pairs.push((name, url.to_owned())),
+            (None, Some((_, url))) if !piece.contains("://") => url.extend([",", piece]),
+            (None, _) => return Err("expected NAME=postgres://USER@HOST/DATABASE".into()),
+        }
+    }
+    let mut urls = SourceUrls::new();
+    for (name, url) in pairs {
+        let name = parse_name(name).map_err(|expected| format!("the name of a source must have {expected}"))?;
+        let connector = url.parse().map_err(|error| format!("the URL of {name}: {error}"))?;
+        if urls.insert(name.clone(), connector).is_some() {
+            return Err(format!("two sources are named {name}"));
+        }
+    }
+    Ok(urls)
+}
+
+/// Returns the names, users, hosts and databases, or nothing if the text is invalid.
+pub(super) fn without_passwords(text: &str) -> String {
+    Vec::from_iter(parse(text).unwrap_or_default().iter().map(|(name, url)| format!("{name}={url}"))).join(",")
+}
+
+fn is_url(text: &str) -> bool {
+    text.starts_with("postgres://") || text.starts_with("postgresql://")
+}

@@ -1,0 +1,249 @@
+//! From a real PostgreSQL server into the three stores. `txn/src/source/tests` has the round under random faults.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::care::http_get;
+use crate::cluster::{Cluster, Server, triune};
+use crate::kafka::command;
+use crate::postgres::Postgres;
+use crate::redis::{Redis, one_member, owner, retry};
+use crate::slots::run;
+use crate::{channel, get, runtime};
+
+/// As in `triune dev`.
+const CLASSES: &str = "--cache-memory-databases=8-15";
+const WAIT: &str = "SOURCE.WAIT shop 60000";
+
+/// Returns a database with the outbox, and the flag that makes it the source `shop`.
+fn database() -> (Postgres, &'static str) {
+    let postgres = Postgres::start();
+    postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
+    postgres.sql("CREATE ROLE reader LOGIN; SELECT triune.grant_source('reader')");
+    let flag = format!("--source=shop=postgres://reader:hunter2@127.0.0.1:{}/postgres", postgres.port);
+    (postgres, flag.leak())
+}
+
+fn connect(cluster: &Cluster, member: usize) -> Redis {
+    Redis::connect(&cluster.redis_addrs()[member])
+}
+
+/// Returns the words that `triune source list` prints below its heading.
+fn list(cluster: &Cluster, member: usize) -> String {
+    let table = retry("a leader answers", || run(cluster, member, "source list").ok());
+    Vec::from_iter(table.lines().skip(1).flat_map(str::split_whitespace)).join(" ")
+}
+
+fn push(postgres: &Postgres, value: &str) {
+    postgres.sql(&format!("SELECT triune.redis(0, 'RPUSH', 'list', '{value}')"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
+    let (postgres, source) = database();
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source, CLASSES, "--groups=3"]);
+    let follower = (owner(&cluster) + 1) % 3;
+    let mut redis = connect(&cluster, follower);
+    retry("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
+    assert_eq!(redis.call("SELECT 8;SET order:42 old"), "+OK +OK");
+    postgres.sql(
+        r#"CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new');
+        BEGIN; SELECT triune.put('/orders/42', 'never'), triune.publish('orders', '42', 'never'); ROLLBACK;
+        BEGIN;
+        UPDATE orders SET state = 'paid' WHERE id = 42;
+        SELECT triune.redis(8, 'DEL', 'order:42');
+        SELECT triune.redis(0, 'LPUSH', 'queue:default', '{"class":"Ship","args":[42]}');
+        SELECT triune.publish('orders', '42', '{"state":"paid"}', headers => '{"type":"OrderPaid"}');
+        SELECT triune.put('/orders/42', 'paid');
+        COMMIT;"#,
+    );
+    let job = r#"*1 $28 {"class":"Ship","args":[42]}"#;
+    let replies = redis.call(&format!("{WAIT};GET order:42;SELECT 0;LRANGE queue:default 0 -1"));
+    assert_eq!(replies, format!("+OK $-1 +OK {job}"));
+    let value = runtime().block_on(async { get(&channel(&cluster.endpoints()[follower]), "/orders/42", false).await });
+    assert_eq!(value.unwrap().unwrap(), b"paid");
+    assert_eq!(command(&cluster, "consume orders", "").unwrap(), r#"{"state":"paid"}"#);
+    postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
+    assert_eq!(list(&cluster, follower), "shop running 1 0 0.0s 0");
+
+    assert!(redis.call("SOURCE.WAIT other 60000").starts_with("-ERR the leader has no source named \"other\""));
+    assert!(redis.call("SOURCE.WAIT shop 0").contains("from 1 to"));
+    assert!((0..3).all(|member| !cluster.log_text(member).contains("hunter2")));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_transaction_that_can_never_apply_is_rejected_whole_but_still_invalidates() {
+    let (postgres, source) = database();
+    let (cluster, addr) = one_member(&[source, CLASSES]);
+    let mut redis = Redis::connect(&addr);
+    command(&cluster, "topic create orders --partitions 1", "").unwrap();
+    assert_eq!(redis.call("MSET order:1 old kept old;SELECT 8;SET page old;SELECT 0"), "+OK +OK +OK +OK");
+    // The source is locked out until all three wait, so they are read as one batch.
+    let blocked = "REVOKE USAGE ON SCHEMA triune FROM reader";
+    postgres.sql(&format!(
+        "CREATE TABLE orders (id int PRIMARY KEY);
+        SELECT triune.track('orders', invalidate => 'order:{{id}}', database => 0); {blocked};
+        SELECT triune.redis(0, 'RPUSH', 'list', 'before'), triune.put('k', '1');
+        BEGIN;
+        INSERT INTO orders VALUES (1);
+        SELECT triune.redis(0, 'RPUSH', 'list', 'bad'), triune.redis(0, 'DEL', 'kept'), triune.redis(8, 'SET', 'page', 'new');
+        SELECT triune.publish('orders', 'k', 'v', partition => 7);
+        COMMIT;
+        SELECT triune.redis(0, 'RPUSH', 'list', 'after'), triune.put('k', '2'), triune.redis(0, 'INCR', 'list');
+        SELECT triune.grant_source('reader')"
+    ));
+    let replies = redis.call(&format!("{WAIT};LRANGE list 0 -1;KV.GET k;MGET order:1 kept;SELECT 8;GET page"));
+    assert_eq!(replies, "+OK *2 $6 before $5 after $1 2 *2 $-1 $3 old +OK $-1");
+    let rejected = postgres.sql("SELECT count(*), count(DISTINCT txn), min(reason) FROM triune.rejected");
+    assert!(rejected.starts_with("5|1|") && rejected.contains("partition"), "{rejected}");
+    postgres.wait_until("SELECT count(*) = 0 FROM triune.calls");
+    assert_eq!(list(&cluster, 0), "shop running 2 0 0.0s 1");
+    let metrics = runtime().block_on(http_get(&cluster.endpoints()[0], "/metrics"));
+    for series in [
+        r#"triune_source_state{source="shop",state="running"} 1"#,
+        r#"triune_source_applied_total{source="shop"} 2"#,
+        r#"triune_source_rejected_total{source="shop"} 1"#,
+        r#"triune_source_backlog{source="shop"} 0"#,
+        r#"triune_source_oldest_seconds{source="shop"} 0"#,
+        r#"triune_source_rejections{source="shop"} 1"#,
+    ] {
+        assert!(metrics.contains(series), "{series}");
+    }
+    let log = cluster.log_text(0);
+    assert!(log.contains("rejected a transaction") && log.contains("WRONGTYPE"), "{log}");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
+    let (postgres, source) = database();
+    let password = postgres.write("root-password", "secret");
+    let (cluster, addr) = one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);
+    let mut redis = retry("root can log in", || {
+        let mut redis = Redis::open(&addr)?;
+        (redis.call("AUTH root secret;SELECT 8;MSET a:1 old b:1 old") == "+OK +OK +OK").then_some(redis)
+    });
+    postgres.sql(
+        "SELECT triune.redis(8, 'SET', 'a:2', 'new');
+        SELECT triune.redis(8, 'SET', 'a:1', 'new'), triune.redis(8, 'DEL', 'b:1')",
+    );
+    assert!(run(&cluster, 0, "source list").unwrap_err().contains("user name is empty"));
+    retry("the source waits", || {
+        let table = run(&cluster, 0, "source list --user root:secret").unwrap();
+        table.contains("the user shop is missing").then_some(())
+    });
+    assert_eq!(redis.call("ACL SETUSER shop on ~a:* +set +del"), "+OK");
+    assert_eq!(redis.call(&format!("{WAIT};MGET a:2 a:1 b:1")), "+OK *3 $3 new $-1 $3 old");
+    assert!(postgres.sql("SELECT min(reason) FROM triune.rejected").contains("b:1"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
+    let postgres = Postgres::start();
+    let standby = postgres.standby();
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", postgres.port, standby.port);
+    postgres.sql("CREATE ROLE reader LOGIN");
+    let (cluster, addr) = one_member(&[format!("--source=shop=postgres://reader@{hosts}/postgres").leak(), CLASSES]);
+    let mut redis = Redis::connect(&addr);
+    assert!(list(&cluster, 0).contains("triune source sql"), "{}", list(&cluster, 0));
+    postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
+
+    // The standby gets this transaction, but not its cleanup.
+    push(&postgres, "a");
+    standby.wait_until("SELECT count(*) = 1 FROM triune.commits");
+    standby.crash();
+    postgres.sql("SELECT triune.grant_source('reader')");
+    assert_eq!(redis.call(WAIT), "+OK");
+
+    postgres.crash();
+    assert!(redis.call("SOURCE.WAIT shop 100").starts_with("-TIMEOUT"));
+    assert!(list(&cluster, 0).starts_with("shop waiting 1 - - - shop is waiting:"), "{}", list(&cluster, 0));
+    postgres.restart();
+    push(&postgres, "b");
+    assert_eq!(redis.call(WAIT), "+OK");
+
+    postgres.crash();
+    standby.restart();
+    standby.promote();
+    standby.sql("SELECT triune.grant_source('reader')");
+    push(&standby, "c");
+    assert_eq!(redis.call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $1 b $1 c");
+    assert!(cluster.log_text(0).contains("the database went back"));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
+    let (postgres, source) = database();
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source, CLASSES]);
+    let leader = owner(&cluster);
+    let mut redis = connect(&cluster, (leader + 1) % 3);
+    postgres.sql("CREATE TABLE counter AS SELECT 0 AS n");
+    let step = "WITH next AS (UPDATE counter SET n = n + 1 RETURNING n) \
+                SELECT triune.redis(0, 'RPUSH', 'list', n::text), pg_sleep(0.002) FROM next;";
+    let is_done = AtomicBool::new(false);
+    let mut read_own_writes = |count: u64| {
+        postgres.wait_until(&format!("SELECT n >= {count} FROM counter"));
+        let committed: u64 = postgres.sql("SELECT n FROM counter").parse().unwrap();
+        assert_eq!(redis.call(WAIT), "+OK");
+        let applied = retry("the cache serves", || redis.call("LLEN list").strip_prefix(':')?.parse::<u64>().ok());
+        assert!(applied >= committed, "{applied} of {committed}");
+        committed
+    };
+    std::thread::scope(|scope| {
+        let writers = [(); 2].map(|()| {
+            scope.spawn(|| {
+                // The bound ends the writers if the test fails.
+                (0..200)
+                    .take_while(|_| !is_done.load(Ordering::Relaxed))
+                    .for_each(|_| _ = postgres.sql(&step.repeat(50)));
+            })
+        });
+        let before = read_own_writes(100);
+        cluster.kill(leader);
+        read_own_writes(before + 100);
+        is_done.store(true, Ordering::Relaxed);
+        writers.into_iter().for_each(|writer| writer.join().unwrap());
+    });
+    let count = read_own_writes(0);
+    let expected = (1..=count).map(|n| format!(" ${} {n}", n.to_string().len()));
+    assert_eq!(redis.call("LRANGE list 0 -1"), format!("*{count}{}", String::from_iter(expected)));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; the gate runs it"]
+fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
+    let (postgres, source) = database();
+    let (mut first, addr) = one_member(&[source, CLASSES]);
+    push(&postgres, "a");
+    assert_eq!(Redis::connect(&addr).call(WAIT), "+OK");
+    assert!(run(&first, 0, "source resume shop").unwrap_err().contains("no source named shop is stopped"));
+    let backup = first.dir().join("backup");
+    triune(&[&"backup", &backup, &"--endpoints", &first.endpoints()[0]]).unwrap();
+
+    let (second, _) = one_member(&[source, CLASSES]);
+    let restored = Cluster::restore(&backup, 1, &[source, CLASSES]);
+    for (cluster, reason) in [(&second, "belongs to another cluster"), (&restored, "restored or recovered")] {
+        let reply = connect(cluster, 0).call(WAIT);
+        assert!(reply.starts_with("-ERR the source shop has stopped") && reply.contains(reason), "{reply}");
+        assert!(list(cluster, 0).starts_with("shop stopped") && list(cluster, 0).contains(reason));
+        assert!(cluster.log_text(0).contains(reason));
+    }
+
+    first.kill(0);
+    push(&postgres, "b");
+    run(&restored, 0, "source resume shop").unwrap();
+    assert_eq!(connect(&restored, 0).call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *2 $1 a $1 b");
+    first.launch(0);
+    assert!(connect(&first, 0).call(WAIT).contains("belongs to another cluster"));
+
+    assert!(run(&first, 0, "source forget shop").unwrap_err().contains("remove --source shop"));
+    first.kill(0);
+    first.flag("--source=");
+    first.launch(0);
+    assert!(list(&first, 0).starts_with("shop removed 1"));
+    run(&first, 0, "source forget shop").unwrap();
+    assert_eq!(list(&first, 0), "");
+}

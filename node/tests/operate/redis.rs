@@ -60,7 +60,7 @@ impl Redis {
         parts.join(" ")
     }
 
-    fn await_blocked(&mut self, count: usize) {
+    pub fn await_blocked(&mut self, count: usize) {
         let line = format!("blocked_clients:{count}");
         retry(&line, || self.call("INFO clients").contains(&line).then_some(()));
     }

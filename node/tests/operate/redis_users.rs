@@ -64,7 +64,7 @@ fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a
 }
 
 /// Calls etcd's Auth service and returns the token, if the response has one.
-async fn auth(endpoint: &str, method: &str, request: impl Message + 'static) -> Result<String, Status> {
+pub async fn auth(endpoint: &str, method: &str, request: impl Message + 'static) -> Result<String, Status> {
     let mut grpc = tonic::client::Grpc::new(channel(endpoint));
     grpc.ready().await.unwrap();
     let path = format!("/etcdserverpb.Auth/{method}").parse().unwrap();

@@ -23,8 +23,7 @@ impl Step {
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
     pub fn command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
         let command = Command::resolve(&slices(args))?;
-        // Each replica counts only its own uses of a key, and all must arrive at the same replies.
-        if !command.is_data() || command.name == "object|freq" {
+        if !command.is_data() {
             let name = command.name;
             return Err(format!("ERR '{name}' cannot be part of a transaction across stores, classes or groups").into());
         }

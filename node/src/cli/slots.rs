@@ -105,9 +105,9 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 
 const SPREAD_NOTICE: &str = "\
 The slots are being spread over several groups. For Redis clients this means:
-  - A command, script or MULTI with keys of several groups fails with CROSSSLOT, also on the plain Redis port. Give keys
+  - A command or script with keys of several groups fails with CROSSSLOT, also on the plain Redis port. Give keys
     that are used together the same {tag}. Most job queues and session stores do not, unless they are set up for Redis Cluster.
   - KEYS, SCAN, DBSIZE and FLUSHDB are no longer atomic, and SWAPDB fails.
-  - A transaction across stores can use only keys of group 0.
+  - A MULTI with keys of several groups is slower, and allows only GET, SET, DEL and UNLINK in memory databases.
 To undo it, run `triune slots move 0-16383 --to 0`.";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -21,7 +21,7 @@ use crate::{Batch, Class, Classes, Command, Protocol, encode_request};
 /// Runs a command outside `MULTI`. It leaves the connection's watches alone.
 pub(super) fn run_alone(clients: &mut Clients, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
     let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
-    let reply = clients.ask_commit(conn, vec![(conn.db, args)], Vec::new())?;
+    let reply = ask_commit(clients, conn, vec![(conn.db, args)], Vec::new())?;
     if reply.status() == Status::WatchFailed {
         conn.reply().null()
     } else {
@@ -47,33 +47,31 @@ pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<Stri
     (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))
 }
 
-impl Clients {
-    /// Like [`Self::ask_log`]. The reply has a part for each command, or [`Status::WatchFailed`].
-    pub(super) fn ask_commit(
-        &mut self,
-        conn: &mut Connection,
-        commands: Vec<(u8, Vec<Bytes>)>,
-        watches: Vec<Watched>,
-    ) -> Result<Reply, Stop> {
-        if let Some(reply) = conn.pending.reply(Class::Durable) {
-            return accepted(reply);
-        }
-        conn.pending.group = FIRST;
-        self.require_leader(conn)?;
-        if conn.tracker.is_some() {
-            for (db, args) in &commands {
-                let mut request = Vec::new();
-                encode_request(&slices(args), &mut request);
-                self.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
-            }
-        }
-        let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
-        let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
-        let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
-        conn.pending.is_commit = true;
-        let (by, resp3) = (conn.proven_user(), conn.protocol == Protocol::Resp3);
-        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
-        self.router.effects.push(Effect::Commit(call, request));
-        Err(Stop::Wait)
+/// Like [`Clients::ask_log`]. The reply has a part for each command, or [`Status::WatchFailed`].
+pub(super) fn ask_commit(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    commands: Vec<(u8, Vec<Bytes>)>,
+    watches: Vec<Watched>,
+) -> Result<Reply, Stop> {
+    if let Some(reply) = conn.pending.reply(Class::Durable) {
+        return accepted(reply);
     }
+    conn.pending.group = FIRST;
+    clients.require_leader(conn)?;
+    if conn.tracker.is_some() {
+        for (db, args) in &commands {
+            let mut request = Vec::new();
+            encode_request(&slices(args), &mut request);
+            clients.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
+        }
+    }
+    let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
+    let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
+    let call = clients.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
+    conn.pending.is_commit = true;
+    let (by, resp3) = (conn.proven_user(), conn.protocol == Protocol::Resp3);
+    let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
+    clients.router.effects.push(Effect::Commit(call, request));
+    Err(Stop::Wait)
 }

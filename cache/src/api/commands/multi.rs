@@ -11,7 +11,7 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::commit::{crosses_groups, misfit};
+use super::commit::{ask_commit, crosses_groups, misfit};
 use super::run_here;
 use crate::acl::Denial;
 use crate::api::Clients;
@@ -208,7 +208,7 @@ fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> R
             }
         }
     }
-    plan.durable.reply = clients.ask_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+    plan.durable.reply = ask_commit(clients, conn, commands, conn.watches.clone()).map_err(discarded)?;
     if plan.durable.reply.status() == Status::WatchFailed {
         conn.reply().null_array();
         return Ok(());

@@ -24,6 +24,7 @@ mod rights;
 mod serving;
 mod shards;
 mod slices;
+mod sources_sql;
 mod space;
 mod stores;
 mod time;

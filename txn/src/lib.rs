@@ -2,7 +2,7 @@
 //!
 //! A program that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its own
 //! cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
-//! driver, a durable log and two ready-made resources.
+//! driver, a durable log and ready-made resources.
 //!
 //! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
 //! isolation: resources hold their own locks from prepare to outcome.

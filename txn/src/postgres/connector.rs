@@ -1,7 +1,10 @@
 //! Finds the primary among the hosts of a connection string, and bounds every wait for it.
 
+use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{env, fmt, fs};
 
@@ -9,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, Row};
+use tokio_postgres::{AsyncMessage, Client, Config, Row};
 
 use super::options::{self, Options, UrlError};
 use super::passfile;
@@ -66,13 +69,24 @@ impl Connector {
         {
             config.password(password);
         }
-        let (client, connection) = config.connect(self.tls.load().map_err(Error::File)?).await?;
+        let (client, mut connection) = config.connect(self.tls.load().map_err(Error::File)?).await?;
+        let skipped_standby = Arc::new(AtomicBool::new(false));
+        let skipped = Arc::clone(&skipped_standby);
         let task = tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(error = %Error::from(error), "a connection to PostgreSQL ended");
+            while let Some(message) = poll_fn(|context| connection.poll_message(context)).await {
+                match message {
+                    // The text depends on the server's language, and the name of the function does not.
+                    Ok(AsyncMessage::Notice(notice)) if notice.routine() == Some("SyncRepWaitForLSN") => {
+                        skipped.store(true, Ordering::SeqCst);
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        return tracing::debug!(error = %Error::from(error), "a connection to PostgreSQL ended");
+                    }
+                }
             }
         });
-        Ok(Session { client, task, reply_timeout: self.reply_timeout })
+        Ok(Session { client, task, skipped_standby, reply_timeout: self.reply_timeout })
     }
 
     fn find_password(&self, host: &str, port: u16) -> Result<Option<String>, Error> {
@@ -138,6 +152,7 @@ impl fmt::Debug for Connector {
 pub struct Session {
     client: Client,
     task: JoinHandle<()>,
+    skipped_standby: Arc<AtomicBool>,
     reply_timeout: Duration,
 }
 
@@ -148,6 +163,14 @@ impl Session {
     /// After any error but [`Error::Server`], the statement may have run or may still run. Drop the session.
     pub async fn query(&self, statement: &str, values: &[(&(dyn ToSql + Sync), Type)]) -> Result<Vec<Row>, Error> {
         self.in_time(self.client.query_typed(statement, values)).await
+    }
+
+    /// Runs a statement that returns exactly one row.
+    ///
+    /// # Errors
+    /// As for [`Self::query`].
+    pub async fn query_one(&self, statement: &str, values: &[(&(dyn ToSql + Sync), Type)]) -> Result<Row, Error> {
+        self.in_time(self.client.query_typed_one(statement, values)).await
     }
 
     /// Runs statements that are separated by semicolons, in one round trip.
@@ -161,6 +184,16 @@ impl Session {
     /// Whether the connection is known to have ended.
     pub fn is_closed(&self) -> bool {
         self.client.is_closed()
+    }
+
+    /// Whether a wait for a synchronous standby was ever cancelled. The server then reports success with a warning.
+    pub fn skipped_standby(&self) -> bool {
+        self.skipped_standby.load(Ordering::SeqCst)
+    }
+
+    /// How long a statement may take before [`Error::TimedOut`].
+    pub fn reply_timeout(&self) -> Duration {
+        self.reply_timeout
     }
 
     async fn in_time<T>(&self, reply: impl Future<Output = Result<T, tokio_postgres::Error>>) -> Result<T, Error> {
@@ -198,6 +231,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// The SQLSTATE, if the server answered a statement with an error.
+    pub fn code(&self) -> Option<&str> {
+        if let Self::Server { code, .. } = self { Some(code) } else { None }
+    }
+
     /// Whether the server refused the login, or a statement for lack of a right.
     pub fn is_denied(&self) -> bool {
         match self {

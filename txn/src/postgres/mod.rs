@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | [`Connector`] | | finds the primary and logs in |
 //! | `MIGRATION`, `PostgresOutbox` | `source` | the SQL functions that applications call, and their reader |
+//! | `PostgresResource` | `driver` | runs branches of any protocol with `PREPARE TRANSACTION` |
 //!
 //! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
 
@@ -12,9 +13,13 @@ mod options;
 #[cfg(feature = "source")]
 mod outbox;
 mod passfile;
+#[cfg(feature = "driver")]
+mod resource;
 mod tls;
 
 pub use connector::{Connector, Error, Session};
 pub use options::UrlError;
 #[cfg(feature = "source")]
 pub use outbox::{MIGRATION, PostgresOutbox};
+#[cfg(feature = "driver")]
+pub use resource::PostgresResource;

@@ -128,14 +128,10 @@ fn printable(reason: &str) -> String {
 }
 
 fn classify(error: connector::Error) -> Error {
-    match &error {
+    match error.code() {
         _ if error.is_denied() => Error::Denied(error.to_string()),
-        // No such schema, function, table or column; and no row in `triune.state`.
-        connector::Error::Server { code, .. }
-            if ["3F000", "42883", "42P01", "42703", "P0002"].contains(&code.as_str()) =>
-        {
-            Error::NotInstalled(error.to_string())
-        }
+        // No such schema, function, table or column; no row in `triune.state`.
+        Some("3F000" | "42883" | "42P01" | "42703" | "P0002") => Error::NotInstalled(error.to_string()),
         _ => Error::Unavailable(error.to_string()),
     }
 }

@@ -10,10 +10,6 @@ use super::*;
 const WAITS_FOR_STANDBY: &str = "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 const END_THE_WAIT: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 
-fn both(first: &Postgres, second: &Postgres) -> String {
-    format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres", first.port, second.port)
-}
-
 #[tokio::test]
 async fn a_commit_with_calls_survives_a_crash_although_synchronous_commit_is_off() {
     let server = migrated(&["synchronous_commit = off", "wal_writer_delay = 10s"]);

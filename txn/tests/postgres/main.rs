@@ -8,6 +8,7 @@ mod calls;
 mod connecting;
 mod failures;
 mod order;
+mod participant;
 mod reading;
 mod server;
 mod tracking;
@@ -21,6 +22,11 @@ fn migrated(settings: &[&str]) -> Postgres {
     let server = Postgres::start_with(settings);
     server.sql(&format!("BEGIN; {MIGRATION} COMMIT;"));
     server
+}
+
+/// A URL with two hosts.
+fn both(first: &Postgres, second: &Postgres) -> String {
+    format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/postgres", first.port, second.port)
 }
 
 fn outbox(url: &str) -> PostgresOutbox {

@@ -1,0 +1,320 @@
+//! PostgreSQL as a participant of atomic commit, through `PREPARE TRANSACTION`.
+//!
+//! A reply of the server says less than it seems to:
+//!
+//! | sent | reply | means | so |
+//! |---|---|---|---|
+//! | `PREPARE` | success | prepared, or that no transaction was open; only the command tag differs | check before that ours is open |
+//! | `PREPARE` | success, after the wait for a standby was cancelled | a failover can lose it | roll back, vote no |
+//! | `PREPARE` | an error, and the session lives | rolled back | vote no |
+//! | `PREPARE` | nothing, or the session ends | the session may still be preparing | end it, roll back, vote no |
+//! | `COMMIT PREPARED` | does not exist | finished either way, or never on this server | ask about its xid |
+//! | `COMMIT PREPARED` | busy, nothing, or any other error | unknown | the driver repeats it |
+//!
+//! `ROLLBACK PREPARED` is treated like `COMMIT PREPARED`.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::Semaphore;
+use tokio_postgres::types::Type;
+use triune_transport::NodeId;
+
+use super::connector::{Connector, Error, Session};
+use crate::commit::{Outcome, Redo, TxnId};
+use crate::driver::{Promise, Resource, ResourceError};
+
+/// A [`Resource`] whose work is SQL. The body of a branch is one or more statements, and an error in them votes no.
+///
+/// The server needs `max_prepared_transactions` above 0, on its standbys too. A vote survives a failover only with a
+/// synchronous standby. The statements run with the connector's role, so coordinators must be trusted with it. They must
+/// not end the transaction, use `NOTIFY` or temporary tables, or change the session: use `SET LOCAL`.
+///
+/// If somebody else has finished a branch the other way, or a failover may have lost it, applying the outcome keeps
+/// failing with a message that says so. Repair the data, then call [`Self::forget`].
+///
+/// `examples/bank.rs` uses it with three protocols.
+#[derive(Debug)]
+pub struct PostgresResource {
+    connector: Connector,
+    /// Begins the id of each of our prepared transactions.
+    prefix: String,
+    idle: Mutex<Vec<Session>>,
+    /// Branches that wait for row locks must leave connections for the outcomes that release those locks.
+    working: Semaphore,
+    prepared: Mutex<BTreeMap<TxnId, Evidence>>,
+}
+
+/// What identifies a branch after its id is gone from `pg_prepared_xacts`. It is the redo of the vote.
+#[derive(Clone, PartialEq, Message)]
+struct Evidence {
+    #[prost(string, tag = "1")]
+    xid: String,
+    /// The server's system identifier, which its standbys share.
+    #[prost(int64, tag = "2")]
+    system: i64,
+    /// A promotion starts a new timeline, which can issue the same xid to another transaction.
+    #[prost(string, tag = "3")]
+    timeline: String,
+    /// Whether `PREPARE` waited for a standby. The xid is then ours on the next timeline too.
+    #[prost(bool, tag = "4")]
+    is_replicated: bool,
+}
+
+/// What the server knows about a branch that it does not list.
+enum Fate {
+    Finished(Outcome),
+    /// It finished so long ago that the outcome is no longer recorded.
+    Forgotten,
+    /// This server may never have had it.
+    Lost,
+}
+
+impl PostgresResource {
+    /// Creates a resource that connects when it is first used.
+    ///
+    /// `name` marks its prepared transactions in `pg_prepared_xacts`. It must stay the same across restarts, and differ
+    /// from that of every other participant on the server: at startup, a participant rolls back all of its name that
+    /// its log does not have.
+    ///
+    /// # Panics
+    /// Unless `name` has 1 to 100 ASCII letters, digits, `_` or `-`. It becomes part of SQL statements.
+    pub fn new(connector: Connector, name: &str) -> Self {
+        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+        assert!(is_plain && (1..=100).contains(&name.len()), "{name:?} is not 1 to 100 letters, digits, _ or -");
+        let (prefix, working) = (format!("triune:{name}:"), Semaphore::new(SESSIONS_MAX));
+        Self { connector, prefix, working, idle: Mutex::default(), prepared: Mutex::default() }
+    }
+
+    /// Accepts that a branch is gone from the server without its outcome, so that the participant can finish it.
+    pub fn forget(&self, txn: TxnId) {
+        lock(&self.prepared).remove(&txn);
+    }
+
+    fn id(&self, txn: TxnId) -> String {
+        format!("{}{txn}", self.prefix)
+    }
+
+    async fn take_session(&self) -> Result<Session, Error> {
+        let idle = std::iter::from_fn(|| lock(&self.idle).pop()).find(|session| !session.is_closed());
+        if let Some(session) = idle { Ok(session) } else { self.connector.connect().await }
+    }
+
+    /// Only for a session that is outside a transaction and has had all its replies.
+    fn return_session(&self, session: Session) {
+        let mut idle = lock(&self.idle);
+        if idle.len() < SESSIONS_MAX {
+            idle.push(session);
+        }
+    }
+
+    /// Runs the body and leaves its transaction open. Returns `None` if it wrote nothing.
+    async fn work(&self, session: &Session, txn: TxnId, body: &str) -> Result<Option<Evidence>, Error> {
+        // The server does not notice a closed connection while a statement waits, and would keep its locks.
+        let (id, timeout_ms) = (self.id(txn), session.reply_timeout().as_millis());
+        let begin = format!("BEGIN; SET LOCAL triune.branch = '{id}'; SET LOCAL statement_timeout = {timeout_ms}");
+        session.execute(&format!("{begin}; {body}")).await?;
+        // The advisory lock shows others which session works on the branch. It is shared, so it never waits.
+        let check = format!(
+            "SELECT {SERVER}, pg_current_xact_id_if_assigned()::text, current_setting('triune.branch') = $2,
+                current_setting('synchronous_standby_names') <> ''
+                    AND current_setting('synchronous_commit') NOT IN ('off', 'local'),
+                pg_advisory_xact_lock_shared(hashtext($1), hashtext($2))"
+        );
+        let row = session.query_one(&check, &[(&self.prefix, Type::TEXT), (&id, Type::TEXT)]).await?;
+        if !row.try_get::<_, bool>(3)? {
+            return Err(Error::Driver("the statements ended the transaction; remove COMMIT and ROLLBACK".into()));
+        }
+        let (system, timeline, is_replicated) = (row.try_get(0)?, row.try_get(1)?, row.try_get(4)?);
+        Ok(row.try_get::<_, Option<String>>(2)?.map(|xid| Evidence { xid, system, timeline, is_replicated }))
+    }
+
+    /// Returns only when the branch is certain not to be prepared. After a no vote nobody would try again.
+    async fn withdraw(&self, txn: TxnId) {
+        while let Err(error) = self.abort(txn).await {
+            tracing::warn!(%txn, %error, "cannot yet roll back a branch that may be prepared");
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Ends the sessions that may still send or run a `PREPARE` of the branch, or of any branch of ours.
+    async fn end_sessions(&self, session: &Session, txn: Option<TxnId>) -> Result<(), Error> {
+        // The locks of a prepared transaction have no pid.
+        let terminate = "SELECT pg_terminate_backend(pid) FROM pg_locks
+            WHERE locktype = 'advisory' AND objsubid = 2 AND pid IS NOT NULL
+                AND classid = hashtext($1)::oid AND objid = coalesce(hashtext($2)::oid, objid)";
+        let id = txn.map(|txn| self.id(txn));
+        while !session.query(terminate, &[(&self.prefix, Type::TEXT), (&id, Type::TEXT)]).await?.is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        Ok(())
+    }
+
+    async fn finish(&self, txn: TxnId, outcome: Outcome) -> Result<(), ResourceError> {
+        let (session, id) = (self.take_session().await?, self.id(txn));
+        let evidence = lock(&self.prepared).get(&txn).cloned();
+        if evidence.is_none() {
+            self.end_sessions(&session, Some(txn)).await?;
+        }
+        let verb = if outcome == Outcome::Commit { "COMMIT" } else { "ROLLBACK" };
+        match (session.execute(&format!("{verb} PREPARED '{id}'")).await, evidence) {
+            (Ok(()), _) => {}
+            (Err(error), None) if error.code() == Some(UNDEFINED_OBJECT) => {}
+            (Err(error), Some(evidence)) if error.code() == Some(UNDEFINED_OBJECT) => {
+                match fate(&session, &evidence).await? {
+                    Fate::Finished(other) if other != outcome => {
+                        return Err(failed(format!("somebody else finished {id} with {other:?}; {REPAIR}")));
+                    }
+                    Fate::Lost if outcome == Outcome::Commit => return Err(failed(format!("{id} {LOST}; {REPAIR}"))),
+                    // An earlier attempt may have ended before a standby had it, and a failover would then bring the
+                    // branch back after we have forgotten the outcome. Any later write waits for that attempt too.
+                    _ => session.execute("SELECT pg_logical_emit_message(true, 'triune', '')").await?,
+                }
+            }
+            (Err(error), _) => return Err(error.into()),
+        }
+        if session.skipped_standby() {
+            return Err(failed(format!("the outcome of {id} has not reached a standby")));
+        }
+        self.forget(txn);
+        self.return_session(session);
+        Ok(())
+    }
+
+    async fn list(&self, session: &Session) -> Result<Vec<TxnId>, Error> {
+        let ids = session.query("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()", &[]).await?;
+        Ok(ids.iter().filter_map(|row| parse_id(row.try_get::<_, &str>(0).ok()?.strip_prefix(&self.prefix)?)).collect())
+    }
+}
+
+#[async_trait]
+impl Resource for PostgresResource {
+    async fn prepare(&self, txn: TxnId, body: Bytes) -> Result<Promise, ResourceError> {
+        // Until PREPARE is sent, dropping the session rolls everything back.
+        let body = str::from_utf8(&body).map_err(|_| refused("the statements are not UTF-8"))?;
+        let _turn = self.working.acquire().await;
+        let session = self.take_session().await.map_err(refused)?;
+        let evidence = match self.work(&session, txn, body).await {
+            Ok(Some(evidence)) => evidence,
+            // It would take one of the server's slots for nothing.
+            Ok(None) => {
+                session.execute("COMMIT").await.map_err(refused)?;
+                self.return_session(session);
+                return Ok(Promise::ReadOnly);
+            }
+            Err(error) => {
+                if error.code().is_some() && session.execute("ROLLBACK").await.is_ok() {
+                    self.return_session(session);
+                }
+                return Err(refused(error));
+            }
+        };
+        let why = match session.execute(&format!("PREPARE TRANSACTION '{}'", self.id(txn))).await {
+            Ok(()) if !session.skipped_standby() => {
+                let redo = evidence.encode_to_vec().into();
+                lock(&self.prepared).insert(txn, evidence);
+                self.return_session(session);
+                return Ok(Promise::Yes { redo });
+            }
+            Ok(()) => refused("the wait for a synchronous standby was cancelled"),
+            // An error that ends the session can come after the work is done. One that does not is a rollback.
+            Err(error) if error.code().is_some() && session.execute("SELECT").await.is_ok() => {
+                if error.code().is_some_and(|code| MISCONFIGURED.contains(&code)) {
+                    tracing::error!(%txn, %error, "cannot prepare; check max_prepared_transactions and pg_prepared_xacts");
+                }
+                self.return_session(session);
+                return Err(refused(error));
+            }
+            Err(error) => refused(error),
+        };
+        drop(session);
+        self.withdraw(txn).await;
+        Err(why)
+    }
+
+    async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError> {
+        let evidence = Evidence::decode(redo).map_err(|error| failed(format!("the log is not ours: {error}")))?;
+        let session = self.take_session().await?;
+        // One that is finished is in order: our log can lack an outcome that was applied just before a crash.
+        if !self.list(&session).await?.contains(&txn) && matches!(fate(&session, &evidence).await?, Fate::Lost) {
+            return Err(refused(format!("{} {LOST}", self.id(txn))));
+        }
+        lock(&self.prepared).insert(txn, evidence);
+        self.return_session(session);
+        Ok(())
+    }
+
+    async fn commit(&self, txn: TxnId) -> Result<(), ResourceError> {
+        self.finish(txn, Outcome::Commit).await
+    }
+
+    async fn abort(&self, txn: TxnId) -> Result<(), ResourceError> {
+        self.finish(txn, Outcome::Abort).await
+    }
+
+    async fn held(&self) -> Result<Vec<TxnId>, ResourceError> {
+        let session = self.take_session().await?;
+        // A PREPARE of our previous process could otherwise complete after the list is made.
+        self.end_sessions(&session, None).await?;
+        let held = self.list(&session).await?;
+        self.return_session(session);
+        Ok(held)
+    }
+}
+
+async fn fate(session: &Session, evidence: &Evidence) -> Result<Fate, Error> {
+    // `pg_xact_status` fails for an xid that has not been issued.
+    let ask = format!(
+        "SELECT {SERVER}, CASE WHEN $1::xid8 < pg_current_xact_id() THEN pg_xact_status($1::xid8) ELSE 'not issued' END"
+    );
+    let row = session.query_one(&ask, &[(&evidence.xid, Type::TEXT)]).await?;
+    let is_our_xid = row.try_get::<_, i64>(0)? == evidence.system
+        && (evidence.is_replicated || row.try_get::<_, &str>(1)? == evidence.timeline);
+    Ok(match row.try_get(2)? {
+        Some("committed") if is_our_xid => Fate::Finished(Outcome::Commit),
+        Some("aborted") if is_our_xid => Fate::Finished(Outcome::Abort),
+        None if is_our_xid => Fate::Forgotten,
+        // If it is "in progress" but not listed, it is either being finished or another transaction. Ask again.
+        Some("in progress") if is_our_xid => return Err(Error::Driver("another session is finishing it".into())),
+        _ => Fate::Lost,
+    })
+}
+
+/// The inverse of [`TxnId`]'s `Display`.
+fn parse_id(text: &str) -> Option<TxnId> {
+    let (coordinator, rest) = text.split_once('.')?;
+    let (incarnation, seq) = rest.split_once('.')?;
+    Some(TxnId::new(NodeId(u64::from_str_radix(coordinator, 16).ok()?), incarnation.parse().ok()?, seq.parse().ok()?))
+}
+
+impl From<Error> for ResourceError {
+    fn from(error: Error) -> Self {
+        failed(error.to_string())
+    }
+}
+
+fn refused(why: impl ToString) -> ResourceError {
+    ResourceError::Refused { why: why.to_string() }
+}
+
+fn failed(why: String) -> ResourceError {
+    ResourceError::Failed { why }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The system identifier and the timeline. It fails on a standby, which would list no prepared transactions.
+const SERVER: &str = "(pg_control_system()).system_identifier, left(pg_walfile_name(pg_current_wal_lsn()), 8)";
+const SESSIONS_MAX: usize = 32;
+const RETRY: Duration = Duration::from_millis(500);
+const UNDEFINED_OBJECT: &str = "42704";
+/// Prepared transactions are disabled; no slot is left; the id is in use, and that older transaction stays prepared.
+const MISCONFIGURED: [&str; 3] = ["55000", "53200", "42710"];
+const LOST: &str = "is not on this server, and a failover or a restore may have lost it";
+const REPAIR: &str = "compare the data, then call PostgresResource::forget";

@@ -16,7 +16,7 @@ use super::instances::Stores;
 use crate::error::{Refusal, StateError};
 use crate::format::command::{CommandError, Payload};
 use crate::rng::Rng;
-use crate::store::{Context, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
+use crate::store::{Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
 
 /// The constants of an `Engine`.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
         self.0.count()
     }
 
-    fn get(&self, group: GroupId) -> Option<&E> {
+    fn other<O: Engine>(&self, group: GroupId) -> Option<&O> {
         self.0.stores(group)?.get()
     }
 
@@ -154,7 +154,7 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
         self.0.leads(group)
     }
 
-    fn propose(&mut self, group: GroupId, op: E::Op) {
+    fn propose(&mut self, group: GroupId, op: impl Operation) {
         self.0.propose(group, op.into());
     }
 

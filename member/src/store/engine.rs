@@ -188,11 +188,15 @@ pub trait Groups<E: Engine> {
     /// How many groups the cluster has, or 0 until it has formed.
     fn count(&self) -> u32;
     /// Returns `None` if the member has no such group, or the group does not have the store.
-    fn get(&self, group: GroupId) -> Option<&E>;
+    fn get(&self, group: GroupId) -> Option<&E> {
+        self.other(group)
+    }
+    /// Like [`Self::get`], for another store.
+    fn other<O: Engine>(&self, group: GroupId) -> Option<&O>;
     /// Whether this member leads the group, and has applied everything that earlier leaders committed.
     fn leads(&self, group: GroupId) -> bool;
-    /// Like [`Context::propose`], for a group that this member leads.
-    fn propose(&mut self, group: GroupId, op: E::Op);
+    /// Like [`Context::propose`], for any store of a group that this member leads.
+    fn propose(&mut self, group: GroupId, op: impl Operation);
     /// Changes what is local in one store. Its replicated state must stay as it is.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>));
 }

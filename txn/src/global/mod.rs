@@ -1,32 +1,75 @@
-//! One commit across the stores of a member: a row, a cache key and a record change together or not at all.
+//! One commit across the stores and the groups of a member: a row, a cache key and a record change together or not
+//! at all.
 //!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
 //! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure branch.
+//! `examples/one_commit.rs` of `triune-node` runs one.
 //!
+//! # In one group: one entry
 //! ```text
 //!               ┌─ part::<TxnOp>() ─┐
 //! Transaction ──┼─ part::<Txn>() ───┼─▶ one log entry ─▶ every member applies it ─▶ Committed::take
 //!               └─ …               ─┘
 //! ```
-//! The stores of one group share a log, so they need none of the protocols beside this module. The entry is the
-//! decision. Each member asks every store for its vote when it applies the entry, and all get the same votes. If one
-//! store refuses its branch, none changes. A transaction can therefore use only what group 0 holds.
+//! The stores of one group share a log, so they need no protocol. The entry is the decision. Each member asks every
+//! store for its vote when it applies the entry, and all get the same votes. If one store refuses its branch, none
+//! changes.
 //!
-//! `examples/one_commit.rs` of `triune-node` runs one.
+//! # Across groups: two-phase commit
+//! All parts run in group 0, except that of a store with a [`Sharding`]: the cache. If it has keys in other groups,
+//! those are the participants of two-phase commit (Gray, "Notes on Data Base Operating Systems", 1978), in the variant
+//! *presumed abort* (Mohan, Lindsay and Obermarck, "Transaction Management in the R* Distributed Database Management
+//! System", 1986). Each line is one entry in a replicated log:
+//!
+//! ```text
+//!                 Coordinator          group 0              each other group
+//! phase 1         ├─ prepare ─────────────────────────────▶ hold the keys, compare, check both branches
+//! (voting)        ◀─ vote ─────────────────────────────────┘
+//! commit point    ├─ the votes ──────▶ run the own parts,
+//!                 ◀─ the branch ────── record the decision
+//! phase 2         ├─ commit, or abort ────────────────────▶ run the branch, release the keys
+//! (completion)    ◀─ results ──────────────────────────────┘
+//! ```
+//! The [`Coordinator`] runs at the member that the client called, and keeps nothing. Its log is the store
+//! [`Decisions`]. Group 0 votes and decides in one entry, like the *last agent* of Samaras et al. ("Two-Phase Commit
+//! Optimizations in a Commercial Distributed Environment", 1995), so its own keys are never held.
+//!
+//! 1. A transaction commits if and only if group 0 applies its decision. That needs the vote of every other group,
+//!    and a log time up to the transaction's deadline.
+//! 2. A group that has voted can run each branch that it has not vetoed. It holds its keys until it learns the outcome,
+//!    and nothing else reads or changes them. This is strict two-phase locking, so no client sees half a transaction.
+//! 3. A group aborts only if the coordinator knows that there will be no decision, or if group 0 has passed the
+//!    deadline without one. Log time never decreases, and safety rests on no other clock.
+//! 4. A decision is forgotten only after every group has applied its prepare and has released the keys.
+//! 5. A transaction waits for keys only in groups above those in which it holds some, so there is no deadlock.
+//! 6. If the coordinator stops, the leaders finish the transaction from their own replicas of group 0.
+//!
+//! # The other protocols of this crate
+//! Two-phase commit blocks when the coordinator's log is unreachable. The modules `three_phase`, `e3pc` and
+//! `paxos_commit` each answer that for sites with a single disk. Here every log is replicated already, so the protocol
+//! blocks only while a group has no quorum. Paxos Commit has the same guarantee and saves a message delay, but needs a
+//! consensus instance for each vote (Gray and Lamport, "Consensus on Transaction Commit", 2006). This module does not
+//! use the machines of `two_phase` either: they bring their own log, retries and recovery, which a group provides.
 
+mod coordinator;
 mod cursors;
+mod decisions;
 pub mod limits;
+mod shell;
+mod voter;
 
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use triune_member::Bridge;
 use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::store::Op;
 use triune_member::users::Principal;
 use triune_transport::Nanos;
 
+pub use self::coordinator::{Coordinator, Next, Now};
 pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
+pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
+pub use self::voter::{Hold, Prepare, Setback, Sharding, Shares, Vote, Voter};
 
 /// One store's part of a transaction. The default has no compares and no steps.
 pub trait Participant: Any + fmt::Debug + Default + Send {
@@ -34,6 +77,9 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     type Step;
     /// What the steps of the branch that was taken return.
     type Results;
+
+    /// Set for a store whose keys can be in any group. A transaction can have one such part.
+    const SHARDING: Option<&'static dyn Sharding> = None;
 
     /// Returns the steps of a branch, in the order in which they run.
     fn steps(&mut self, branch: Branch) -> &mut Vec<Self::Step>;
@@ -50,6 +96,13 @@ pub enum Branch {
     Success,
     /// It runs otherwise.
     Failure,
+}
+
+impl Branch {
+    /// Returns the branch that follows from the compares.
+    pub const fn of(compares_hold: bool) -> Self {
+        if compares_hold { Self::Success } else { Self::Failure }
+    }
 }
 
 /// Compares and steps for any number of stores.
@@ -81,34 +134,8 @@ impl Transaction {
         self.part::<P>().steps(branch).push(step);
     }
 
-    /// Commits the transaction with the rights of `principal`, or with all rights.
-    ///
-    /// # Errors
-    /// [`Error`] says whether the transaction may have taken effect.
-    ///
-    /// # Cancel safety
-    /// Dropping the future ends the wait. The transaction then takes effect completely or not at all.
-    pub async fn commit(self, bridge: &Bridge, principal: Option<Principal>) -> Result<Committed, Error> {
-        self.commit_with(bridge, Options { principal, ..Options::default() }).await
-    }
-
-    /// Like [`Self::commit`], for a client that has a deadline.
-    ///
-    /// # Errors
-    /// The same.
-    pub async fn commit_with(self, bridge: &Bridge, options: Options) -> Result<Committed, Error> {
-        let Options { principal, within, needs_leader } = options;
-        if self.parts.is_empty() {
-            let (header, _) = bridge.call(Call::Health, within, needs_leader).await.map_err(|error| error.refusal)?;
-            return Ok(Committed { header, branch: Branch::Success, replies: Vec::new() });
-        }
-        let (call, pending) = self.into_call();
-        let call = principal.into_iter().fold(call, Call::by);
-        let (header, reply) = bridge.call(call, within, needs_leader).await.map_err(|error| error.refusal)?;
-        Ok(Committed { header, ..pending.finish(reply).expect("the member answers each operation of a commit") })
-    }
-
-    /// Returns one entry for group 0 with all parts, and the way to read its reply. There must be a part.
+    /// Returns one entry for group 0 with all parts, and the way to read its reply. There must be a part, and group 0
+    /// must have all keys. [`Self::commit`] has neither condition.
     pub fn into_call(self) -> (Call, Pending) {
         let kinds = self.parts.iter().map(|part| part.kind()).collect();
         (Call::commit(self.parts.into_iter().map(AnyPart::into_op).collect()), Pending { kinds })
@@ -159,7 +186,7 @@ impl Pending {
     /// Returns `None` if `reply` does not answer this transaction.
     pub fn finish(self, reply: Reply) -> Option<Committed> {
         let Reply::Commit { succeeded, replies } = reply else { return None };
-        let branch = if succeeded { Branch::Success } else { Branch::Failure };
+        let branch = Branch::of(succeeded);
         (replies.len() == self.kinds.len()).then(|| Committed {
             header: Header::default(),
             branch,
@@ -189,12 +216,17 @@ impl Committed {
 /// The part of [`Participant`] that works behind a pointer.
 trait AnyPart: Any + fmt::Debug + Send {
     fn kind(&self) -> TypeId;
+    fn sharding(&self) -> Option<&'static dyn Sharding>;
     fn into_op(self: Box<Self>) -> Op;
 }
 
 impl<P: Participant> AnyPart for P {
     fn kind(&self) -> TypeId {
         TypeId::of::<P>()
+    }
+
+    fn sharding(&self) -> Option<&'static dyn Sharding> {
+        P::SHARDING
     }
 
     fn into_op(self: Box<Self>) -> Op {

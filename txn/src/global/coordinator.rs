@@ -1,0 +1,354 @@
+//! The coordinator of one transaction, as a pure state machine. It runs at the member that the client called.
+//!
+//! ```text
+//!             ┌───────────── one group has everything ─────────────┐
+//! ready ─▶ locating ─▶ preparing ─── all have voted ──────────▶ deciding ─▶ committing ─▶ done
+//!   ▲                      │ refused, or no answer                 │ refused
+//!   └────── a setback ─ aborting ◀─────────────────────────────────┘
+//! ```
+//! It writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round leave together, and
+//! the next step takes all their answers.
+//!
+//! The first attempt prepares in all groups at once, and waits for no held key. If it meets one, it aborts, and the
+//! later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups above
+//! those in which it holds keys, and no cycle can form.
+
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::mem;
+
+use triune_member::api::{Call, FIRST_GROUP, Header, Refusal, Reply};
+use triune_member::store::{Op, Ops, Rng};
+use triune_transport::{GroupId, Nanos};
+
+use super::decisions::{Decide, DecisionOp, Veto};
+use super::voter::{Prepare, Setback, Sharding, Shares, Vote};
+use super::{Branch, Committed, Error, Options, Transaction};
+
+/// Commits one [`Transaction`]. [`Transaction::commit`] runs it against a member, and a simulator can do the same.
+#[derive(Debug)]
+pub struct Coordinator {
+    kinds: Vec<TypeId>,
+    ops: Vec<Op>,
+    /// The place of the part whose keys can be in any group.
+    sharded: Option<(usize, &'static dyn Sharding)>,
+    options: Options,
+    ids: Rng,
+    locates: bool,
+    is_ordered: bool,
+    /// How long the next attempt may hold keys without a decision.
+    hold_ms: u64,
+    phase: Phase,
+}
+
+/// The time of a step.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Since the first step.
+    pub elapsed: Nanos,
+    /// This member's estimate of log time. A wrong one costs an attempt, and is never unsafe.
+    pub log_ms: u64,
+}
+
+/// What to do before the next [`Coordinator::step`].
+#[derive(Debug)]
+pub enum Next {
+    /// Make these calls at once, each with this time limit, and pass on their answers in the same order.
+    Calls(Vec<Call>, Option<Nanos>),
+    /// Wait this long, and pass on no answers.
+    Pause(Nanos),
+    /// The transaction has ended. Take no further step.
+    Done(Result<Committed, Error>),
+}
+
+type Answer = Result<(Header, Reply), Refusal>;
+
+#[derive(Debug)]
+enum Phase {
+    Ready,
+    Locating,
+    /// With the groups that were asked in this round.
+    Preparing(Attempt, Vec<GroupId>),
+    /// Without an attempt, the keys were not located.
+    Deciding(Option<Attempt>),
+    Committing(Attempt, Decided),
+    /// With the reason.
+    Aborting(Refusal),
+}
+
+#[derive(Debug)]
+struct Attempt {
+    shares: Box<dyn Shares>,
+    /// The group whose entry decides. It does not vote.
+    home: GroupId,
+    prepare: Prepare,
+    votes: BTreeMap<GroupId, Vote>,
+}
+
+#[derive(Debug)]
+struct Decided {
+    header: Header,
+    branch: Branch,
+    /// Those of the parts that are not sharded.
+    replies: Vec<Reply>,
+    /// Those of the groups that have run their share.
+    shares: BTreeMap<GroupId, Reply>,
+}
+
+impl Coordinator {
+    /// `seed` must be random: it yields the transaction's ids. Unless the cluster `has_groups` beside group 0, the
+    /// first attempt does not look where the keys are.
+    pub fn new(transaction: Transaction, options: Options, seed: u64, has_groups: bool) -> Self {
+        let Transaction { parts } = transaction;
+        Self {
+            kinds: parts.iter().map(|part| part.kind()).collect(),
+            sharded: parts.iter().enumerate().find_map(|(at, part)| Some((at, part.sharding()?))),
+            ops: parts.into_iter().map(|part| part.into_op()).collect(),
+            options,
+            ids: Rng::new(seed),
+            locates: has_groups,
+            is_ordered: false,
+            hold_ms: HOLD_MS_MIN,
+            phase: Phase::Ready,
+        }
+    }
+
+    /// Takes the answers that the last [`Next`] asked for. The first step takes none.
+    ///
+    /// # Panics
+    /// If they are the answers to other calls.
+    pub fn step(&mut self, now: Now, mut answers: Vec<Result<(Header, Reply), Refusal>>) -> Next {
+        match mem::replace(&mut self.phase, Phase::Ready) {
+            Phase::Ready => self.begin(now),
+            Phase::Locating => self.on_located(now, answers.remove(0)),
+            Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(answers)),
+            Phase::Deciding(attempt) => self.on_decision(now, attempt, answers.remove(0)),
+            Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
+            // Recovery makes up for an abort that has failed.
+            Phase::Aborting(reason) => self.retry(now, reason),
+        }
+    }
+
+    fn begin(&mut self, now: Now) -> Next {
+        let Some((_, sharding)) = self.sharded.filter(|_| self.locates) else { return self.decide(now, None) };
+        self.phase = Phase::Locating;
+        Next::Calls(vec![sharding.locate()], self.time_left(now))
+    }
+
+    fn on_located(&mut self, now: Now, answer: Answer) -> Next {
+        let (at, sharding) = self.sharded.expect("only a sharded part is located");
+        let op = self.ops.get(at).expect("the part has an operation");
+        let shares = match answer.and_then(|(_, located)| sharding.split(op, located)) {
+            Ok(shares) => shares,
+            Err(refusal) => return self.retry(now, definite(refusal)),
+        };
+        // A transaction that concerns a single group is one ordinary entry there.
+        let home = match *shares.groups() {
+            [group] if self.ops.len() == 1 => group,
+            _ => FIRST_GROUP,
+        };
+        // The transaction must not commit after its client has given up.
+        let hold_ms = self.time_left(now).map_or(self.hold_ms, |left| left.as_millis().min(self.hold_ms));
+        let prepare = Prepare { id: self.ids.draw(), deadline_ms: now.log_ms + hold_ms, waits: self.is_ordered };
+        self.prepare(now, Attempt { shares, home, prepare, votes: BTreeMap::new() })
+    }
+
+    /// Phase 1.
+    fn prepare(&mut self, now: Now, attempt: Attempt) -> Next {
+        let mut asked = attempt.shares.groups();
+        asked.retain(|group| *group != attempt.home && !attempt.votes.contains_key(group));
+        if asked.is_empty() {
+            return self.decide(now, Some(attempt));
+        }
+        let Some(left_ms @ 1..) = attempt.prepare.deadline_ms.checked_sub(now.log_ms) else {
+            return self.abort(now, &attempt, Vec::new(), Setback::Late.into());
+        };
+        if attempt.prepare.waits {
+            asked.truncate(1);
+        }
+        let call = |&group: &GroupId| self.call(group, Ops::One(attempt.shares.op(group, Some(attempt.prepare))));
+        let calls = asked.iter().map(call).collect();
+        self.phase = Phase::Preparing(attempt, asked);
+        Next::Calls(calls, Some(Nanos::from_millis(left_ms.min(self.hold_ms))))
+    }
+
+    fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
+        let (mut refusals, mut silent) = (Vec::new(), Vec::new());
+        for (group, answer) in answers {
+            match answer {
+                Ok((_, reply)) => {
+                    attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
+                }
+                // The group has let it wait for a while. It asks again, and keeps the keys of the lower groups.
+                Err(refusal) if attempt.prepare.waits && refusal.as_own() == Some(&Setback::Held) => {}
+                Err(refusal) => {
+                    silent.extend(refusal.is_outcome_unknown().then_some(group));
+                    refusals.push(definite(refusal));
+                }
+            }
+        }
+        // Another attempt is useless if one of the reasons is final.
+        match refusals.into_iter().min_by_key(|refusal| refusal.as_own::<Setback>().is_some()) {
+            Some(reason) => self.abort(now, &attempt, silent, reason),
+            None => self.prepare(now, attempt),
+        }
+    }
+
+    /// The commit point: one entry has the votes of the other groups, and all that belongs to its own.
+    fn decide(&mut self, now: Now, attempt: Option<Attempt>) -> Next {
+        let mut ops = self.ops.clone();
+        if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.sharded) {
+            ops.splice(at..=at, shares.groups().contains(home).then(|| shares.op(*home, None)));
+            if !votes.is_empty() {
+                ops.push(DecisionOp::Decide(Decide::new(prepare.id, prepare.deadline_ms, votes)).into());
+            }
+        }
+        let home = attempt.as_ref().map_or(FIRST_GROUP, |attempt| attempt.home);
+        // The caller of an empty transaction still needs a header.
+        let call = if ops.is_empty() { Call::Health } else { self.call(home, Ops::All(ops)) };
+        self.phase = Phase::Deciding(attempt);
+        Next::Calls(vec![call], self.time_left(now))
+    }
+
+    fn on_decision(&mut self, now: Now, attempt: Option<Attempt>, answer: Answer) -> Next {
+        let (header, reply) = match (answer, &attempt) {
+            (Ok(answer), _) => answer,
+            // The entry may be in the log, so an abort could tear the transaction. Recovery finds out.
+            (Err(refusal), _) if refusal.is_outcome_unknown() => return Next::Done(Err(Error::Unknown(refusal))),
+            (Err(refusal), Some(attempt)) => return self.abort(now, attempt, Vec::new(), attempt.explain(refusal)),
+            (Err(refusal), None) => return self.retry(now, refusal),
+        };
+        let (branch, replies) = match reply {
+            Reply::Commit { succeeded, replies } => (Branch::of(succeeded), replies),
+            Reply::Health => (Branch::Success, Vec::new()),
+            other => unreachable!("the member answered a commit with {other:?}"),
+        };
+        let mut decided = Decided { header, branch, replies, shares: BTreeMap::new() };
+        let (Some(attempt), Some((at, _))) = (attempt, self.sharded) else { return self.done(decided) };
+        if attempt.shares.groups().contains(&attempt.home) {
+            decided.shares.insert(attempt.home, decided.replies.remove(at));
+        }
+        // The decision's own reply is the last.
+        decided.replies.truncate(self.ops.len() - 1);
+        self.commit(attempt, decided)
+    }
+
+    /// Phase 2. From here on the transaction has committed, so no error may say that nothing has changed.
+    fn commit(&mut self, attempt: Attempt, mut decided: Decided) -> Next {
+        let finish = |group| attempt.finish(group, Some(decided.branch));
+        let calls: Vec<Call> = attempt.unfinished(&decided).into_iter().map(finish).collect();
+        if !calls.is_empty() {
+            self.phase = Phase::Committing(attempt, decided);
+            return Next::Calls(calls, None);
+        }
+        // This member lacks a group's results if it has received that entry inside a snapshot.
+        let merged = attempt.shares.merge(decided.branch, mem::take(&mut decided.shares));
+        let (Some(reply), Some((at, _))) = (merged, self.sharded) else {
+            return Next::Done(Err(Error::Unknown(Refusal::Unknown)));
+        };
+        decided.replies.insert(at, reply);
+        self.done(decided)
+    }
+
+    fn on_commits(&mut self, now: Now, attempt: Attempt, mut decided: Decided, answers: Vec<Answer>) -> Next {
+        let mut failure = None;
+        for (group, answer) in attempt.unfinished(&decided).into_iter().zip(answers) {
+            match answer {
+                Ok((_, reply)) => _ = decided.shares.insert(group, reply),
+                Err(refusal) => failure = Some(refusal),
+            }
+        }
+        match failure {
+            None => self.commit(attempt, decided),
+            Some(Refusal::Stopped | Refusal::Ended) => Next::Done(Err(Error::Unknown(Refusal::Ended))),
+            Some(_) if self.has_given_up(now) => Next::Done(Err(Error::Unknown(Refusal::TimedOut))),
+            Some(_) => {
+                self.phase = Phase::Committing(attempt, decided);
+                Next::Pause(RETRY_PAUSE)
+            }
+        }
+    }
+
+    /// Phase 2 of an attempt that has no decision and will get none. `silent` groups may hold its keys too.
+    fn abort(&mut self, now: Now, attempt: &Attempt, silent: Vec<GroupId>, reason: Refusal) -> Next {
+        let holders = attempt.votes.keys().copied().chain(silent);
+        let calls: Vec<Call> = holders.map(|group| attempt.finish(group, None)).collect();
+        if calls.is_empty() {
+            return self.retry(now, reason);
+        }
+        self.phase = Phase::Aborting(reason);
+        Next::Calls(calls, Some(ABORT_WAIT))
+    }
+
+    /// Follows an attempt that has changed nothing.
+    fn retry(&mut self, now: Now, reason: Refusal) -> Next {
+        let Some(&setback) = reason.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(reason))) };
+        if self.has_given_up(now) {
+            let refusal = if setback == Setback::Late { Refusal::NeverProposed } else { Refusal::Busy };
+            return Next::Done(Err(Error::Refused(refusal)));
+        }
+        self.locates = true;
+        match setback {
+            // The group's leader lets the next attempt wait, so it needs no pause.
+            Setback::Held => {
+                self.is_ordered = true;
+                return self.begin(now);
+            }
+            // On slow disks, a fixed limit would let no attempt through.
+            Setback::Late => self.hold_ms = (2 * self.hold_ms).min(Prepare::HOLD_MS_MAX / 2),
+            Setback::Moved | Setback::Paused => {}
+        }
+        Next::Pause(RETRY_PAUSE)
+    }
+
+    fn done(&mut self, Decided { header, branch, replies, .. }: Decided) -> Next {
+        let replies = mem::take(&mut self.kinds).into_iter().zip(replies).collect();
+        Next::Done(Ok(Committed { header, branch, replies }))
+    }
+
+    fn call(&self, group: GroupId, ops: Ops) -> Call {
+        self.options.principal.clone().into_iter().fold(Call::Write { group, ops }, Call::by)
+    }
+
+    fn time_left(&self, now: Now) -> Option<Nanos> {
+        self.options.within.map(|within| within.since(now.elapsed))
+    }
+
+    fn has_given_up(&self, now: Now) -> bool {
+        now.elapsed.after(RETRY_PAUSE) >= self.options.within.unwrap_or(PATIENCE).min(PATIENCE)
+    }
+}
+
+impl Attempt {
+    /// It needs no rights. A revocation must not leave the keys held.
+    fn finish(&self, group: GroupId, outcome: Option<Branch>) -> Call {
+        Call::Write { group, ops: Ops::One(self.shares.finish(self.prepare.id, outcome)) }
+    }
+
+    fn unfinished(&self, decided: &Decided) -> Vec<GroupId> {
+        self.votes.keys().copied().filter(|group| !decided.shares.contains_key(group)).collect()
+    }
+
+    /// Replaces a [`Veto`] by the reason of the group that gave it.
+    fn explain(&self, refusal: Refusal) -> Refusal {
+        let mut vetoes = self.votes.values().flat_map(|vote| &vote.vetoes);
+        let veto = vetoes.find(|(branch, _)| refusal.as_own() == Some(&Veto(*branch)));
+        veto.map_or(refusal, |(_, reason)| reason.clone())
+    }
+}
+
+/// Before the decision, a call without an answer cannot have committed anything.
+fn definite(refusal: Refusal) -> Refusal {
+    match refusal {
+        Refusal::TimedOut | Refusal::Unknown | Refusal::NeverProposed => Setback::Late.into(),
+        Refusal::Ended => Refusal::Stopped,
+        refusal => refusal,
+    }
+}
+
+/// How long the keys stay held if the coordinator dies in its first attempt.
+const HOLD_MS_MIN: u64 = 1_000;
+/// No attempt begins after this. It is longer than an election, and than the pause for a backup whose member dies.
+const PATIENCE: Nanos = Nanos::from_secs(10);
+const ABORT_WAIT: Nanos = Nanos::from_secs(1);
+const RETRY_PAUSE: Nanos = Nanos::from_millis(20);

@@ -1,0 +1,364 @@
+//! The coordinator's log of two-phase commit, as a store in group 0.
+//!
+//! It records only commits: a transaction without a record is *presumed aborted* (Mohan, Lindsay and Obermarck,
+//! 1986). In the paper, the coordinator knows which of its transactions are still running. Here any member
+//! coordinates, and may be cut off, so each transaction has a deadline in log time instead:
+//!
+//! ```text
+//!               ┌─ Decide, up to the deadline ─▶ committed ─ no group holds it any more ─▶ forgotten
+//! undecided ────┤
+//!               └─ any operation after the deadline ─▶ aborted
+//! ```
+//! Log time never decreases, so only one of the two can happen. If it jumps ahead, a transaction is aborted early,
+//! which is safe. `recovery.rs` finishes the transactions whose coordinator has not.
+
+mod recovery;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::mem;
+use std::ops::Bound::Unbounded;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::{AuthError, Refusal};
+use triune_member::store::{
+    Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Operation, Origin, Outcome, Payload,
+    Rng, Setup, StateError, Step, Ticket, Weight,
+};
+use triune_member::users::Account;
+use triune_storage::{Index, OrderedStore, StoreBatch, Table};
+use triune_transport::{GroupId, Nanos};
+
+use self::recovery::Recovery;
+use super::Branch;
+use super::voter::{Hold, Setback, Vote, Voter};
+
+/// Records which transactions across groups have committed, and ends the holds of `V` that a coordinator leaves behind.
+///
+/// Its query is the id of a transaction, and the answer whether that has a record.
+#[derive(Debug)]
+pub struct Decisions<V> {
+    log: DecisionLog,
+    recovery: Recovery,
+    voter: PhantomData<fn() -> V>,
+}
+
+/// The replicated state of [`Decisions`].
+#[derive(Debug, Default)]
+pub struct DecisionLog {
+    header: Header,
+    records: BTreeMap<u64, Record>,
+    digest: u64,
+    changed: BTreeSet<u64>,
+    has_new_header: bool,
+}
+
+/// An operation of [`Decisions`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DecisionOp {
+    /// Commits a transaction. It shares its entry with group 0's own parts, which have a say in the branch.
+    Decide(Decide),
+    /// Removes the records with these ids. Without any, it only shows that log time has passed.
+    Forget(Vec<u64>),
+    /// Stops all decisions for `ms`, so that a backup can take views of the groups that fit together. 0 ends the pause.
+    ///
+    /// The answer is false if a pause with another id is in force, or if the one to end has run out.
+    #[expect(missing_docs, reason = "the variant describes its fields")]
+    Pause { id: u64, ms: u64 },
+}
+
+/// The votes of all other groups on one transaction.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Decide {
+    #[prost(fixed64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    deadline_ms: u64,
+    #[prost(bool, tag = "3")]
+    compares_hold: bool,
+    #[prost(bool, tag = "4")]
+    vetoes_success: bool,
+    #[prost(bool, tag = "5")]
+    vetoes_failure: bool,
+    /// The [`Vote::serial`] of each group.
+    #[prost(btree_map = "uint32, uint64", tag = "6")]
+    serials: BTreeMap<u32, u64>,
+}
+
+/// Refuses a [`Decide`] whose branch another group cannot run. The coordinator has that group's reason.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("another group cannot run its share of the transaction")]
+pub(super) struct Veto(pub(super) Branch);
+
+/// The row with the empty key.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Header {
+    /// The log time of the last operation.
+    #[prost(uint64, tag = "1")]
+    clock_ms: u64,
+    #[prost(fixed64, tag = "2")]
+    pause_id: u64,
+    #[prost(uint64, tag = "3")]
+    paused_until_ms: u64,
+}
+
+/// A row under the transaction's id.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Record {
+    #[prost(bool, tag = "1")]
+    succeeded: bool,
+    /// As in [`Decide`].
+    #[prost(btree_map = "uint32, uint64", tag = "2")]
+    serials: BTreeMap<u32, u64>,
+}
+
+/// The encoding of the operations other than [`Decide`].
+#[derive(Clone, PartialEq, Message)]
+struct Arguments {
+    #[prost(fixed64, repeated, tag = "1")]
+    ids: Vec<u64>,
+    #[prost(fixed64, tag = "2")]
+    id: u64,
+    #[prost(uint64, tag = "3")]
+    ms: u64,
+}
+
+impl<V: Voter> Engine for Decisions<V> {
+    type Op = DecisionOp;
+    type Query = u64;
+    type Answer = bool;
+    type Input = Infallible;
+    type Event = Infallible;
+    type Settings = ();
+    type Stored = DecisionLog;
+
+    const TABLES: &'static [Table] = &[TABLE];
+    const IN_EVERY_GROUP: bool = false;
+    const CAN_BE_ADDED: bool = true;
+
+    fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
+        let (mut log, mut damaged) = (DecisionLog::default(), None);
+        rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+            damaged = log.add_row(key, row).is_none().then(|| StateError::Corrupt { key: key.to_vec() });
+            damaged.is_none()
+        })?;
+        damaged.map_or(Ok(log), Err)
+    }
+
+    fn new(log: DecisionLog, (): &(), _: &Setup) -> Self {
+        Self { log, recovery: Recovery::default(), voter: PhantomData }
+    }
+
+    fn install(&mut self, _: &mut Context<Self>, log: DecisionLog) {
+        self.log = log;
+    }
+
+    /// Only the member makes a decision, from votes for which the user had the rights.
+    fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), Refusal> {
+        if matches!(op, DecisionOp::Decide(_)) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
+    }
+
+    fn compares_hold(&self, _: &Origin, op: &DecisionOp) -> Result<bool, Failure> {
+        Ok(!matches!(op, DecisionOp::Decide(decide) if !decide.compares_hold))
+    }
+
+    fn check(&self, origin: &Origin, op: &DecisionOp, held: bool) -> Result<(), Failure> {
+        let DecisionOp::Decide(decide) = op else { return Ok(()) };
+        Ok(self.log.check(decide, Branch::of(held), origin.stamp_ms)?)
+    }
+
+    fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, op: DecisionOp, held: bool) -> Outcome<bool> {
+        Ok(Step::Done(self.log.execute(op, held, origin.stamp_ms)))
+    }
+
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, id: u64) -> Deferrable<bool> {
+        Ok(Some(self.log.records.contains_key(&id)))
+    }
+
+    fn next_turn(&self) -> Option<Nanos> {
+        self.recovery.next_look
+    }
+
+    fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
+        let log = &mut self.log;
+        if mem::take(&mut log.has_new_header) {
+            batch.ops.push((TABLE, Bytes::new(), Some(log.header.encode_to_vec().into())));
+        }
+        for id in mem::take(&mut log.changed) {
+            let row = log.records.get(&id).map(|record| record.encode_to_vec().into());
+            batch.ops.push((TABLE, id.to_be_bytes().to_vec().into(), row));
+        }
+    }
+
+    fn digest(&self) -> u64 {
+        self.log.digest ^ self.log.header.clock_ms ^ self.log.header.paused_until_ms.rotate_left(32)
+    }
+
+    fn coordinate(groups: &mut impl Groups<Self>) {
+        recovery::run(groups);
+    }
+}
+
+impl<V: Voter> LeaderState for Decisions<V> {
+    type Request = ();
+    type Response = bool;
+}
+
+impl DecisionLog {
+    fn check(&self, decide: &Decide, branch: Branch, now_ms: u64) -> Result<(), Refusal> {
+        let is_vetoed = if branch == Branch::Success { decide.vetoes_success } else { decide.vetoes_failure };
+        // A group may have presumed the abort already. If two transactions draw one id, the second draws again.
+        if now_ms > decide.deadline_ms || self.records.contains_key(&decide.id) {
+            Err(Setback::Late.into())
+        } else if now_ms < self.header.paused_until_ms {
+            Err(Setback::Paused.into())
+        } else if is_vetoed {
+            Err(Refusal::own(Veto(branch)))
+        } else if self.records.len() >= RECORDS_MAX {
+            Err(Refusal::Busy)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn execute(&mut self, op: DecisionOp, succeeded: bool, now_ms: u64) -> bool {
+        (self.header.clock_ms, self.has_new_header) = (now_ms, true);
+        let is_paused = now_ms < self.header.paused_until_ms;
+        match op {
+            DecisionOp::Decide(Decide { id, serials, .. }) => {
+                self.changed.insert(id);
+                self.insert(id, Record { succeeded, serials });
+            }
+            // The backup may have a view of a group in which the keys are still held.
+            DecisionOp::Forget(_) if is_paused => {}
+            DecisionOp::Forget(ids) => ids.into_iter().for_each(|id| self.remove(id)),
+            DecisionOp::Pause { id, .. } if is_paused && id != self.header.pause_id => return false,
+            DecisionOp::Pause { id, ms } => {
+                (self.header.pause_id, self.header.paused_until_ms) = (id, now_ms.saturating_add(ms));
+                return ms > 0 || is_paused;
+            }
+        }
+        true
+    }
+
+    /// Returns the branch to run, `Some(None)` for an abort, and `None` while the transaction can still commit.
+    ///
+    /// A forgotten commit looks like an abort. All groups have finished it, so an abort finds nothing to release.
+    fn outcome(&self, hold: Hold) -> Option<Option<Branch>> {
+        let branch = self.records.get(&hold.id).map(|record| Branch::of(record.succeeded));
+        (branch.is_some() || self.header.clock_ms > hold.deadline_ms).then_some(branch)
+    }
+
+    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        if key.is_empty() {
+            self.header = Header::decode(row).ok()?;
+        } else {
+            self.insert(u64::from_be_bytes(key.try_into().ok()?), Record::decode(row).ok()?);
+        }
+        Some(())
+    }
+
+    fn insert(&mut self, id: u64, record: Record) {
+        self.digest ^= record.hash(id);
+        self.records.insert(id, record);
+    }
+
+    fn remove(&mut self, id: u64) {
+        if let Some(record) = self.records.remove(&id) {
+            self.digest ^= record.hash(id);
+            self.changed.insert(id);
+        }
+    }
+}
+
+impl Record {
+    fn hash(&self, id: u64) -> u64 {
+        Rng::new(id).draw().rotate_left(self.succeeded.into())
+    }
+}
+
+impl Decide {
+    pub(super) fn new(id: u64, deadline_ms: u64, votes: &BTreeMap<GroupId, Vote>) -> Self {
+        let vetoes = |branch| votes.values().flat_map(|vote| &vote.vetoes).any(|(vetoed, _)| *vetoed == branch);
+        Self {
+            id,
+            deadline_ms,
+            compares_hold: votes.values().all(|vote| vote.compares_hold),
+            vetoes_success: vetoes(Branch::Success),
+            vetoes_failure: vetoes(Branch::Failure),
+            serials: votes.iter().map(|(group, vote)| (group.0, vote.serial)).collect(),
+        }
+    }
+}
+
+impl Operation for DecisionOp {
+    const NUMBERS: RangeInclusive<u32> = DECIDE..=139;
+
+    fn encode(self, body: &mut Body) {
+        match self {
+            Self::Decide(decide) => body.put_field(DECIDE, &decide),
+            Self::Forget(ids) => body.put_field(FORGET, &Arguments { ids, ..Arguments::default() }),
+            Self::Pause { id, ms } => body.put_field(PAUSE, &Arguments { id, ms, ..Arguments::default() }),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            DECIDE => Self::Decide(Message::decode(field)?),
+            FORGET => Self::Forget(Arguments::decode(field)?.ids),
+            PAUSE => Arguments::decode(field).map(|Arguments { id, ms, .. }| Self::Pause { id, ms })?,
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        // Held keys must be released under any alarm.
+        if matches!(self, Self::Decide(_)) { Weight::Neutral } else { Weight::Essential }
+    }
+}
+
+const DECIDE: u32 = 134;
+const FORGET: u32 = 135;
+const PAUSE: u32 = 136;
+const TABLE: Table = Table(41);
+/// A record normally stays for a tenth of a second. They pile up only while a group cannot finish its holds.
+const RECORDS_MAX: usize = 1 << 16;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decide(id: u64, deadline_ms: u64) -> Decide {
+        Decide { id, deadline_ms, compares_hold: true, ..Decide::default() }
+    }
+
+    #[test]
+    fn a_transaction_is_presumed_aborted_exactly_when_it_can_no_longer_commit() {
+        let (mut log, hold) = (DecisionLog::default(), Hold { id: 7, deadline_ms: 100, serial: 1 });
+        for (now_ms, is_open) in [(99, true), (100, true), (101, false)] {
+            log.execute(DecisionOp::Forget(Vec::new()), true, now_ms);
+            assert_eq!(log.check(&decide(7, 100), Branch::Success, now_ms).is_ok(), is_open);
+            assert_eq!(log.outcome(hold), (!is_open).then_some(None));
+        }
+    }
+
+    #[test]
+    fn a_pause_keeps_the_records_as_they_are_and_tells_whether_it_has_lasted() {
+        let mut log = DecisionLog::default();
+        log.execute(DecisionOp::Decide(decide(1, 100)), false, 0);
+        assert!(log.execute(DecisionOp::Pause { id: 5, ms: 10 }, true, 0));
+        assert!(!log.execute(DecisionOp::Pause { id: 6, ms: 10 }, true, 1));
+        assert_eq!(log.check(&decide(2, 100), Branch::Success, 9), Err(Setback::Paused.into()));
+        log.execute(DecisionOp::Forget(vec![1]), true, 9);
+        assert_eq!(log.outcome(Hold { id: 1, deadline_ms: 0, serial: 1 }), Some(Some(Branch::Failure)));
+        assert!(log.execute(DecisionOp::Pause { id: 5, ms: 0 }, true, 9));
+
+        assert!(log.execute(DecisionOp::Pause { id: 6, ms: 10 }, true, 9));
+        assert_eq!(log.check(&decide(2, 100), Branch::Success, 19), Ok(()));
+        assert!(!log.execute(DecisionOp::Pause { id: 6, ms: 0 }, true, 19));
+    }
+}

@@ -1,0 +1,113 @@
+//! What a store does to take part in two-phase commit: it divides its part among the groups, votes, and holds keys.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use triune_member::api::{Call, Refusal, Reply};
+use triune_member::store::{LeaderState, Op};
+use triune_transport::GroupId;
+
+use super::Branch;
+
+/// Divides a store's part of a transaction among the groups that have its keys.
+pub trait Sharding: fmt::Debug + Sync {
+    /// Returns a local read that tells where the keys are. Its answer may be out of date: see [`Setback::Moved`].
+    fn locate(&self) -> Call;
+
+    /// Takes the part's operation and the answer to [`Self::locate`].
+    ///
+    /// # Errors
+    /// If a single step needs keys of several groups.
+    fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, Refusal>;
+}
+
+/// One store's part of a transaction, divided among groups.
+pub trait Shares: fmt::Debug + Send {
+    /// Lists the groups that have a share, in ascending order. There is at least one.
+    fn groups(&self) -> Vec<GroupId>;
+    /// Returns a group's share. With `prepare`, the operation only holds the keys and votes.
+    fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
+    /// Returns `None` if `reply` does not answer a prepare.
+    fn vote(&self, reply: Reply) -> Option<Vote>;
+    /// Like [`Voter::finish`]. Its reply has the results of the branch, even if recovery has run that already.
+    fn finish(&self, id: u64, outcome: Option<Branch>) -> Op;
+    /// Joins the groups' replies into the one that a single group would have given. `None` if one has no results.
+    fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply>;
+}
+
+/// A store that holds keys between its vote and the outcome, as [`Decisions`](super::Decisions) sees it.
+///
+/// Its holds are replicated state. Nothing may read, change, evict or move a key while it is held.
+pub trait Voter: LeaderState {
+    /// Only the groups below this number can have holds.
+    const GROUPS_MAX: u32;
+
+    /// Lists the transactions that this replica has prepared and not finished.
+    fn holds(&self) -> impl Iterator<Item = Hold>;
+    /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.
+    fn last_serial(&self) -> u64;
+    /// Returns the operation that runs a branch, or aborts with `None`, and releases the keys. Nothing may refuse it.
+    /// Without such a hold it has no effect.
+    fn finish(id: u64, outcome: Option<Branch>) -> Self::Op;
+}
+
+/// The request of phase 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Prepare {
+    /// A random number. Each attempt at a transaction has its own.
+    pub id: u64,
+    /// The last log time at which group 0 can decide to commit.
+    pub deadline_ms: u64,
+    /// Whether it may wait for keys that another transaction holds. Otherwise it is refused with [`Setback::Held`].
+    pub waits: bool,
+}
+
+impl Prepare {
+    /// A group refuses a deadline that is further ahead, because a dead coordinator would block its keys that long.
+    pub const HOLD_MS_MAX: u64 = 16_000;
+}
+
+/// The answer of phase 1. The group holds the keys, and can run each branch that it has not vetoed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Vote {
+    /// Counts the group's prepares from 1.
+    pub serial: u64,
+    /// Whether the compares of this share hold.
+    pub compares_hold: bool,
+    /// The branches that cannot run, each with the reason.
+    pub vetoes: Vec<(Branch, Refusal)>,
+}
+
+/// A transaction that a group has prepared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hold {
+    /// As in [`Prepare`].
+    pub id: u64,
+    /// As in [`Prepare`].
+    pub deadline_ms: u64,
+    /// As in [`Vote`].
+    pub serial: u64,
+}
+
+/// Why a group refuses one attempt at a transaction. The coordinator tries again, so no client sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Setback {
+    /// Take the groups in order, and wait for the keys.
+    #[error("another transaction holds a key")]
+    Held,
+    /// Locate the keys again.
+    #[error("a key is in another group")]
+    Moved,
+    /// Allow more time.
+    #[error("the transaction has missed its deadline")]
+    Late,
+    /// Wait a moment.
+    #[error("a backup has paused the transactions across groups")]
+    Paused,
+}
+
+impl From<Setback> for Refusal {
+    fn from(setback: Setback) -> Self {
+        Self::own(setback)
+    }
+}

@@ -4,7 +4,7 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, FIRST_GROUP, Output, Refusal, Reply, Request};
+use triune_member::api::{Call, Output, Refusal, Reply, Request};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
@@ -39,7 +39,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
 /// Returns what the member must be told for [`Effect::Prepared`](crate::server::Effect::Prepared).
 pub fn prepared(id: TxnId, txn: Txn) -> Request {
     Request::Store {
-        group: FIRST_GROUP,
+        group: id.group(),
         input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, Box::new(txn))),
     }
 }
@@ -98,6 +98,8 @@ fn of_event(group: GroupId, event: cache::Event) -> Input {
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
+        cache::Event::Fence(epoch, id, txn) => Input::Fence(epoch, id, txn),
+        cache::Event::Released => Input::DurableReleased(group),
         cache::Event::Conclude(id, held) => Input::Conclude(id, held),
     }
 }

@@ -123,7 +123,9 @@ mod waiters;
 pub use bindings::Bindings;
 pub use classes::{Class, Classes, DATABASES};
 pub use command::{Call, Command, Flags};
-pub use durable::{Batch, Budget, Checkpoint, Durable, End, Eviction, Loader, Replies, Run, Scan, Speculation, Stamp};
+pub use durable::{
+    Batch, Budget, Checkpoint, Durable, End, Eviction, HeldKeys, Loader, Replies, Run, Scan, Speculation, Stamp,
+};
 pub use error::{Error, FormatError};
 pub use families::Outcome;
 pub use fill::{Claim, FillToken, Fills};

@@ -12,6 +12,8 @@ pub fn list() -> StoreList {
     let list = list.with::<triune_mq::store::MqStore>(Default::default());
     #[cfg(feature = "cache")]
     let list = list.with::<triune_cache::store::CacheStore>(Default::default());
+    #[cfg(feature = "cache")]
+    let list = list.with::<triune_cache::store::CacheDecisions>(());
     #[cfg(feature = "all-stores")]
     let list = list.with::<triune_txn::global::Cursors>(()).with::<triune_txn::source::SourceStore>(());
     list

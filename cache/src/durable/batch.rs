@@ -194,6 +194,7 @@ pub enum End {
     OutOfMemory,
     /// The estimate of the transaction is above the limit on work. Nothing ran.
     TooMuchWork,
-    /// The group does not have the slots, or a database has changed its class. Nothing ran.
+    /// The group does not have the slots, a database has changed its class, or a key is [held](super::HeldKeys).
+    /// Nothing ran. Send it again when one of these has changed.
     Moved,
 }

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Batch, Budget, Durable, Loader, Replies, Run, Stamp};
+use super::{Batch, Budget, Durable, HeldKeys, Loader, Replies, Run, Stamp};
 use crate::classes::{TABLES, stored_number};
 use crate::error::FormatError;
 use crate::keyspace::{Figures, Watch, element_row, key_row};
@@ -18,6 +18,7 @@ use crate::keyspace::{Figures, Watch, element_row, key_row};
 pub struct Checkpoint {
     digest: u64,
     figures: Box<Figures>,
+    held: HeldKeys,
 }
 
 /// Calls its second argument with each row from the key in its first on, until that returns false.
@@ -35,7 +36,7 @@ struct Needs {
 impl Durable {
     /// Call it together with [`Self::take_rows`].
     pub fn checkpoint(&self) -> Checkpoint {
-        Checkpoint { digest: self.digest(), figures: Box::new(self.keyspace.figures()) }
+        Checkpoint { digest: self.digest(), figures: Box::new(self.keyspace.figures()), held: self.held.clone() }
     }
 }
 
@@ -54,7 +55,7 @@ impl Checkpoint {
         replica.keyspace.adopt_figures(&self.figures);
         let now_ms = replica.clock_ms();
         let mut run = Run::new(batch, Stamp { now_ms, seed }, true);
-        run.begin(&mut replica.keyspace, now_ms);
+        run.begin(&mut replica.keyspace, &self.held, now_ms);
         run.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
         Ok(run.into_replies())
     }

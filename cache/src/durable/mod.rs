@@ -17,6 +17,7 @@
 mod batch;
 mod cost;
 mod excerpt;
+mod held;
 mod run;
 mod speculation;
 mod steps;
@@ -27,6 +28,7 @@ pub use cost::Budget;
 use cost::{Forecast, LOOKUP};
 pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
 pub use excerpt::{Checkpoint, Scan};
+pub use held::HeldKeys;
 pub use run::Run;
 pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
 pub(crate) use speculation::Findings;
@@ -49,6 +51,7 @@ pub struct Durable {
     has_new_rows: bool,
     ownership: Ownership,
     slot_rows: SlotRows,
+    held: HeldKeys,
 }
 
 /// What the leader adds to a log entry.
@@ -76,7 +79,7 @@ impl Durable {
     /// use the replica until a later call has returned true.
     pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
         if !run.has_begun {
-            let now_ms = run.stamp.now_ms;
+            let now_ms = self.held.expiry_limit(run.stamp.now_ms);
             run.classify(&self.keyspace);
             if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
                 return false;
@@ -89,7 +92,7 @@ impl Durable {
                 keyspace.begin_freeing_lazily();
             }
             keyspace.expire(now_ms, keys_max);
-            run.begin(&mut self.keyspace, before_ms);
+            run.begin(&mut self.keyspace, &self.held, before_ms);
         }
         run.proceed(&mut self.keyspace, budget)
     }
@@ -100,7 +103,11 @@ impl Durable {
         if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
             return None;
         }
-        if !batch.belongs_to(&self.keyspace) {
+        // A command on all keys could wait forever. In the log, the leader sees it and lets the holds run out.
+        if !self.held.is_empty() && batch.reaches_any_key() {
+            return None;
+        }
+        if !batch.belongs_to(&self.keyspace) || self.held.blocks(batch) {
             return Some(Replies { end: End::Moved, ..Replies::default() });
         }
         if let Some(speculation) = &batch.speculation {
@@ -115,7 +122,8 @@ impl Durable {
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
     pub fn expire(&mut self, stamp: Stamp, keys_max: usize) {
-        self.advance(stamp).expire(stamp.now_ms, keys_max);
+        let now_ms = self.held.expiry_limit(stamp.now_ms);
+        self.advance(stamp).expire(now_ms, keys_max);
     }
 
     /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
@@ -174,7 +182,8 @@ impl Durable {
         let keyspace = self.advance(stamp);
         keyspace.begin_freeing_lazily();
         keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
-        eviction.victims.iter().for_each(|victim| keyspace.evict(victim));
+        let victims = eviction.victims.iter().filter(|victim| !self.held.contains(&victim.key));
+        victims.for_each(|victim| self.keyspace.evict(victim));
     }
 
     /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`]
@@ -193,11 +202,10 @@ impl Durable {
         &self.keyspace
     }
 
-    /// Returns the versions for `WATCH`, or `None` if a key is in another group.
+    /// Returns the versions for `WATCH`, or `None` if a key is in another group or is held.
     pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
-        keys.iter()
-            .map(|key| self.keyspace.holds_key(key).then(|| self.keyspace.version(db, key, self.clock_ms())))
-            .collect()
+        let is_free = |key: &[u8]| self.keyspace.holds_key(key) && !self.held.contains(key);
+        keys.iter().map(|key| is_free(key).then(|| self.keyspace.version(db, key, self.clock_ms()))).collect()
     }
 
     /// The time of the last applied entry.
@@ -232,9 +240,9 @@ impl Durable {
         self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
     }
 
-    /// Begins to apply an entry.
+    /// Begins to apply an entry. A transaction that has held its keys brings the earlier time of its vote.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
-        if self.clock_ms.replace(stamp.now_ms).is_none() {
+        if self.clock_ms.replace(self.clock_ms().max(stamp.now_ms)).is_none() {
             let (work_max, day_offset_ms) = (self.keyspace.work_max, self.keyspace.day_offset_ms());
             self.keyspace = Keyspace::with_journal(stamp.seed, 0);
             self.keyspace.work_max = work_max;
@@ -254,6 +262,7 @@ impl Default for Durable {
             has_new_rows: false,
             ownership: Ownership::default(),
             slot_rows: SlotRows::default(),
+            held: HeldKeys::default(),
         }
     }
 }

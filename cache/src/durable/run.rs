@@ -12,7 +12,7 @@
 use bytes::Buf as _;
 
 use super::cost::{Cost, copy_cost, cost_of, only_removes};
-use super::{Batch, Budget, End, Replies, Stamp};
+use super::{Batch, Budget, End, HeldKeys, Replies, Stamp};
 use crate::classes::Class;
 use crate::command::{Call, Command, Flags};
 use crate::error::Error;
@@ -124,7 +124,7 @@ impl Run {
     }
 
     /// `before_ms` is the time of the previous entry.
-    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, before_ms: u64) {
+    pub(super) fn begin(&mut self, keyspace: &mut Keyspace, held: &HeldKeys, before_ms: u64) {
         let (batch, now_ms) = (&self.batch, self.now_ms());
         let bytes_max = if batch.bytes_max == 0 { 0 } else { batch.bytes_max.saturating_add(keyspace.headroom()) };
         keyspace.set_limit(bytes_max, Policy::default());
@@ -136,7 +136,7 @@ impl Run {
             return;
         }
         let version = |db: u32, key| Some(keyspace.version(batch.database(db.into())?, key, now_ms));
-        if !batch.belongs_to(keyspace) {
+        if !batch.belongs_to(keyspace) || held.blocks(batch) {
             self.replies.end = End::Moved;
         } else if batch.multi && keyspace.is_full() && batch.has(Flags::DENYOOM) {
             self.replies.end = End::OutOfMemory;

@@ -52,6 +52,9 @@ impl Durable {
     pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
         let is_unused = self.clock_ms.is_none();
         self.advance(stamp);
+        if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
+            return StepResult::Again;
+        }
         if let Step::Claim(claim) = &step {
             self.choose_classes(claim.memory_databases);
         }

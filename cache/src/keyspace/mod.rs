@@ -208,6 +208,15 @@ impl Keyspace {
         }
     }
 
+    /// Removes the key if it has expired.
+    pub(crate) fn expire_key(&mut self, db: u8, key: &[u8], now_ms: u64) {
+        if let Ok(place) = self.databases[db].search(self.hasher.short(key), key)
+            && self.is_expired(&self.databases[db][place], now_ms)
+        {
+            self.discard_expired(db, place);
+        }
+    }
+
     fn discard_expired(&mut self, db: u8, place: Place) {
         self.discard_as(('x', "expired"), db, place);
         self.counters.expired += 1;

@@ -61,6 +61,18 @@ pub struct ConnectionId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TxnId(pub u64);
 
+impl TxnId {
+    /// Each group numbers its own transactions. `number` must be below 2^48.
+    pub const fn new(group: GroupId, number: u64) -> Self {
+        Self((group.0 as u64) << 48 | number)
+    }
+
+    /// The group whose owner has the keys.
+    pub const fn group(self) -> GroupId {
+        GroupId((self.0 >> 48) as u32)
+    }
+}
+
 /// The rules that a connection follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {

@@ -26,7 +26,8 @@ impl Owner {
         // A script can touch any key.
         assert!(self.scripts.lent.is_none() || self.fences.is_empty(), "a round has fenced keys");
         if !self.begun || self.transfer.stage == Stage::Starting {
-            let is_unused = self.fences.is_empty() && self.blocked.is_empty() && self.scripts.lent.is_none();
+            // It can have fences, for the transactions that have voted under an earlier owner.
+            let is_unused = self.blocked.is_empty() && self.scripts.lent.is_none();
             assert!(is_unused, "an owner has served before its start");
         }
     }

@@ -22,6 +22,7 @@ mod memory;
 mod read_through;
 mod rounds;
 mod scripts;
+mod transactions;
 mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -268,27 +269,6 @@ impl Owner {
         self.outbox.retain(|(to, _)| *to != node);
     }
 
-    pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
-        // Before `begin` it is left over from an earlier term, and nobody would lift its fences.
-        if self.begun {
-            self.queue.push_back((time.now, Task::Prepare(id, txn)));
-        }
-    }
-
-    pub(crate) fn conclude(&mut self, time: &Reading, id: TxnId, held: Option<bool>) {
-        self.retry_held();
-        match (self.fences.remove(id), held) {
-            (Some(txn), Some(held)) => {
-                self.drain_changes(None);
-                self.keyspace.commit(&txn, held, time.unix_ms);
-                self.drain_changes(txn.tracker);
-                self.serve_fill_waiters(time);
-            }
-            (Some(_), None) => {}
-            (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),
-        }
-    }
-
     pub(crate) fn wake(&mut self, time: &Reading) {
         let may_be_asleep = self.group != FIRST && self.held.is_empty();
         if self.keeps_lease(time) || may_be_asleep {
@@ -375,6 +355,10 @@ impl Owner {
             Task::Job(node, job) if job.context.is_some() => {
                 return self.gather(time, arrived, node, job).map(|job| Task::Job(node, job));
             }
+            // Without an evaluation the log refuses it, and its coordinator tries again.
+            Task::Prepare(id, txn) if !txn.may_wait() && self.must_queue(&txn) => {
+                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
+            }
             Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
             _ if self.scripts.lent.is_some() => return Some(task),
             task if self.transfer.stage != Stage::Serving => return Some(task),
@@ -383,7 +367,7 @@ impl Owner {
                 effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
             }
             // This needs no lease: if the entry commits, it precedes everything that a later owner does.
-            Task::Prepare(id, mut txn) if !self.txns_wait && !self.fences.blocks_txn(&txn) => {
+            Task::Prepare(id, mut txn) if !self.must_queue(&txn) => {
                 self.keyspace.make_room();
                 if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
                     return Some(Task::Prepare(id, txn));

@@ -62,6 +62,12 @@ impl SlotMap {
         SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
     }
 
+    /// The groups share `maxmemory` in proportion to their weights.
+    pub(crate) fn weight(&self, group: GroupId) -> u64 {
+        let slots = self.slots_of(group).count() as u64;
+        if slots == 0 { 0 } else { slots + BASE_WEIGHT }
+    }
+
     /// Whether no slot was ever assigned.
     #[inline]
     pub(crate) fn is_initial(&self) -> bool {
@@ -190,6 +196,8 @@ impl SlotSet {
     }
 }
 
+/// Added to a group's number of slots, so that a group with a single busy slot has room for it.
+const BASE_WEIGHT: u64 = 1024;
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
 
 #[cfg(test)]

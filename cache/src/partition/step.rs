@@ -110,7 +110,7 @@ pub struct Chunk {
 pub enum StepResult {
     /// The step has taken effect, now or earlier.
     Done,
-    /// A part of the work is done. Repeat the step.
+    /// A part of the work is done, or a transaction holds a key of the moving slots. Repeat the step.
     Again,
     /// The step is invalid, or its stream has ended.
     Refused,

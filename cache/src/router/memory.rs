@@ -12,10 +12,8 @@ impl Router {
     pub(crate) fn share_memory(&mut self) {
         for group in self.groups() {
             let incoming = self.layout.moving.filter(|span| span.group() == group);
-            let slots = incoming
-                .map_or_else(|| self.layout.map.slots_of(group), |span| self.layout.map.with(span).slots_of(group))
-                .count() as u64;
-            self.shards[group].weight = if slots == 0 { 0 } else { slots + BASE_WEIGHT };
+            self.shards[group].weight =
+                incoming.map_or_else(|| self.layout.map.weight(group), |span| self.layout.map.with(span).weight(group));
         }
         self.configure_owners();
     }
@@ -68,9 +66,6 @@ impl Router {
         }
     }
 }
-
-/// Added to a group's number of slots, so that a group with a single busy slot has room for it.
-const BASE_WEIGHT: u64 = 1024;
 
 /// At most one part in this many is evicted for buffers, so that clients cannot empty the cache by stalling.
 pub(crate) const EVICTED_PART: u64 = 4;

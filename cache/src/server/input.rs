@@ -33,6 +33,8 @@ pub enum Input {
     PeerDown(NodeId),
     /// Fence the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::server::Effect::Prepared).
     Prepare(TxnId, Txn),
+    /// Precedes `Begin` of this term, for each transaction that has voted earlier and still holds memory-class keys.
+    Fence(u64, TxnId, Txn),
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
@@ -40,6 +42,8 @@ pub enum Input {
     Durable(u64, DurableResult),
     /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
     DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// A transaction has released durable keys in this group, for which requests may wait.
+    DurableReleased(GroupId),
     /// A snapshot has replaced the durable keys of a group, so any of them may have changed.
     DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.

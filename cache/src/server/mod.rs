@@ -21,17 +21,17 @@ mod routing;
 mod transfer;
 
 use bytes::Bytes;
-use triune_transport::{GroupId, Nanos};
+use triune_transport::Nanos;
 
 pub use self::input::Input;
 use self::transfer::Transfers;
 use crate::api::Clients;
+use crate::messages::TICK;
 pub use crate::messages::{
     Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow,
     Lease, Load, Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId,
     UserRequest, UserResult,
 };
-use crate::messages::{FIRST, TICK};
 use crate::owner::Owner;
 pub use crate::owner::{Effect, Question, Round, ScriptHost};
 use crate::router::Router;
@@ -90,7 +90,10 @@ impl Server {
         let router = &mut self.clients.router;
         router.time = clock.read();
         match input {
-            Input::Leader(group, ..) | Input::Begin(group, _) | Input::Ownership(group, _)
+            Input::Leader(group, ..)
+            | Input::Begin(group, _)
+            | Input::Ownership(group, _)
+            | Input::DurableReleased(group)
                 if !router.shards.has(group) => {}
             Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
             Input::Begin(group, epoch) if epoch == router.shards[group].epoch => router.with_owner(group, Owner::begin),
@@ -103,8 +106,15 @@ impl Server {
             Input::Members(members) => router.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
             Input::PeerDown(node) => router.groups().for_each(|group| self.on_peer_down(group, node)),
-            Input::Prepare(id, txn) => router.with_owner(FIRST, |owner, time| owner.prepare(time, id, txn)),
-            Input::Conclude(id, held) => router.with_owner(FIRST, |owner, time| owner.conclude(time, id, held)),
+            Input::Prepare(id, _) | Input::Fence(_, id, _) | Input::Conclude(id, _)
+                if !router.shards.has(id.group()) => {}
+            Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
+            Input::Fence(epoch, id, txn) if epoch == router.shards[id.group()].epoch => {
+                router.with_owner(id.group(), |owner, _| owner.restore_fence(id, txn))
+            }
+            Input::Fence(..) => {}
+            Input::Conclude(id, held) => router.with_owner(id.group(), |owner, time| owner.conclude(time, id, held)),
+            Input::DurableReleased(group) => self.on_released(group),
             Input::Durable(call, result) => self.on_durable_result(call, result),
             Input::DurableReady(keys) => self.clients.on_durable_ready(keys),
             Input::DurableInstalled => self.clients.on_durable_installed(),
@@ -178,12 +188,9 @@ impl Server {
         self.clients.memory_usage()
     }
 
-    /// Returns the group's part of `maxmemory` in the durable class, or 0 for no limit.
-    ///
-    /// # Panics
-    /// If the group cannot hold slots.
-    pub fn durable_bytes_max(&self, group: GroupId) -> u64 {
-        self.clients.router.durable_bytes_max(group)
+    /// Returns the current `maxmemory`, or 0 for no limit.
+    pub fn maxmemory(&self) -> u64 {
+        self.clients.router.settings.maxmemory
     }
 
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.

@@ -69,6 +69,13 @@ impl Server {
         }
     }
 
+    /// The requests that have met a held key wait like those that have met a moving slot.
+    pub(super) fn on_released(&mut self, group: GroupId) {
+        self.clients.router.slot_updates += 1;
+        self.clients.router.with_owner(group, Owner::wake);
+        self.clients.retry_unsent_calls();
+    }
+
     /// Delivers a message of the group's local owner to this member's clients or to another member's.
     pub(super) fn send_to_clients(&mut self, group: GroupId, node: NodeId, message: ToClients) {
         if node == self.clients.router.settings.node {

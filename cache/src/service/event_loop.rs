@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_member::Bridge;
-use triune_member::api::{FIRST_GROUP, Request};
+use triune_member::api::Request;
 use triune_transport::Nanos;
 
 use super::commits::{self, Commits};
@@ -107,7 +107,7 @@ impl EventLoop {
                 .shared
                 .wants_durable_changes
                 .store(self.redis.server.borrow().wants_durable_changes(), Ordering::SeqCst);
-            let txn_bytes_max = self.redis.server.borrow().durable_bytes_max(FIRST_GROUP);
+            let txn_bytes_max = self.redis.server.borrow().maxmemory();
             self.inbox.shared.txn_bytes_max.store(txn_bytes_max, Ordering::Relaxed);
             effects.drain(..).for_each(|effect| self.execute(effect));
             let deadline = self.redis.server.borrow().next_deadline();

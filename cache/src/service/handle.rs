@@ -155,7 +155,7 @@ impl CacheService {
         self.shared.figures.lock().clone()
     }
 
-    /// The limit for transactions across stores: group 0's current part of `maxmemory` in the durable class, or 0.
+    /// The limit for transactions across stores: the current `maxmemory`, or 0.
     pub fn txn_bytes_max(&self) -> u64 {
         self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }

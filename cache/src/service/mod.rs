@@ -41,7 +41,7 @@ pub use self::handle::{CacheService, Figures};
 use crate::config::Settings;
 use crate::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::server::{self, Capacities, Load, Mode, Round, SourceValue};
-use crate::store::{CacheStore, Limits, limits};
+use crate::store::{CacheDecisions, CacheStore, Limits, limits};
 use crate::{Budget, Classes};
 
 /// Adds the cache to `host`, and serves it on `addr` as one Redis server would.
@@ -108,6 +108,7 @@ pub fn add_store(
         policy: settings.durable_policy,
         maxmemory,
     });
+    host.add_store::<CacheDecisions>(());
     Ok(cache)
 }
 

@@ -1,9 +1,10 @@
 //! What the cache's store is asked, and what it answers.
 
 use bytes::Bytes;
+use triune_txn::global::Vote;
 
 use super::Finished;
-use crate::partition::{Ownership, StepResult};
+use crate::partition::{Ownership, SlotMap, StepResult};
 use crate::server::TxnId;
 use crate::txn::{self, Txn};
 use crate::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats};
@@ -20,6 +21,8 @@ pub enum Query {
     Stats,
     /// Returns what the group's log says about slots.
     Ownership,
+    /// In group 0, returns the newest slot map in any of this member's replicas.
+    Slots,
 }
 
 /// The result of an operation or a query.
@@ -39,6 +42,10 @@ pub enum CacheReply {
     Step(StepResult),
     /// Answers the query of the same name.
     Ownership(Box<Ownership>),
+    /// Answers the query of the same name.
+    Slots(SlotMap),
+    /// Answers a transaction that is being [prepared](Txn::prepare).
+    Vote(Vote),
     /// The operation has no result.
     Done,
 }
@@ -67,6 +74,10 @@ pub enum Event {
     Begin(u64),
     /// Fence and evaluate the transaction's memory-class keys.
     Prepare(TxnId, Txn),
+    /// Precedes `Begin` of this term. Fence the memory-class keys of a transaction that has voted earlier.
+    Fence(u64, TxnId, Txn),
+    /// A hold has ended since a request was last turned away.
+    Released,
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
 }

@@ -5,49 +5,67 @@
 mod background;
 mod evictor;
 mod gate;
+mod holds;
 mod job;
 mod leader;
 pub mod limits;
+mod line;
 mod long_read;
 mod messages;
 mod op;
 mod participant;
 mod rights;
 mod sweeper;
+mod voter;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
+use std::{cmp, mem};
 
-use triune_member::api::{AuthError, Refusal, Status};
+use triune_member::api::{AuthError, FIRST_GROUP, Refusal, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Context, Deferrable, Engine, Failure, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
+    Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
+use triune_txn::global::{Decisions, Setback};
 
-use crate::partition::{GROUPS_MAX, Ownership};
-use crate::txn::{Commit, TxnError};
+use crate::partition::{GROUPS_MAX, Layout, Ownership};
+use crate::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, Durable, End, Loader, Replies, Run, Stamp};
 use background::Background;
 use evictor::Evictor;
 use gate::Gate;
+pub use holds::Holds;
 pub use job::Finished;
 use job::{Applied, Job, Loan, Task, TaskResult, Work};
 use leader::Preparations;
+use line::Line;
 use long_read::LongRead;
 pub use messages::{CacheReply, Event, Input, Limits, Query, Request};
-pub use op::Op;
+pub use op::{Finish, Op};
 pub use rights::rules_of;
 use sweeper::Sweeper;
+
+/// The store that decides and recovers the cache's transactions across groups. A member with several groups needs it.
+pub type CacheDecisions = Decisions<CacheStore>;
 
 /// The durable class as a store of a member. The memory class, and the owner of both, are in `service`.
 #[derive(Debug)]
 pub struct CacheStore {
+    group: GroupId,
     durable: Durable,
+    holds: Holds,
+    line: Line,
+    /// A request at this member has met a held key since the last release.
+    has_turned_away: bool,
+    /// The hold whose commit is running, with the time of its vote, if its coordinator will ask for the results.
+    keeps_results: Option<(u64, u64)>,
+    /// In group 0: the newest layout in this member's other replicas.
+    other_layout: Layout,
     /// As the service knows it.
     announced: Ownership,
     sweeper: Sweeper,
@@ -84,25 +102,33 @@ impl Engine for CacheStore {
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
-    type Stored = (Box<Durable>, Arc<dyn OrderedStore>);
+    type Stored = (Box<Durable>, Holds, Arc<dyn OrderedStore>);
 
-    const TABLES: &'static [Table] = &[TABLE];
+    const TABLES: &'static [Table] = &[TABLE, holds::TABLE];
     const DEFERS_ONLY_READS: bool = true;
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
-        let (mut loader, mut added) = (Loader::default(), Ok(()));
-        rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
+        let (view, mut loader, mut added) = (rows.view()?, Loader::default(), Ok(()));
+        view.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, value| {
             added = loader.add(key, value);
             added.is_ok()
         })?;
         added.map_err(StateError::invalid)?;
-        Ok((Box::new(loader.finish().map_err(StateError::invalid)?), Arc::clone(rows)))
+        let (mut durable, holds) = (loader.finish().map_err(StateError::invalid)?, Holds::load(&*view)?);
+        *durable.held_mut() = holds.keys();
+        Ok((Box::new(durable), holds, Arc::clone(rows)))
     }
 
-    fn new((stored, rows): Self::Stored, limits: &Limits, _: &Setup) -> Self {
+    fn new((stored, holds, rows): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
         Self {
+            group: setup.group,
             durable: *stored,
+            holds,
+            line: Line::default(),
+            has_turned_away: false,
+            keeps_results: None,
+            other_layout: Layout::default(),
             announced: Ownership::default(),
             sweeper: Sweeper::default(),
             evictor: Evictor::new(limits.policy, limits.maxmemory),
@@ -124,8 +150,9 @@ impl Engine for CacheStore {
         }
     }
 
-    fn install(&mut self, cx: &mut Context<Self>, (stored, rows): Self::Stored) {
-        self.durable = *stored;
+    fn install(&mut self, cx: &mut Context<Self>, (stored, holds, rows): Self::Stored) {
+        (self.durable, self.holds) = (*stored, holds);
+        self.wake_turned_away(cx);
         self.background.install(rows);
         self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
@@ -155,7 +182,7 @@ impl Engine for CacheStore {
 
     fn check(&self, origin: &Origin, op: &Op, held: bool) -> Result<(), Failure> {
         if let Op::Txn(txn) = op {
-            self.durable.check(txn, held, origin.stamp_ms).map_err(refusal)?;
+            self.check_txn(txn, held, origin.stamp_ms)?;
         }
         Ok(())
     }
@@ -176,7 +203,16 @@ impl Engine for CacheStore {
             Op::Txn(txn) => txn.tracker,
             _ => None,
         };
+        if !self.durable.held().is_empty() && self.needs_all_released(&op) {
+            self.line.close(cx.now);
+        }
         self.work = Some(match op {
+            Op::Finish(finish) => return Ok(self.end_hold(cx, origin, finish)),
+            Op::Txn(txn @ Txn { prepare: Some(Prepare { id, .. }), .. }) => {
+                let vote = self.vote(origin, id, txn, held);
+                self.applied = Some(Applied::Other(CacheReply::Vote(vote)));
+                return Ok(self.advance(cx));
+            }
             Op::Batch(batch) => {
                 Work::Batch(Run::new(batch, stamp, origin.ticket.is_some()).with_read_budget(self.turn_budget))
             }
@@ -214,9 +250,13 @@ impl Engine for CacheStore {
             Query::Versions { db: DATABASES.., .. } => return Err(refusal(TxnError::NoSuchDatabase).into()),
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
                 Some(versions) => CacheReply::Versions(versions),
-                None => CacheReply::Replies(Replies { end: End::Moved, ..Replies::default() }),
+                None => self.answer_with(Replies { end: End::Moved, ..Replies::default() }),
             },
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
+            Query::Slots => {
+                let newest = cmp::max_by_key(&durable.ownership().layout, &self.other_layout, |it| it.version);
+                CacheReply::Slots(newest.map.clone())
+            }
             Query::Stats => CacheReply::Stats(Box::new(durable.keyspace().stats())),
         }))
     }
@@ -239,7 +279,13 @@ impl Engine for CacheStore {
                     (self.durable, self.rows, self.applied, self.has_job) =
                         (loan.durable, loan.rows, Some(applied), false);
                 }
-                TaskResult::Read((ticket, replies)) => self.background.on_read(cx, ticket, replies),
+                TaskResult::Read((ticket, replies)) => {
+                    // The hold that it has met may have ended already.
+                    if replies.as_ref().is_some_and(|replies| replies.end == End::Moved) {
+                        cx.emit(Event::Released);
+                    }
+                    self.background.on_read(cx, ticket, replies);
+                }
                 TaskResult::Freed(rows) => self.background.on_freed(cx, rows),
             },
         }
@@ -278,6 +324,7 @@ impl Engine for CacheStore {
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         batch.ops.extend(mem::take(&mut self.rows).ops);
         job::take_rows(&mut self.durable, batch);
+        self.holds.take_rows(batch);
         self.background.take_rows(&self.durable, batch);
     }
 
@@ -286,17 +333,28 @@ impl Engine for CacheStore {
     }
 
     fn digest(&self) -> u64 {
-        self.durable.digest()
+        self.durable.digest() ^ self.holds.digest()
     }
 
     fn check_invariants(&self) {
         self.durable.keyspace().check_invariants();
+        self.holds.check_invariants(self.durable.held());
     }
 
     fn report(&self, status: &mut Status) {
         status.usage.record(limits::WORK.setting, self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
+        }
+    }
+
+    /// Group 0 learns of a move only when it has ended, but transactions must find their keys before that.
+    fn coordinate(groups: &mut impl Groups<Self>) {
+        let Some(first) = groups.get(FIRST_GROUP) else { return };
+        let others = (1..GROUPS_MAX as u32).map_while(|group| groups.get(GroupId(group)));
+        let newest = others.map(|store| &store.durable.ownership().layout).max_by_key(|layout| layout.version);
+        if let Some(layout) = newest.filter(|layout| layout.version > first.other_layout.version).cloned() {
+            groups.update(FIRST_GROUP, |first, _| first.other_layout = layout);
         }
     }
 }
@@ -306,10 +364,12 @@ impl CacheStore {
         let applied = self.applied.take().or_else(|| job::advance(&mut self.work, &mut self.durable, &mut self.budget));
         let answer = match applied {
             None => return Step::Paused,
-            Some(Applied::Batch(run)) => self.finish(cx, run),
+            Some(Applied::Batch(run)) => self.finish_batch(cx, run),
             Some(Applied::Txn(commit)) => {
                 self.note_work(cx.now, commit.work());
-                Some(CacheReply::Txn(commit.finish()))
+                let results = commit.finish();
+                self.keeps_results.take().into_iter().for_each(|hold| self.holds.keep_results(hold, &results));
+                Some(CacheReply::Txn(results))
             }
             Some(Applied::Other(answer)) => Some(answer),
         };
@@ -328,10 +388,10 @@ impl CacheStore {
     }
 
     /// Returns `None` for a long read, which is answered later.
-    fn finish(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
+    fn finish_batch(&mut self, cx: &mut Context<Self>, run: Run) -> Option<CacheReply> {
         self.note_work(cx.now, run.work());
         match (run.finish(), self.origin) {
-            (Ok(replies), _) => return Some(CacheReply::Replies(replies)),
+            (Ok(replies), _) => return Some(self.answer_with(replies)),
             (Err(batch), (Some(ticket), seed)) => self.background.add_read(cx, LongRead { ticket, batch, seed }),
             (Err(_), (None, _)) => {}
         }
@@ -356,7 +416,12 @@ impl CacheStore {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
         self.budget.0 = self.budget.0.saturating_sub(self.turn_budget.0 - left.0);
-        replies.map_or(CacheReply::NeedsLog(batch), CacheReply::Replies)
+        replies.map_or(CacheReply::NeedsLog(batch), |replies| self.answer_with(replies))
+    }
+
+    fn answer_with(&mut self, replies: Replies) -> CacheReply {
+        self.has_turned_away |= replies.end == End::Moved && !self.durable.held().is_empty();
+        CacheReply::Replies(replies)
     }
 }
 
@@ -364,6 +429,7 @@ fn refusal(error: TxnError) -> Refusal {
     match error {
         TxnError::OutOfMemory => Refusal::Exhausted(error.to_string().into()),
         TxnError::NotEvaluated => Refusal::NoLeader,
+        TxnError::OtherGroup => Setback::Moved.into(),
         _ => Refusal::Invalid(error.to_string().into()),
     }
 }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use prost::Message;
 use triune_member::store::{Body, CommandError, Operation, Payload, Weight};
+use triune_txn::global::Branch;
 
 use crate::partition::Step;
 use crate::txn::Txn;
@@ -17,12 +18,33 @@ pub enum Op {
     Batch(Batch),
     /// The cache's part of a transaction over several stores.
     Txn(Txn),
+    /// Commits or aborts a transaction that holds keys.
+    Finish(Finish),
     /// Removes up to this many expired keys. The leader proposes it.
     Expire(u32),
     /// Sets the eviction policy of the durable class and deletes keys. The leader proposes it.
     Evict(Eviction),
     /// Changes slots or owners.
     Step(Step),
+}
+
+/// The second phase of a [`Txn`] that was [prepared](Txn::prepare).
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Finish {
+    #[prost(fixed64, tag = "1")]
+    pub(super) id: u64,
+    /// Selects the branch. `None` aborts.
+    #[prost(bool, optional, tag = "2")]
+    pub(super) succeeded: Option<bool>,
+    /// Otherwise it is from recovery. This only decides who gets the results.
+    #[prost(bool, tag = "3")]
+    pub(super) is_from_coordinator: bool,
+}
+
+impl Finish {
+    pub(super) fn new(id: u64, outcome: Option<Branch>, is_from_coordinator: bool) -> Self {
+        Self { id, succeeded: outcome.map(|branch| branch == Branch::Success), is_from_coordinator }
+    }
 }
 
 impl Operation for Op {
@@ -39,6 +61,8 @@ impl Operation for Op {
                 body.put_field(STEP, &());
             }
             Self::Evict(eviction) => body.put_field(EVICT, &eviction),
+            Self::Finish(finish) => body.put_field(FINISH, &finish),
+            Self::Txn(txn) if txn.prepare.is_some() => body.put_field(PREPARE, &txn),
             Self::Txn(txn) => body.put_field(if txn.has_commands_or_watches() { REDIS_TXN } else { TXN }, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
         }
@@ -56,7 +80,8 @@ impl Operation for Op {
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             EVICT => Self::Evict(Message::decode(field)?),
-            TXN | REDIS_TXN => Self::Txn(Message::decode(field)?),
+            TXN | REDIS_TXN | PREPARE => Self::Txn(Message::decode(field)?),
+            FINISH => Self::Finish(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
@@ -69,6 +94,8 @@ impl Operation for Op {
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // Alarms do not affect the memory class.
             Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
+            // The vote has promised it, and the keys stay held until then.
+            Self::Finish(_) => Weight::Essential,
             _ => Weight::Neutral,
         }
     }
@@ -101,4 +128,7 @@ const REVISED_BATCH: u32 = 67;
 const EVICT: u32 = 68;
 /// Members from before `Step::command` would ignore commands and watches.
 const REDIS_TXN: u32 = 69;
+/// Members from before `Txn::prepare` would run the transaction.
+const PREPARE: u32 = 70;
+const FINISH: u32 = 71;
 const STEP: u32 = 72;

@@ -1,7 +1,10 @@
 //! The cache's plug: conformance, and the leader's sweep. The commands are tested in the cache's crate.
 
 use bytes::Bytes;
+use triune_member::api::CommandId;
 use triune_member::store::{Rng, conformance};
+use triune_storage::MemStore;
+use triune_txn::global::{Branch, Vote, Voter as _};
 
 use super::*;
 use crate::txn::{self, Compare, Test, Txn};
@@ -41,6 +44,98 @@ fn the_cache_conforms() {
     let everything = batch("MGET a b\nPTTL b\nLRANGE l 0 -1\nSMEMBERS s\nKEYS *\nDBSIZE\nXINFO STREAM x FULL\n".into());
     let versions = Query::Versions { db: 8, keys: ["a", "b", "l", "s"].map(Bytes::from).into() };
     conformance::run::<CacheStore>(draw, &[Query::Batch { batch: everything, now_ms: 0 }, versions]);
+}
+
+/// Prepares and finishes a few transactions between the other operations, on the same keys.
+#[test]
+fn the_holds_conform() {
+    let draw = |rng: &mut Rng| match (draw(rng), rng.draw() % 3, rng.draw() % 5) {
+        // No coordinator commits a vetoed branch, and only this transaction's success branch can meet a wrong type.
+        (Op::Txn(txn), 1, 1..) if !txn.compares.is_empty() => Op::Txn(txn),
+        (Op::Txn(txn), id, 1..) => Op::Txn(prepared(id, txn)),
+        (_, id, 0) => CacheStore::finish(id, [None, Some(Branch::Success), Some(Branch::Failure)][id as usize]),
+        (op, ..) => op,
+    };
+    let read = |commands: &str| Query::Batch { batch: batch(commands.into()), now_ms: 0 };
+    conformance::run::<CacheStore>(draw, &["GET a\n", "PTTL b\n", "LRANGE l 0 -1\n", "SMEMBERS s\n"].map(read));
+}
+
+fn prepared(id: u64, txn: Txn) -> Txn {
+    Txn { prepare: Some(Prepare { id, deadline_ms: 5_000, waits: false }), ..txn }
+}
+
+/// One replica, whose own member makes all calls.
+struct Replica(CacheStore, u64);
+
+impl Replica {
+    /// `k` expires at 100, and transaction 1 has held it since 50. It appends to `k`.
+    fn holding() -> Self {
+        let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let (group, now) = (GroupId(1), Nanos::ZERO);
+        let setup = Setup { group, groups: 2, now, election_min: now, election_max: now };
+        let mut replica = Self(CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup), 0);
+        replica.run("SET k a PX 100\nSET other x\n");
+        replica.1 = 50;
+        let append = txn::Step::command(8, &["APPEND", "k", "b"].map(Bytes::from)).unwrap();
+        let vote = replica.apply(Op::Txn(prepared(1, Txn::new(vec![], vec![append], vec![]))));
+        assert_eq!(vote, Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: vec![] })));
+        replica
+    }
+
+    fn apply(&mut self, op: Op) -> Result<CacheReply, Failure> {
+        let (command, ticket) = (CommandId { session: 1, seq: 1 }, Some(Ticket::Command(1)));
+        let origin = Origin { index: Index(1), stamp_ms: self.1, seed: 1, command, ticket };
+        let Step::Done(reply) = self.0.apply(&mut Context::new(Nanos::ZERO), &origin, op)? else { panic!() };
+        self.0.check_invariants();
+        Ok(reply)
+    }
+
+    fn run(&mut self, commands: &str) -> End {
+        let Ok(CacheReply::Replies(replies)) = self.apply(Op::Batch(batch(commands.into()))) else { panic!() };
+        replies.end
+    }
+
+    fn commit(&mut self, is_from_coordinator: bool) -> Option<Bytes> {
+        let finish = Op::Finish(Finish::new(1, Some(Branch::Success), is_from_coordinator));
+        if let Ok(CacheReply::Txn(mut results)) = self.apply(finish) { Some(results.remove(0).reply) } else { None }
+    }
+}
+
+#[test]
+fn whatever_could_touch_a_held_key_is_turned_away_until_the_outcome() {
+    let mut replica = Replica::holding();
+    let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
+    assert_eq!(commands.map(|it| replica.run(it)), [End::Moved; 6]);
+    assert_eq!(replica.run("GET other\n"), End::Complete);
+    assert_eq!(replica.0.durable.versions(8, &["k".into()]), None);
+    let read = Txn::new(vec![], vec![txn::Step::get(8, "k".into())], vec![]);
+    for txn in [prepared(2, read.clone()), read] {
+        assert_eq!(replica.apply(Op::Txn(txn)), Err(Refusal::from(Setback::Held).into()));
+    }
+    replica.apply(CacheStore::finish(1, None)).unwrap();
+    assert_eq!(commands.map(|it| replica.run(it)), [End::Complete; 6]);
+}
+
+#[test]
+fn a_commit_finds_its_keys_as_the_vote_did_although_they_expire_or_are_picked_for_eviction() {
+    let mut replica = Replica::holding();
+    let policy = "volatile-ttl".parse().unwrap();
+    for _ in ["sets the policy", "names the key"] {
+        let eviction = replica.0.durable.plan_eviction(policy, 1);
+        replica.apply(Op::Evict(eviction)).unwrap();
+    }
+    replica.1 = 200;
+    replica.apply(Op::Expire(10)).unwrap();
+    replica.run("SET other y\n");
+    assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+    assert_eq!(replica.0.durable.clock_ms(), 200);
+}
+
+#[test]
+fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
+    let mut replica = Replica::holding();
+    replica.commit(false).unwrap();
+    assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub struct Txn {
     /// Runs if a compare fails.
     #[prost(message, repeated, tag = "3")]
     pub failure: Vec<Step>,
-    /// The limit of the durable class, or 0.
+    /// The limit of the durable class, or 0. Each group logs its own part of it.
     #[prost(uint64, tag = "4")]
     pub bytes_max: u64,
     /// The leader's results. Required if a key is in the memory class.
@@ -55,6 +55,23 @@ pub struct Txn {
     /// See [`Self::with_classes`].
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
+    /// Set if other groups have keys of the transaction too. The entry then only holds these keys and votes.
+    #[prost(message, optional, tag = "15")]
+    pub prepare: Option<Prepare>,
+}
+
+/// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Prepare {
+    /// The same in all groups.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The last log time at which the transaction can be decided.
+    #[prost(uint64, tag = "2")]
+    pub deadline_ms: u64,
+    /// See [`Txn::may_wait`].
+    #[prost(bool, tag = "3")]
+    pub waits: bool,
 }
 
 /// A condition on one key.
@@ -192,8 +209,8 @@ pub enum TxnError {
     /// Retry.
     #[error("the leader could not evaluate the cache keys; try again")]
     NotEvaluated = 4,
-    /// Move the key's slot to group 0, then retry.
-    #[error("a transaction can only use cache keys whose slots are in group 0; move the slot with `triune slots move`")]
+    /// Find the key's group, then retry.
+    #[error("the slot of a cache key is in another group")]
     OtherGroup = 8,
     /// Use another command, or a durable database.
     #[error(
@@ -241,6 +258,17 @@ impl Txn {
         compared
             .or_else(|| self.watches.iter().map(|watch| &watch.key).find(|key| !rules.allows(&[b"watch", key])))
             .or_else(|| self.all_steps().find_map(|step| step.denied_key(rules)))
+    }
+
+    /// Iterates over the keys of both classes, without their databases. A key may repeat.
+    pub fn key_names(&self) -> impl Iterator<Item = &Bytes> {
+        self.all_keys().map(|(_, key)| key)
+    }
+
+    /// Whether it may wait for another transaction. If it is being prepared in several groups at once, that could
+    /// deadlock.
+    pub fn may_wait(&self) -> bool {
+        self.prepare.is_none_or(|prepare| prepare.waits)
     }
 
     /// Whether a branch sets a key, or has another command that may add data.

@@ -41,7 +41,7 @@ impl Default for Files {
         let (first, shared) = (open(Arc::new(MemStore::new()), MemDisk::new()), Arc::new(MemStore::new()));
         let stores = RefCell::new([(FIRST_GROUP, first.clone())].into());
         Self {
-            list: triune_node::stores::list(),
+            list: crate::typed::StoreLimits::default().list(),
             first: first.0,
             shared,
             stores,

@@ -79,7 +79,11 @@ pub(crate) struct StoreLimits {
 
 impl StoreLimits {
     pub(crate) fn list(self) -> StoreList {
-        StoreList::default().with::<KvStore>(self.kv).with::<MqStore>(self.mq).with::<CacheStore>(self.cache)
+        StoreList::default()
+            .with::<KvStore>(self.kv)
+            .with::<MqStore>(self.mq)
+            .with::<CacheStore>(self.cache)
+            .with::<cache::CacheDecisions>(())
     }
 }
 

@@ -1,13 +1,15 @@
 //! Slots and the memory class on real processes: `triune slots`, SIGTERM, and changes of membership.
 
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use triune_kv::pb::etcdserverpb::PutRequest;
+use triune_kv::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
+use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 
 use crate::cluster::{Cluster, Server, output, triune};
 use crate::redis::{BOTH_CLASSES, Redis, one_member, retry};
-use crate::{channel, runtime};
+use crate::{channel, get, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_triune"));
@@ -74,6 +76,65 @@ fn a_transaction_across_stores_has_the_current_memory_limit_of_group_0() {
     assert!(retry("the slots have spread", || put().err()).message().contains("OOM"));
     assert_eq!(call(&cluster, 0, "CONFIG SET maxmemory 9000000"), "+OK");
     retry("the new limit applies", || put().ok());
+}
+
+/// Sets a row, and a key of both classes in each of three groups, if one of the durable keys has the `expected` value.
+fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, value: u32) -> Option<bool> {
+    let keys = ["8/a", "8/b", "8/c", "0/a", "0/b", "0/c"].map(|key| format!(".triune/cache/{key}"));
+    let put = |key: String| {
+        let put = PutRequest { key: key.into(), value: value.to_string().into(), ..PutRequest::default() };
+        RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+    };
+    let compare = expected.map(|expected| Compare {
+        key: keys[0].clone().into(),
+        target: CompareTarget::Value.into(),
+        target_union: Some(TargetUnion::Value(expected.to_owned().into())),
+        ..Compare::default()
+    });
+    let success = keys.into_iter().chain(["row".to_owned()]).map(put).collect();
+    let txn = TxnRequest { compare: Vec::from_iter(compare), success, failure: Vec::new() };
+    let response = runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[member])).txn(txn).await });
+    response.ok().map(|response| response.get_ref().succeeded)
+}
+
+/// Returns the row, after it has checked that the durable keys agree with it.
+fn value_everywhere(cluster: &Cluster, member: usize) -> String {
+    let cached = retry("the keys are free", || {
+        Some(call(cluster, member, "SELECT 8;GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
+    });
+    let row = runtime().block_on(async { get(&channel(&cluster.endpoints()[member]), "row", false).await });
+    let row = String::from_utf8(row.unwrap().unwrap()).unwrap();
+    assert_eq!(cached, format!("+OK{}", format!(" ${} {row}", row.len()).repeat(3)));
+    row
+}
+
+#[test]
+fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", BOTH_CLASSES]);
+    retry("the slots are spread", || run(&cluster, 0, "slots rebalance").ok());
+    retry("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
+    assert!(!retry("group 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
+    assert_eq!(value_everywhere(&cluster, 0), "1");
+    assert!(!call(&cluster, 0, "GET a;GET b;GET c").contains("$1 2"));
+
+    let (file, is_saved) = (cluster.dir().join("backup"), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for member in 0..3 {
+            let (cluster, is_saved) = (&cluster, &is_saved);
+            scope.spawn(move || {
+                let values = (member as u32 + 3..).step_by(3);
+                for value in values.take_while(|value| *value < 30 || !is_saved.load(Ordering::Relaxed)) {
+                    retry("a transaction commits", || set_everywhere(cluster, member, None, value));
+                }
+            });
+        }
+        let saved = triune(&[&"backup", &file, &"--endpoints", &cluster.endpoints()[0]]);
+        is_saved.store(true, Ordering::Relaxed);
+        saved.unwrap();
+    });
+    value_everywhere(&cluster, 1);
+    cluster.kill_all();
+    value_everywhere(&Cluster::restore(&file, 1, &["--groups=3"]), 0);
 }
 
 #[test]

@@ -5,8 +5,10 @@
 //! ```
 //! 1. A held group accepts records, but no decision, offset or message of another group. So each view has every record
 //!    that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
-//! 2. The views are used only if every hold has lasted, and no cache slot has moved. Otherwise the attempt is repeated.
-//! 3. A hold ends by itself, so a member that dies here pauses the consumers only briefly.
+//! 2. Group 0 decides and forgets no transaction across groups meanwhile. So each one that it has decided is prepared
+//!    or finished in every view, and no other has committed in any. After a restore, recovery finishes them.
+//! 3. The views are used only if every hold has lasted, and no cache slot has moved. Otherwise the attempt is repeated.
+//! 4. A hold ends by itself, so a member that dies here pauses the consumers only briefly.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -20,6 +22,7 @@ use triune_member::format::mark::applied_mark;
 use triune_member::{Bridge, View};
 use triune_mq::store as mq;
 use triune_transport::GroupId;
+use triune_txn::global::DecisionOp;
 
 use super::{POLL_INTERVAL, failed};
 
@@ -51,7 +54,8 @@ pub(crate) async fn consistent(bridge: &Bridge, count: u32) -> Result<View, Stat
         // Group 0 is held first and released last, so that two backups take turns.
         if slots.phase() == Phase::Settled && hold(bridge, FIRST_GROUP, id, HOLD_MS).await? {
             let view = match all_true(others().map(|group| hold(bridge, group, id, HOLD_MS))).await {
-                Ok(true) => current(bridge, count).await.map(Some),
+                Ok(true) if slots.map.sole_group() == Some(FIRST_GROUP) => current(bridge, count).await.map(Some),
+                Ok(true) => without_decisions(bridge, id, current(bridge, count)).await,
                 other => other.map(|_| None),
             };
             let others_lasted = all_true(others().map(|group| hold(bridge, group, id, 0))).await;
@@ -66,6 +70,23 @@ pub(crate) async fn consistent(bridge: &Bridge, count: u32) -> Result<View, Stat
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns `None` unless the pause has lasted until the views were there.
+async fn without_decisions(
+    bridge: &Bridge,
+    id: u64,
+    views: impl Future<Output = Result<View, Status>>,
+) -> Result<Option<View>, Status> {
+    let pause = async |ms| {
+        let reply = call(bridge, FIRST_GROUP, Call::write(DecisionOp::Pause { id, ms })).await?;
+        reply.answer::<bool>().ok_or_else(mismatch)
+    };
+    if !pause(HOLD_MS).await? {
+        return Ok(None);
+    }
+    let (view, has_lasted) = (views.await, pause(0).await);
+    Ok(has_lasted?.then_some(view?))
 }
 
 async fn current(bridge: &Bridge, count: u32) -> Result<View, Status> {

@@ -46,6 +46,8 @@ mod queue;
 mod redis;
 #[path = "sim_member/shares.rs"]
 mod shares;
+#[path = "sim_member/spanning.rs"]
+mod spanning;
 #[path = "sim_member/transactions.rs"]
 mod transactions;
 #[path = "sim_member/typed.rs"]
@@ -93,6 +95,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&orders::SOMETIMES).unwrap();
         summary.counters.require(&queue::SOMETIMES).unwrap();
         summary.counters.require(&shares::SOMETIMES).unwrap();
+        summary.counters.require(&spanning::SOMETIMES).unwrap();
         summary.counters.require(&delays::SOMETIMES).unwrap();
         summary.counters.require(&transactions::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {

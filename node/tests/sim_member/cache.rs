@@ -164,9 +164,9 @@ impl Client {
             if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.day_ms() + TTL_MS) };
         let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
         let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
-        let read = batch(format!("LLEN list\nEXISTS {token}\nLRANGE list -30 -1\n"));
+        let read = batch(format!("LLEN list\nEXISTS {{t}}{token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
-            "INCR counter\nRPUSH list {token}\nSET {token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
+            "INCR counter\nRPUSH list {token}\nSET {{t}}{token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n"
         ));
         let query = |query: Query| Call::Read { group, query: query.erase(), linearizable: true };
         let log = |batch| Call::Write { group, ops: Ops::One(Op::Batch(batch).into()) };

@@ -10,6 +10,7 @@
 //! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
 
 mod calls;
+mod coordinators;
 mod effects;
 mod faults;
 mod machines;
@@ -39,6 +40,7 @@ use crate::operator::{AllowedTasks, Operator};
 use crate::queue::QueueClients;
 use crate::redis::RedisClients;
 use crate::shares::ShareClients;
+use crate::spanning::SpanningClients;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 40] = [
@@ -132,6 +134,8 @@ enum Ev {
     Client(u64),
     CacheClient,
     RedisClient,
+    SpanningClient,
+    Coordinator(u64),
     Server(usize),
     QueueClient,
     PipelineClient,
@@ -160,6 +164,8 @@ struct World {
     servers: BTreeMap<usize, CacheThread>,
     server_calls: BTreeMap<RequestId, ServerCall>,
     redis: RedisClients,
+    /// Set if this seed spreads cache slots over the groups.
+    spanning: Option<SpanningClients>,
     queue: QueueClients,
     cleanup: CleanupClients,
     shares: ShareClients,
@@ -214,6 +220,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
     let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
     let about = format!("{count} members, {groups} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
+    let spanning = SpanningClients::new(&rng, groups);
     let mut world = World {
         now: Nanos::ZERO,
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
@@ -226,7 +233,9 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         chaos: Chaos::new(swarm, &ids, Nanos::from_secs(2), &rng),
         damage: Damage::new(&rng, !allowed_tasks.removes),
         clients: Clients::new(&rng),
-        cache: CacheClients::new(&rng, groups),
+        // These clients ignore slots, which works only in a group that has never had any.
+        cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
+        spanning,
         servers: BTreeMap::new(),
         server_calls: BTreeMap::new(),
         redis: RedisClients::default(),
@@ -285,6 +294,7 @@ impl World {
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
         self.events.push(Nanos::ZERO, Ev::RedisClient);
+        self.events.push(Nanos::ZERO, Ev::SpanningClient);
         self.events.push(Nanos::ZERO, Ev::PipelineClient);
         self.events.push(Nanos::from_secs(1), Ev::Wall);
         self.events.push(Nanos::ZERO, Ev::Damage);
@@ -361,6 +371,8 @@ impl World {
             Ev::Client(client) => self.ask(client)?,
             Ev::CacheClient => self.ask_cache()?,
             Ev::RedisClient => self.ask_redis(),
+            Ev::SpanningClient => self.ask_spanning()?,
+            Ev::Coordinator(token) => self.step_coordinator(token)?,
             Ev::Server(n) => self.run_server(n)?,
             Ev::QueueClient => self.ask_queue()?,
             Ev::PipelineClient => self.ask_pipeline()?,

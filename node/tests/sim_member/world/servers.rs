@@ -13,7 +13,8 @@ use triune_member::api::{Call, Output, Refusal, Reply, Request, RequestId};
 use triune_transport::{GroupId, Nanos};
 
 use super::{Ev, World};
-use crate::redis::RedisClients;
+use crate::redis::{RedisClients, Socket};
+use crate::spanning::SpanningClients;
 
 /// One member's server, and what waits for it.
 pub(super) struct CacheThread {
@@ -58,6 +59,7 @@ impl World {
         self.servers.remove(&n);
         self.server_calls.retain(|_, (member, ..)| *member != n);
         self.redis.closed(|(member, _)| *member == n, &mut self.counters);
+        self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
 
     /// Takes the frames of other servers, and returns whether `input` was one.
@@ -79,6 +81,9 @@ impl World {
         match output {
             Output::Reply { id, result, .. } if self.server_calls.contains_key(&id) => {
                 self.durable_answered(id, result)
+            }
+            Output::Reply { id, header, result } if self.spanning.as_ref().is_some_and(|it| it.waits_for(id)) => {
+                self.coordinator_answered(id, result.map(|reply| (header, reply)))
             }
             Output::Lease { .. } => {
                 self.tell_server(n, Input::Wake);
@@ -112,6 +117,13 @@ impl World {
             return;
         };
         let bytes = self.redis.call((n, id), self.now, &mut self.rng);
+        self.post(n, Message::Bytes(id, bytes));
+    }
+
+    pub(super) fn send_on_new_connection(&mut self, n: usize, request: fn(&mut SpanningClients, Socket) -> String) {
+        let (Some(thread), Some(clients)) = (self.servers.get_mut(&n), &mut self.spanning) else { return };
+        let id = thread.server.connect(Client::default());
+        let bytes = request(clients, (n, id));
         self.post(n, Message::Bytes(id, bytes));
     }
 
@@ -185,11 +197,13 @@ impl World {
         let flow = thread.server.take_output(id, &mut bytes);
         thread.server.output_sent(id);
         self.redis.receive((n, id), &bytes, self.now, &mut self.counters)?;
-        match flow {
+        let is_answered = self.spanning.as_mut().map(|clients| clients.receive((n, id), &bytes, &mut self.counters));
+        match if is_answered.transpose()? == Some(true) { Flow::Finish } else { flow } {
             Flow::Open | Flow::Pause => {}
             Flow::Resume => self.post(n, Message::Bytes(id, String::new())),
             Flow::Finish | Flow::Abort => {
                 self.redis.closed(|socket| *socket == (n, id), &mut self.counters);
+                self.spanning.iter_mut().for_each(|clients| clients.closed((n, id)));
                 self.tell_server(n, Input::Closed(id));
             }
         }
@@ -211,7 +225,7 @@ impl World {
         }
     }
 
-    fn call_member(&mut self, n: usize, call: Call) -> RequestId {
+    pub(super) fn call_member(&mut self, n: usize, call: Call) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         self.tell_member(n, Request::Call { id, within: None, needs_leader: false, call });
@@ -219,7 +233,7 @@ impl World {
     }
 
     /// The delay is fixed, because the member takes its requests in order.
-    fn tell_member(&mut self, n: usize, request: Request) {
+    pub(super) fn tell_member(&mut self, n: usize, request: Request) {
         let (life, input) = (self.nodes[n].life, MachineInput::Request(request));
         self.events.push(self.now.after(Nanos::from_micros(20)), Ev::Input { n, life, input });
     }

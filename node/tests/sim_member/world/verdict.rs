@@ -67,6 +67,9 @@ impl World {
         self.expect("both classes of the cache take writes", Nanos::from_secs(20), |w| {
             Ok(w.redis.have_written_since(w.phase_at))
         })?;
+        self.expect("a transaction across groups commits", Nanos::from_secs(20), |w| {
+            Ok(w.spanning.as_ref().is_none_or(|clients| clients.written_at > w.phase_at))
+        })?;
         self.probed.clear();
         self.expect("every group commits", Nanos::from_secs(20), |w| Ok(w.probed.len() == w.groups as usize))?;
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
@@ -76,6 +79,9 @@ impl World {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
         self.stopped = true;
+        self.expect("a last transaction across groups reads all tags", Nanos::from_secs(30), |w| {
+            Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
+        })?;
         self.expect("every job is done", Nanos::from_secs(60), |w| Ok(w.shares.has_finished()))?;
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
@@ -191,7 +197,10 @@ impl World {
                 return Ok(false);
             };
             Ok(nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others(newest))
-                && nodes.all(|node| crate::transactions::have_ended(&node.stores())))
+                && nodes.all(|node| {
+                    let stores = node.stores();
+                    crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
+                }))
         })?;
         let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
         self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;

@@ -1,0 +1,352 @@
+//! Clients of transactions across groups, and the checker of what they saw. They run the server's own coordinator.
+//!
+//! Three hash tags move from group to group. Each has a counter, the token of its last writer, and in some seeds that
+//! token again in the memory class. A write changes them for all tags at once. Other clients read some tags in a
+//! transaction, or one key with a plain `GET`. Some coordinators stop between two phases. The checker requires:
+//!
+//! 1. A transaction sees the same counter and token at all tags. The memory class has that token or none.
+//! 2. A value of the counter has one token, and a token one value. A refused transaction has none.
+//! 3. Every call sees what any call had seen before it began, at whichever tag. So no read sees half a transaction.
+//! 4. A compare at one tag selects the branch at all tags.
+//! 5. When the faults end, a transaction commits. At the end, no hold and no decision remains.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_cache::partition::{self, Span};
+use triune_cache::store::Op;
+use triune_cache::txn::{Compare, Step, Test, Txn};
+use triune_member::api::{Call, Header, Refusal, Reply, RequestId};
+use triune_sim::{Counters, Rng};
+use triune_storage::{OrderedStore, Table};
+use triune_transport::{GroupId, Nanos};
+use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, Setback, Transaction};
+
+use crate::redis::Socket;
+
+/// Events that must occur over many seeds.
+pub const SOMETIMES: [&str; 8] = [
+    "commit across groups in three log rounds",
+    "commit across groups with memory keys",
+    "compare failed across groups",
+    "prepare met a hold",
+    "transaction met a moving slot",
+    "coordinator stopped between phases",
+    "commit of a stopped coordinator seen",
+    "GET beside transactions across groups",
+];
+
+pub struct SpanningClients {
+    pub rng: Rng,
+    groups: u32,
+    uses_memory: bool,
+    last_token: u64,
+    moves: usize,
+    /// By token.
+    pub drivers: BTreeMap<u64, Driver>,
+    /// Each call's token, and its place in the round.
+    calls: BTreeMap<RequestId, (u64, usize)>,
+    gets: BTreeMap<Socket, Get>,
+    history: History,
+    /// When the last acknowledged write began.
+    pub written_at: Nanos,
+    pub has_read_last: bool,
+}
+
+/// One transaction in progress.
+pub struct Driver {
+    pub member: usize,
+    coordinator: Coordinator,
+    began: Nanos,
+    answers: Vec<Option<Result<(Header, Reply), Refusal>>>,
+    log_rounds: u32,
+    tags: usize,
+    writes: bool,
+    /// The value that its compare expects.
+    expected: Option<u64>,
+    count_min: u64,
+    is_last: bool,
+}
+
+struct Get {
+    in_memory: bool,
+    count_min: u64,
+    received: String,
+}
+
+#[derive(Default)]
+struct History {
+    /// The highest counter that any call has seen.
+    count: u64,
+    tokens: BTreeMap<u64, u64>,
+    /// `None` for a token that was refused.
+    counts: BTreeMap<u64, Option<u64>>,
+    /// The tokens that `GET` has found in memory, each with the highest counter that was known before.
+    found: BTreeMap<u64, u64>,
+    abandoned: Vec<u64>,
+}
+
+impl SpanningClients {
+    /// Returns `None` for the seeds that leave all slots in group 0.
+    pub fn new(rng: &Rng, groups: u32) -> Option<Self> {
+        let mut rng = rng.fork("spanning");
+        (groups > 1 && rng.coin()).then(|| Self {
+            uses_memory: rng.coin(),
+            rng,
+            groups,
+            last_token: 0,
+            moves: 0,
+            drivers: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            gets: BTreeMap::new(),
+            history: History::default(),
+            written_at: Nanos::ZERO,
+            has_read_last: false,
+        })
+    }
+
+    /// The first moves spread the tags, and the later ones are seldom.
+    pub fn move_slot(&mut self) -> Option<Call> {
+        let (tag, group) = match self.moves {
+            first @ ..3 => (first, (first as u32 + 1) % self.groups),
+            _ if self.rng.below(60) == 0 => (self.rng.below(3) as usize, self.rng.below(self.groups.into()) as u32),
+            _ => return None,
+        };
+        self.moves += 1;
+        let slot = triune_cache::slot(TAGS[tag].as_bytes());
+        Some(Call::write(Op::Step(partition::Step::Assign(Span::new(slot..=slot, GroupId(group))))))
+    }
+
+    /// Begins a transaction, and returns its token. The last one only reads, at all tags.
+    pub fn begin(&mut self, member: usize, now: Nanos, is_last: bool) -> Option<u64> {
+        if self.drivers.len() >= if is_last { 1 } else { 3 } {
+            return None;
+        }
+        self.last_token += 1;
+        let (token, count_min, mut tags) = (self.last_token, self.history.count, TAGS.to_vec());
+        let writes = !is_last && self.rng.below(4) > 0;
+        self.rng.shuffle(&mut tags);
+        tags.truncate(if writes || is_last { 3 } else { self.rng.range(1, 3) as usize });
+        let expected = (writes && count_min > 0 && self.rng.coin()).then_some(count_min);
+        let mut transaction = Transaction::default();
+        *transaction.part() = self.part(&tags, writes.then_some(token), expected);
+        let within = (self.rng.below(8) == 0).then(|| self.rng.span(Nanos::ZERO, Nanos::from_millis(50)));
+        let options = Options { within, ..Options::default() };
+        let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
+        let (began, answers, tags) = (now, Vec::new(), tags.len());
+        let driver =
+            Driver { member, coordinator, began, answers, log_rounds: 0, tags, writes, expected, count_min, is_last };
+        self.drivers.insert(token, driver);
+        Some(token)
+    }
+
+    /// Takes the coordinator's next step. Returns `None` if it has ended, or has just died.
+    pub fn step(&mut self, token: u64, time: (Nanos, u64), counters: &mut Counters) -> Result<Option<Next>, String> {
+        let (Some(mut driver), (now, log_ms)) = (self.drivers.remove(&token), time) else { return Ok(None) };
+        if driver.log_rounds > 0 && self.rng.below(40) == 0 {
+            counters.hit("coordinator stopped between phases");
+            self.history.abandoned.push(token);
+            return Ok(None);
+        }
+        let answers = driver.answers.drain(..).flatten().collect();
+        match driver.coordinator.step(Now { elapsed: now.since(driver.began), log_ms }, answers) {
+            Next::Done(result) => {
+                let checked = self.check(token, &driver, result, counters);
+                checked.map(|()| None).map_err(|what| format!("across groups: transaction {token}: {what}"))
+            }
+            next => {
+                if let Next::Calls(calls, _) = &next {
+                    driver.answers = vec![None; calls.len()];
+                    driver.log_rounds += u32::from(matches!(calls[0], Call::Write { .. }));
+                }
+                self.drivers.insert(token, driver);
+                Ok(Some(next))
+            }
+        }
+    }
+
+    pub fn called(&mut self, id: RequestId, token: u64, place: usize) {
+        self.calls.insert(id, (token, place));
+    }
+
+    pub fn waits_for(&self, id: RequestId) -> bool {
+        self.calls.contains_key(&id)
+    }
+
+    /// Returns the token if its round is complete.
+    pub fn answered(
+        &mut self,
+        id: RequestId,
+        answer: Result<(Header, Reply), Refusal>,
+        counters: &mut Counters,
+    ) -> Option<u64> {
+        match answer.as_ref().err().and_then(Refusal::as_own) {
+            Some(Setback::Held) => counters.hit("prepare met a hold"),
+            Some(Setback::Moved) => counters.hit("transaction met a moving slot"),
+            _ => {}
+        }
+        let (token, place) = self.calls.remove(&id)?;
+        let answers = &mut self.drivers.get_mut(&token)?.answers;
+        answers[place] = Some(answer);
+        answers.iter().all(Option::is_some).then_some(token)
+    }
+
+    pub fn may_get(&self) -> bool {
+        self.gets.len() < 3
+    }
+
+    /// Returns the bytes to send. A `DBSIZE` needs a moment without holds in every group.
+    pub fn get(&mut self, socket: Socket) -> String {
+        let (in_memory, tag) = (self.uses_memory && self.rng.coin(), self.rng.pick(&TAGS).unwrap());
+        self.gets.insert(socket, Get { in_memory, count_min: self.history.count, received: String::new() });
+        let (db, name) = if in_memory { (MEMORY, "writer") } else { (DURABLE, "count") };
+        let size = if self.rng.below(30) == 0 { "DBSIZE\r\n" } else { "" };
+        format!("SELECT {db}\r\n{size}GET {{{tag}}}{name}\r\nPING\r\n")
+    }
+
+    /// Returns whether the connection has had its answer.
+    pub fn receive(&mut self, socket: Socket, bytes: &[u8], counters: &mut Counters) -> Result<bool, String> {
+        let Some(get) = self.gets.get_mut(&socket) else { return Ok(false) };
+        get.received += str::from_utf8(bytes).unwrap();
+        if !get.received.ends_with("+PONG\r\n") {
+            return Ok(false);
+        }
+        let Get { in_memory, count_min, received } = self.gets.remove(&socket).unwrap();
+        // Without its `SELECT`, the `GET` has looked into another database.
+        let (true, Some(value)) = (received.starts_with("+OK"), received.lines().nth_back(1).and_then(number)) else {
+            return Ok(true);
+        };
+        counters.hit("GET beside transactions across groups");
+        let checked = if in_memory { self.history.found(value, count_min) } else { self.history.saw(value, count_min) };
+        checked.map(|()| true).map_err(|what| format!("across groups: GET: {what}: {received:?} after {count_min}"))
+    }
+
+    pub fn closed(&mut self, socket: Socket) {
+        self.gets.remove(&socket);
+    }
+
+    pub fn member_stopped(&mut self, member: usize) {
+        self.drivers.retain(|_, driver| driver.member != member);
+        self.gets.retain(|(at, _), _| *at != member);
+    }
+
+    /// Both branches read first.
+    fn part(&self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
+        let step = |db, text: String| {
+            Step::command(db, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
+                .unwrap()
+        };
+        let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
+        let in_memory = tags.iter().filter(|_| self.uses_memory);
+        let mut reads = ["count", "writer"].map(|name| step(DURABLE, format!("MGET{}", all(name)))).to_vec();
+        reads.extend(in_memory.clone().map(|tag| step(MEMORY, format!("GET {{{tag}}}writer"))));
+        let mut success = reads.clone();
+        if let Some(token) = token {
+            success.extend(tags.iter().map(|tag| step(DURABLE, format!("INCR {{{tag}}}count"))));
+            success.push(step(DURABLE, format!("MSET{}", all(&format!("writer {token}")))));
+            success.extend(in_memory.map(|tag| step(MEMORY, format!("SET {{{tag}}}writer {token}"))));
+        }
+        let key = format!("{{{}}}count", tags[0]);
+        let compare = expected.map(|count| Compare::new(DURABLE, key.into(), Test::Equal, count.to_string().into()));
+        Txn::new(Vec::from_iter(compare), success, reads)
+    }
+
+    fn check(
+        &mut self,
+        token: u64,
+        driver: &Driver,
+        result: Result<Committed, Error>,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let mut committed = match result {
+            Ok(committed) => committed,
+            Err(Error::Unknown(_)) => return Ok(()),
+            Err(Error::Refused(Refusal::Invalid(_) | Refusal::Exhausted(_) | Refusal::Own(_))) => {
+                return Err(format!("unexpected {result:?}"));
+            }
+            Err(Error::Refused(_)) => return Ok(self.history.place(token, None)?),
+        };
+        let replies = committed.take::<Txn>().ok_or("no results")?.into_iter().map(|result| result.reply);
+        let text = String::from_utf8(replies.flatten().collect()).unwrap();
+        let has_written = driver.writes && committed.branch == Branch::Success;
+        let seen = Vec::from_iter(text.lines().filter_map(number));
+        self.check_replies(token, driver, committed.branch, &seen).map_err(|what| format!("{what}: {text:?}"))?;
+        self.has_read_last |= driver.is_last;
+        if has_written {
+            self.written_at = self.written_at.max(driver.began);
+            counters.add("commit across groups in three log rounds", (driver.log_rounds == 3).into());
+            counters.add("commit across groups with memory keys", self.uses_memory.into());
+        }
+        counters.add("compare failed across groups", (committed.branch == Branch::Failure).into());
+        let History { abandoned, counts, .. } = &mut self.history;
+        let finished = abandoned.extract_if(.., |token| counts.contains_key(token)).count();
+        counters.add("commit of a stopped coordinator seen", finished as u64);
+        Ok(())
+    }
+
+    fn check_replies(&mut self, token: u64, driver: &Driver, branch: Branch, seen: &[u64]) -> Result<(), &'static str> {
+        let mut replies = seen.chunks(driver.tags);
+        let (Some(counts), Some(writers)) = (replies.next(), replies.next()) else { return Err("too few replies") };
+        let (count, writer) = (counts[0], writers[0]);
+        require(counts.iter().all(|it| *it == count) && writers.iter().all(|it| *it == writer), "it is torn")?;
+        let in_memory = if self.uses_memory { replies.next().ok_or("too few replies")? } else { &[] };
+        require(in_memory.iter().all(|it| [0, writer].contains(it)), "the memory class has an old value")?;
+        require(branch == Branch::of(driver.expected.is_none_or(|it| it == count)), "it took the wrong branch")?;
+        self.history.saw(count, driver.count_min)?;
+        self.history.place(writer, Some(count))?;
+        if !driver.writes || branch == Branch::Failure {
+            return self.history.place(token, None);
+        }
+        require(replies.next() == Some(&[count + 1; 3]), "its writes did not follow its reads")?;
+        self.history.saw(count + 1, 0).and(self.history.place(token, Some(count + 1)))
+    }
+}
+
+impl History {
+    fn saw(&mut self, count: u64, count_min: u64) -> Result<(), &'static str> {
+        self.count = self.count.max(count);
+        require(count >= count_min, "a stale read")
+    }
+
+    fn found(&mut self, token: u64, count_min: u64) -> Result<(), &'static str> {
+        // The memory class may lose a key.
+        if token == 0 {
+            return Ok(());
+        }
+        let highest = self.found.entry(token).or_default();
+        *highest = count_min.max(*highest);
+        self.counts.get(&token).copied().map_or(Ok(()), |count| self.place(token, count))
+    }
+
+    fn place(&mut self, token: u64, count: Option<u64>) -> Result<(), &'static str> {
+        require(*self.counts.entry(token).or_insert(count) == count, "it ran twice, or after a refusal")?;
+        require(count.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a count has two writers")?;
+        require(self.found.get(&token).is_none_or(|min| count >= Some(*min)), "a stale read of the memory class")
+    }
+}
+
+/// Whether one member's groups have neither a hold nor a decision. The row with the empty key stays.
+pub fn nothing_remains(groups: &[Arc<dyn OrderedStore>]) -> bool {
+    let mut remains = false;
+    for (rows, table) in groups.iter().flat_map(|rows| [(rows, Table(9)), (rows, Table(41))]) {
+        let mut visit = |_: &[u8], _: &[u8]| !std::mem::replace(&mut remains, true);
+        rows.view().unwrap().scan(table, (Excluded(&[]), Unbounded), false, &mut visit).unwrap();
+    }
+    !remains
+}
+
+/// Reads an integer or a numeric string from a line of RESP. A missing key counts as 0.
+fn number(line: &str) -> Option<u64> {
+    if line == "$-1" { Some(0) } else { line.trim_start_matches(':').parse().ok() }
+}
+
+fn require(condition: bool, otherwise: &'static str) -> Result<(), &'static str> {
+    condition.then_some(()).ok_or(otherwise)
+}
+
+/// No key of the other clients is in these slots. They expect theirs in group 0.
+const TAGS: [&str; 3] = ["a", "b", "c"];
+const DURABLE: u8 = 10;
+const MEMORY: u8 = 2;

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::kafka::client::{Client, fetch};
 use crate::redis::{Redis, one_member, retry};
 use crate::redis_users::auth;
-use crate::{channel, get, runtime};
+use crate::{channel, get, runtime, slots};
 
 const ABORTED: &str = "-EXECABORT Transaction discarded because of: ";
 
@@ -139,4 +139,36 @@ fn each_store_checks_the_rights_of_the_connections_user() {
         assert!(reply.starts_with(&format!("{ABORTED}NOPERM")) && reply.ends_with(&format!("{name}\"")), "{reply}");
     }
     assert_eq!(exec(&mut redis, "SET app:a 2 GET;KV.GET /app/a"), "*2 $-1 $-1");
+}
+
+#[test]
+fn a_transaction_takes_keys_and_partitions_of_any_group() {
+    let (cluster, addr) = one_member(&["--groups", "3"]);
+    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
+    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2.
+    slots::run(&cluster, 0, "slots rebalance").unwrap();
+    crate::kafka::command(&cluster, "topic create t --partitions 3", "").unwrap();
+    for select in ["SELECT 0", "SELECT 8"] {
+        assert_eq!([redis.call(select), other.call(select)], ["+OK"; 2]);
+        assert_eq!(exec(&mut redis, "SET a 1;SET b 2;SET c 3;GET a"), "*4 +OK +OK +OK $1 1");
+        assert_eq!(redis.call("WATCH a b c"), "+OK");
+        assert_eq!(other.call("SET c 4"), "+OK");
+        assert_eq!(exec(&mut redis, "DEL a b"), "*-1");
+        assert_eq!(redis.call("WATCH a b c"), "+OK");
+        assert_eq!(exec(&mut redis, "DEL a b none;GET c"), "*2 :2 $1 4");
+        assert_eq!(other.call("GET a;GET b"), "$-1 $-1");
+        for body in ["RENAME c a", "DEL a;FLUSHDB", "DEL a;EVAL return 1 b"] {
+            assert!(exec(&mut redis, body).starts_with("-CROSSSLOT"), "{body}");
+        }
+    }
+
+    other.send("BRPOP a 0\r\n");
+    redis.await_blocked(1);
+    let body = "TXN.ONCE id 60;MSET b 5 c 6;INCR c;MGET c none b;LPUSH a job;\
+                MQ.PRODUCE t k v PARTITION 0;MQ.PRODUCE t k v PARTITION 1;MQ.PRODUCE t k v PARTITION 2";
+    assert_eq!(exec(&mut redis, body), "*8 +OK +OK :7 *3 $1 7 $-1 $1 5 :1 *2 :0 :0 *2 :1 :0 *2 :2 :0");
+    assert_eq!(other.reply(), "*2 $1 a $3 job");
+    assert_eq!(exec(&mut redis, body), "*-1");
+    assert_eq!(other.call("EXISTS a"), ":0");
+    assert_eq!(records(&cluster, "t").len(), 1);
 }

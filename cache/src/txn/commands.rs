@@ -16,8 +16,8 @@ use crate::slot::slot;
 impl Step {
     /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
     ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. The
-    /// durable steps of one branch must all be commands, or none.
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`.
+    /// Beside a durable command, a [read](Self::get) of a durable key that is not a string is no error, and has no value.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
@@ -97,6 +97,34 @@ impl Step {
         StepResult { reply: reply.into(), ..StepResult::default() }
     }
 
+    /// Appends the commands that do this step, and returns their number. The first one's reply gives the result.
+    fn encode_requests(&self, out: &mut Vec<u8>) -> usize {
+        if self.is_command() {
+            encode_request(&slices(&self.args), out);
+            return 1;
+        }
+        encode_request(&[if self.reads { b"get" } else { b"exists" }, &self.key], out);
+        // `SET` would refuse 0, and a deadline that overflows.
+        let ttl_ms = self.ttl_ms.map(|ttl_ms| ttl_ms.clamp(1, 1 << 62).to_string());
+        match (&self.value, ttl_ms) {
+            _ if !self.writes => return 1,
+            (None, _) => encode_request(&[b"del", &self.key], out),
+            (Some(value), None) => encode_request(&[b"set", &self.key, value], out),
+            (Some(value), Some(ttl_ms)) => encode_request(&[b"set", &self.key, value, b"px", ttl_ms.as_bytes()], out),
+        }
+        2
+    }
+
+    /// Reads the first reply to [`Self::encode_requests`].
+    pub(super) fn result(&self, reply: Bytes) -> StepResult {
+        if self.is_command() {
+            return StepResult { reply, ..StepResult::default() };
+        }
+        let existed = !matches!(&*reply, b"" | b":0\r\n" | b"$-1\r\n" | b"_\r\n");
+        let header_end = reply.iter().position(|byte| *byte == b'\n').filter(|_| existed && reply.starts_with(b"$"));
+        StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
+    }
+
     pub(super) fn is_command(&self) -> bool {
         !self.args.is_empty()
     }
@@ -150,26 +178,21 @@ impl Txn {
                 return Err(TxnError::SpansGroups);
             }
         }
-        // `check` predicts the results of the other steps, which it cannot do after a command.
-        let is_mixed = |held| {
-            let has = |is_command| self.steps(held, Class::Durable).any(|(_, step)| step.is_command() == is_command);
-            has(true) && has(false)
-        };
-        if is_mixed(true) || is_mixed(false) { Err(TxnError::MixedSteps) } else { Ok(()) }
+        Ok(())
     }
 
-    /// Returns the durable commands of a branch as the body of a `MULTI`, and the position of each in it.
+    /// If a branch has a durable command, returns its durable steps as the body of a `MULTI`, and the position in it
+    /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
     pub(super) fn batch(&self, held: bool) -> Option<(Batch, Vec<usize>)> {
-        let mut steps = self.steps(held, Class::Durable).filter(|(_, step)| step.is_command()).peekable();
-        let first_db = steps.peek()?.0;
-        let (mut commands, mut positions, mut selected, mut selects) = (Vec::new(), Vec::new(), first_db, 0);
-        for (db, step) in steps {
+        let (first_db, _) = self.steps(held, Class::Durable).find(|(_, step)| step.is_command())?;
+        let (mut commands, mut positions, mut selected, mut count) = (Vec::new(), Vec::new(), first_db, 0);
+        for (db, step) in self.steps(held, Class::Durable) {
             if std::mem::replace(&mut selected, db) != db {
                 encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
-                selects += 1;
+                count += 1;
             }
-            encode_request(&slices(&step.args), &mut commands);
-            positions.push(positions.len() + selects);
+            positions.push(count);
+            count += step.encode_requests(&mut commands);
         }
         let batch = Batch {
             db: first_db.into(),

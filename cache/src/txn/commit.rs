@@ -18,7 +18,7 @@ pub struct Commit {
     stamp: Stamp,
     /// The durable commands, and the position of each among the replies. `None` if the branch has none.
     commands: Option<(Run, Vec<usize>)>,
-    /// The results of the other durable steps.
+    /// The results of the durable steps, if the branch has no commands.
     results: Vec<StepResult>,
 }
 
@@ -40,7 +40,11 @@ impl Commit {
     /// Returns a result for each step of the branch, once it has run.
     pub fn finish(self) -> Vec<StepResult> {
         let Self { txn, held, commands, results, .. } = self;
-        let mut durable = commands.map_or(results, |(run, at)| results_at(run.into_replies(), &at)).into_iter();
+        let from_replies = |(run, at): (Run, Vec<usize>)| {
+            let steps = txn.steps(held, Class::Durable).zip(replies_at(run.into_replies(), &at));
+            steps.map(|((_, step), reply)| step.result(reply)).collect()
+        };
+        let mut durable = commands.map_or(results, from_replies).into_iter();
         let mut memory = txn.memory_results(held).unwrap_or_default().iter().cloned();
         let next =
             |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
@@ -124,11 +128,11 @@ impl Durable {
 }
 
 /// Picks the replies at these positions.
-fn results_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<StepResult> {
+fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<Bytes> {
     let bytes = Bytes::from(bytes);
     let reply = |at: usize| {
         let start = at.checked_sub(1).map_or(Some(&0), |before| ends.get(before))?;
         Some(bytes.slice(*start..*ends.get(at)?))
     };
-    positions.iter().map(|at| StepResult { reply: reply(*at).unwrap_or_default(), ..StepResult::default() }).collect()
+    positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
 }

@@ -224,9 +224,6 @@ pub enum TxnError {
     /// Give the keys of the command one hash tag.
     #[error("one command can reach cache keys in several groups; name its keys and give them the same hash tag")]
     SpansGroups = 22,
-    /// Make all durable steps of the branch with [`Step::command`].
-    #[error("a branch cannot have both Redis commands and other steps in the cache's durable databases")]
-    MixedSteps = 23,
 }
 
 impl Txn {

@@ -193,19 +193,36 @@ fn a_watch_holds_only_while_its_key_is_unchanged_in_the_place_that_gave_the_vers
 }
 
 #[test]
+fn plain_steps_give_the_same_results_beside_a_command() {
+    let steps = [
+        Step::get(8, "missing".into()),
+        Step::set(8, "k".into(), "a\r\nb".into(), Some(5_000)).with_previous(true),
+        Step::get(8, "k".into()),
+        Step::delete(8, "list".into()),
+        Step::set(9, "new".into(), Bytes::new(), None),
+        Step::get(9, "new".into()),
+    ];
+    let [alone, beside] = [Vec::new(), commands("8 INCR n").success].map(|more| {
+        let (memory, mut durable) = both_classes();
+        let txn = Txn::new(Vec::new(), [&steps[..], &more].concat(), Vec::new());
+        let mut results = durable.state.commit(&evaluated(&memory, txn), true, STAMP).unwrap();
+        results.truncate(steps.len());
+        (results, durable.run("PTTL k; EXISTS list"))
+    });
+    assert_eq!(alone, beside);
+}
+
+#[test]
 fn commands_that_cannot_run_are_refused_before_any_has_run() {
     let (memory, mut durable) = both_classes();
     durable.state.set_work_max(100_000);
     durable.run("SETRANGE large 150000 x");
-    let mut mixed = commands("8 DEL k");
-    mixed.success.push(Step::get(8, "k".into()));
     for (txn, error) in [
         (commands("8 DEL k; 0 INCR n"), TxnError::MemoryCommand),
         (commands("8 DEL k; 0 FLUSHDB"), TxnError::MemoryCommand),
         (commands("8 FLUSHALL"), TxnError::MemoryCommand),
         (commands("8 DEL k; 8 LCS large large"), TxnError::TooMuchWork),
         (Txn { bytes_max: 1, ..commands("8 DEL k; 8 SADD s x") }, TxnError::OutOfMemory),
-        (mixed, TxnError::MixedSteps),
     ] {
         assert_eq!(durable.state.commit(&evaluated(&memory, txn), true, STAMP), Err(error));
     }

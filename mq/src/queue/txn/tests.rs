@@ -255,8 +255,7 @@ fn an_old_entry_keeps_its_meaning() {
 /// Deliveries are late, lost and repeated, shards restart, and topics are deleted and created again.
 #[test]
 fn every_step_takes_effect_once_and_in_order() {
-    let seeds = std::env::var("TRIUNE_SIM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in 0..20 {
         let (mut c, mut rng) = (Cluster::new(), Rng::new(seed));
         let names = [0, 1, 2].map(|shard| c.group_in(shard));
         let mut values = BTreeMap::<(String, i32), Vec<Bytes>>::new();

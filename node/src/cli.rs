@@ -79,22 +79,12 @@ pub fn run() -> ExitCode {
 fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
     let config = Resolved::start(&settings.layers()?)?;
     print_settings(&config);
-    print_group_limit(&config);
     Ok(run::start::run(config))
 }
 
 fn usage_error(error: ConfigError) -> ExitCode {
     eprintln!("triune: {:#}", anyhow::Error::new(error));
     ExitCode::from(EXIT_USAGE)
-}
-
-fn print_group_limit(config: &Resolved) {
-    if config.node.groups > 1 && cfg!(feature = "all-stores") {
-        eprintln!(
-            "triune: groups = {}: a transaction across stores can only use the partitions and cache slots of group 0",
-            config.node.groups
-        );
-    }
 }
 
 /// Prints the effective settings and their origins to stderr.

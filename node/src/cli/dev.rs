@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 
+use super::print_settings;
 use super::settings::DevSettings;
-use super::{print_group_limit, print_settings};
 use crate::config::{ConfigError, Dev, Layers, Resolved};
 use crate::run::{self, dev_dirs};
 use crate::shell::shell_quote;
@@ -42,15 +42,14 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
         eprintln!("triune: {port} is in use. Stop the process that uses it{}", advice.unwrap_or_default());
         return Ok(ExitCode::FAILURE);
     }
-    if let Some(first) = dev.members.first() {
-        print_group_limit(first);
-        #[cfg(feature = "cache")]
-        if let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory)) {
-            eprintln!(
-                "Cache databases {classes} are kept only in the leader's memory (--cache-memory-databases). \
+    #[cfg(feature = "cache")]
+    if let Some(first) = dev.members.first()
+        && let Some(classes) = first.cache.memory_databases.filter(|classes| classes.has(triune_cache::Class::Memory))
+    {
+        eprintln!(
+            "Cache databases {classes} are kept only in the leader's memory (--cache-memory-databases). \
                  All others are durable."
-            );
-        }
+        );
     }
     if cfg!(debug_assertions) {
         eprintln!("This build is for trying Triune, not for measuring it. For that, use `cargo run --release -- dev`.");

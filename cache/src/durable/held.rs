@@ -51,22 +51,23 @@ impl HeldKeys {
     }
 
     #[inline]
-    pub(super) fn blocks(&self, batch: &Batch) -> bool {
-        !self.is_empty() && (batch.reaches_any_key() || self.are_named_in(batch))
+    pub(crate) fn blocks(&self, batch: &Batch) -> bool {
+        !self.is_empty() && (batch.reaches_any_key() || batch.names_key(|key| self.contains(key)))
     }
 
     fn are_within(&self, slots: &SlotSet) -> bool {
         self.names.iter().all(|key| slots.contains_key(key))
     }
-
-    fn are_named_in(&self, batch: &Batch) -> bool {
-        let of_scripts = batch.speculation.iter().flat_map(|basis| basis.reads.iter().chain(&basis.wanted));
-        of_scripts.chain(&batch.watches).any(|watch| self.contains(&watch.key))
-            || batch.any(|command, args| command.keys(args).any(|key| self.contains(key)))
-    }
 }
 
 impl Batch {
+    /// Whether it names, watches or has read a key that passes the test. O(commands).
+    pub fn names_key(&self, test: impl Fn(&[u8]) -> bool) -> bool {
+        let of_scripts = self.speculation.iter().flat_map(|basis| basis.reads.iter().chain(&basis.wanted));
+        of_scripts.chain(&self.watches).any(|watch| test(&watch.key))
+            || self.any(|command, args| command.keys(args).any(&test))
+    }
+
     /// Whether it can use keys that it does not name. It then waits until the group has no hold at all. O(commands).
     pub fn reaches_any_key(&self) -> bool {
         self.speculation.as_ref().is_some_and(|basis| basis.digest.is_some() || basis.list.is_some())

@@ -82,10 +82,7 @@ impl LeaderState for CacheStore {
     }
 
     fn prepare(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
-        let op = match op {
-            Op::Txn(txn) => Op::Txn(self.line.enter(cx.now, self.durable.held(), command, txn)?),
-            op => op,
-        };
+        let op = self.line.enter(cx.now, self.durable.held(), command, op)?;
         self.pass_gate(cx, command, op)
     }
 
@@ -104,8 +101,8 @@ impl LeaderState for CacheStore {
     }
 
     fn tick(&mut self, cx: &mut Context<Self>) {
-        for (command, txn) in self.line.advance(cx.now, self.durable.held()) {
-            if let Some(op) = self.pass_gate(cx, command, Op::Txn(txn)) {
+        for (command, op) in self.line.advance(cx.now, self.durable.held()) {
+            if let Some(op) = self.pass_gate(cx, command, op) {
                 cx.prepared(command, op);
             }
         }

@@ -1,10 +1,10 @@
-//! Lets transactions wait at the leader for held keys, oldest first, so that the log does not fill with refusals.
+//! Lets transactions and batches wait at the leader for held keys, oldest first, so that the log does not fill with refusals.
 //!
-//! It affects only progress. Every entry checks the holds again, and a transaction that has waited for long is logged
-//! as it is. Its coordinator then decides whether to go on.
+//! It affects only progress. Every entry checks the holds again, and an operation that has waited for long is logged
+//! as it is. Its sender then decides whether to go on.
 //!
 //! A command on all keys, or the move of a slot, needs a moment without holds, which a busy group might never have.
-//! When the log turns one away, the line *closes*: no further transaction is prepared until that moment has come.
+//! When one has to wait, the line *closes*: no further transaction is prepared until that moment has come.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -13,14 +13,14 @@ use bytes::Bytes;
 use triune_member::api::CommandId;
 use triune_transport::Nanos;
 
+use super::Op;
 use crate::HeldKeys;
-use crate::txn::Txn;
 
 /// It starts blank in every term.
 #[derive(Debug, Default)]
 pub(super) struct Line {
     /// Each with the end of its wait. Bounded by the group's limit on preparations.
-    waiting: VecDeque<(CommandId, Txn, Nanos)>,
+    waiting: VecDeque<(CommandId, Op, Nanos)>,
     /// The keys of the prepares that have left the line and are not applied yet. The next ones would only be refused.
     claims: BTreeMap<Bytes, CommandId>,
     opens_at: Option<Nanos>,
@@ -29,13 +29,16 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Returns the transaction if it need not wait.
-    pub(super) fn enter(&mut self, now: Nanos, held: &HeldKeys, command: CommandId, txn: Txn) -> Option<Txn> {
-        self.pass(now, held, (command, txn, now.after(WAIT_MAX)))
+    /// Returns the operation if it need not wait.
+    pub(super) fn enter(&mut self, now: Nanos, held: &HeldKeys, command: CommandId, op: Op) -> Option<Op> {
+        if matches!(&op, Op::Batch(batch) if self.has_taken_keys(held) && batch.reaches_any_key()) {
+            self.close(now);
+        }
+        self.pass(now, held, (command, op, now.after(WAIT_MAX)))
     }
 
-    /// Returns the transactions whose wait is over.
-    pub(super) fn advance(&mut self, now: Nanos, held: &HeldKeys) -> Vec<(CommandId, Txn)> {
+    /// Returns the operations whose wait is over.
+    pub(super) fn advance(&mut self, now: Nanos, held: &HeldKeys) -> Vec<(CommandId, Op)> {
         self.freed_at = None;
         self.opens_at.take_if(|at| *at <= now);
         let waiting = mem::take(&mut self.waiting).into_iter();
@@ -67,19 +70,38 @@ impl Line {
         }
     }
 
-    fn pass(&mut self, now: Nanos, held: &HeldKeys, waiter: (CommandId, Txn, Nanos)) -> Option<Txn> {
-        let (command, txn, ends_at) = waiter;
-        let is_closed = txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at);
-        let is_taken = !(held.is_empty() && self.claims.is_empty())
-            && txn.key_names().any(|key| held.contains(key) || self.claims.contains_key(key));
-        if now < ends_at && (is_closed || is_taken && txn.may_wait()) {
-            self.waiting.push_back((command, txn, ends_at));
+    fn pass(&mut self, now: Nanos, held: &HeldKeys, waiter: (CommandId, Op, Nanos)) -> Option<Op> {
+        if now < waiter.2 && self.must_wait(now, held, &waiter.1) {
+            self.waiting.push_back(waiter);
             return None;
         }
-        if txn.prepare.is_some_and(|prepare| prepare.waits) {
-            self.claims.extend(txn.key_names().map(|key| (key.clone(), command)));
+        let (command, op, _) = waiter;
+        match &op {
+            Op::Txn(txn) if txn.prepare.is_some_and(|prepare| prepare.waits) => {
+                self.claims.extend(txn.key_names().map(|key| (key.clone(), command)));
+            }
+            // It has had its moment. Otherwise a loop of `SCAN`s would keep the line closed.
+            Op::Batch(batch) if self.opens_at.is_some() && batch.reaches_any_key() => {
+                (self.opens_at, self.freed_at) = (None, Some(now));
+            }
+            _ => {}
         }
-        Some(txn)
+        Some(op)
+    }
+
+    fn must_wait(&self, now: Nanos, held: &HeldKeys, op: &Op) -> bool {
+        let is_taken = |key: &[u8]| held.contains(key) || self.claims.contains_key(key);
+        match op {
+            Op::Txn(txn) if txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at) => true,
+            Op::Txn(txn) => self.has_taken_keys(held) && txn.may_wait() && txn.key_names().any(|key| is_taken(key)),
+            // If the log turned it away instead, its retry would always come after the next prepare from this line.
+            Op::Batch(batch) => self.has_taken_keys(held) && (batch.reaches_any_key() || batch.names_key(is_taken)),
+            _ => false,
+        }
+    }
+
+    fn has_taken_keys(&self, held: &HeldKeys) -> bool {
+        !held.is_empty() || !self.claims.is_empty()
     }
 }
 
@@ -89,3 +111,26 @@ const WAIT_MAX: Nanos = Nanos::from_millis(500);
 const CLOSED_MAX: Nanos = Nanos::from_millis(200);
 /// For the member that was turned away to learn of the release and to try again.
 const RETRY_TIME: Nanos = Nanos::from_millis(20);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::txn::{Prepare, Step, Txn};
+    use crate::{Batch, encode_request};
+
+    #[test]
+    fn a_plain_write_takes_its_turn_among_the_prepares() {
+        let (key, mut held, mut line) = (Bytes::from("k"), HeldKeys::default(), Line::default());
+        let prepare = Some(Prepare { id: 1, deadline_ms: 1, waits: true });
+        let prepare = Op::Txn(Txn { prepare, ..Txn::new(vec![], vec![Step::delete(0, key.clone())], vec![]) });
+        let mut commands = Vec::new();
+        encode_request(&[b"incr", &key], &mut commands);
+        let write = Op::Batch(Batch { commands: commands.into(), ..Batch::default() });
+        held.insert([&key].into_iter(), 0);
+        for (seq, op) in (1..).zip([write, prepare.clone(), prepare]) {
+            assert_eq!(line.enter(Nanos::ZERO, &held, CommandId { session: 1, seq }, op), None);
+        }
+        held.remove([&key].into_iter(), None);
+        assert_eq!(Vec::from_iter(line.advance(Nanos::ZERO, &held).iter().map(|(command, _)| command.seq)), [1, 2]);
+    }
+}

@@ -81,6 +81,8 @@ impl CacheStore {
     /// Whether the operation is turned away by so many different holds that it might never find a gap between them.
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
+            // The batches of scripts do not pass through the line.
+            Op::Batch(batch) if batch.speculation.is_some() => self.durable.held().blocks(batch),
             Op::Batch(batch) => batch.reaches_any_key(),
             Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),
             _ => false,

@@ -36,6 +36,7 @@ pub struct Coordinator {
     ids: Rng,
     locates: bool,
     is_ordered: bool,
+    is_abandoned: bool,
     /// How long the next attempt may hold keys without a decision.
     hold_ms: u64,
     phase: Phase,
@@ -108,6 +109,7 @@ impl Coordinator {
             ids: Rng::new(seed),
             locates: has_groups,
             is_ordered: false,
+            is_abandoned: false,
             hold_ms: HOLD_MS_MIN,
             phase: Phase::Ready,
         }
@@ -126,6 +128,17 @@ impl Coordinator {
             Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
             // Recovery makes up for an abort that has failed.
             Phase::Aborting(reason) => self.retry(now, reason),
+        }
+    }
+
+    /// Says that the client has gone, so no further decision is proposed. Returns whether groups may hold keys. The
+    /// remaining steps then release them, which others would otherwise wait for until the deadline.
+    pub fn abandon(&mut self) -> bool {
+        self.is_abandoned = true;
+        match &self.phase {
+            Phase::Ready | Phase::Locating => false,
+            Phase::Deciding(attempt) => attempt.as_ref().is_some_and(|attempt| !attempt.votes.is_empty()),
+            Phase::Preparing(..) | Phase::Committing(..) | Phase::Aborting(_) => true,
         }
     }
 
@@ -155,6 +168,9 @@ impl Coordinator {
 
     /// Phase 1.
     fn prepare(&mut self, now: Now, attempt: Attempt) -> Next {
+        if self.is_abandoned {
+            return self.abort(now, &attempt, Vec::new(), Refusal::Late);
+        }
         let mut asked = attempt.shares.groups();
         asked.retain(|group| *group != attempt.home && !attempt.votes.contains_key(group));
         if asked.is_empty() {
@@ -283,7 +299,7 @@ impl Coordinator {
     /// Follows an attempt that has changed nothing.
     fn retry(&mut self, now: Now, reason: Refusal) -> Next {
         let Some(&setback) = reason.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(reason))) };
-        if self.has_given_up(now) {
+        if self.is_abandoned || self.has_given_up(now) {
             let refusal = if setback == Setback::Late { Refusal::NeverProposed } else { Refusal::Busy };
             return Next::Done(Err(Error::Refused(refusal)));
         }

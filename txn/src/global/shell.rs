@@ -2,10 +2,14 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use triune_member::Bridge;
+use triune_member::api::Refusal;
 use triune_member::users::Principal;
 
 use super::coordinator::{Coordinator, Next, Now};
@@ -18,9 +22,8 @@ impl Transaction {
     /// [`Error`] says whether the transaction may have taken effect.
     ///
     /// # Cancel safety
-    /// Dropping the future ends the wait. The transaction then takes effect completely or not at all. Its keys in
-    /// other groups than group 0 may stay held for about a second.
-    pub async fn commit(self, bridge: &Bridge, principal: Option<Principal>) -> Result<Committed, Error> {
+    /// Dropping the future ends the wait. The transaction then takes effect completely or not at all.
+    pub async fn commit(self, bridge: &Arc<Bridge>, principal: Option<Principal>) -> Result<Committed, Error> {
         self.commit_with(bridge, Options { principal, ..Options::default() }).await
     }
 
@@ -28,22 +31,48 @@ impl Transaction {
     ///
     /// # Errors
     /// The same.
-    pub async fn commit_with(self, bridge: &Bridge, options: Options) -> Result<Committed, Error> {
+    pub async fn commit_with(self, bridge: &Arc<Bridge>, options: Options) -> Result<Committed, Error> {
         let (needs_leader, has_groups) = (options.needs_leader, !bridge.topology().borrow().other_leaders.is_empty());
-        let mut coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
-        let (began, mut answers) = (Instant::now(), Vec::new());
-        loop {
-            let now = Now { elapsed: began.elapsed().into(), log_ms: bridge.clock.now().log_ms };
-            match coordinator.step(now, mem::take(&mut answers)) {
-                Next::Calls(calls, within) => {
-                    let started: Vec<_> = calls.into_iter().map(|it| bridge.start(it, within, needs_leader)).collect();
-                    for call in started {
-                        answers.push(call.await.map_err(|error| error.refusal));
-                    }
-                }
-                Next::Pause(time) => sleep(Duration::from_nanos(time.0)).await,
-                Next::Done(result) => return result,
+        let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
+        let (client, result) = oneshot::channel();
+        let run = run(coordinator, Arc::clone(bridge), needs_leader, client);
+        if has_groups {
+            // It must outlive this future if it holds keys.
+            tokio::spawn(run);
+        } else {
+            run.await;
+        }
+        result.await.unwrap_or(Err(Error::Unknown(Refusal::Ended)))
+    }
+}
+
+async fn run(
+    mut coordinator: Coordinator,
+    bridge: Arc<Bridge>,
+    needs_leader: bool,
+    mut client: oneshot::Sender<Result<Committed, Error>>,
+) {
+    let (began, mut answers) = (Instant::now(), Vec::new());
+    loop {
+        let now = Now { elapsed: began.elapsed().into(), log_ms: bridge.clock.now().log_ms };
+        let (calls, within, pause) = match coordinator.step(now, mem::take(&mut answers)) {
+            Next::Calls(calls, within) => (calls, within, None),
+            Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
+            Next::Done(result) => return drop(client.send(result)),
+        };
+        let mut round = pin!(async {
+            let started: Vec<_> = calls.into_iter().map(|call| bridge.start(call, within, needs_leader)).collect();
+            for call in started {
+                answers.push(call.await.map_err(|error| error.refusal));
             }
+            if let Some(time) = pause {
+                sleep(time).await;
+            }
+        });
+        tokio::select! {
+            biased;
+            () = client.closed() => if coordinator.abandon() { round.await } else { return },
+            () = &mut round => {}
         }
     }
 }

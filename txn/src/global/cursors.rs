@@ -144,10 +144,12 @@ impl Engine for Cursors {
     }
 
     fn check(&self, origin: &Origin, txn: &CursorTxn, held: bool) -> Result<(), Failure> {
-        let creates = |step: &CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
-        // Only an executed operation removes expired cursors. Refusing beside one would leave the store full for good.
-        let is_full = self.bytes >= self.bytes_max && self.first_expired(origin.stamp_ms).is_none();
-        if is_full && txn.branch(held).iter().any(creates) {
+        let steps = txn.branch(held);
+        let creates = |step: &&CursorStep| step.value > Some(0) && !self.cursors.contains_key(&*step.name);
+        let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
+        // Only an executed operation removes expired cursors. Not counting those would leave the store full for good.
+        let freed: u64 = self.removable(steps, origin.stamp_ms).map(|name| cost(name)).sum();
+        if added > freed && self.bytes + added - freed > self.bytes_max {
             return Err(Refusal::Exhausted(FULL.into()).into());
         }
         Ok(())
@@ -155,9 +157,7 @@ impl Engine for Cursors {
 
     fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, held: bool) -> Outcome<Vec<u64>> {
         let (steps, now_ms) = (txn.branch(held), origin.stamp_ms);
-        // More than the operation can add, so that expired cursors do not pile up.
-        for _ in 0..2 * steps.len() + 16 {
-            let Some(name) = self.first_expired(now_ms) else { break };
+        for name in Vec::from_iter(self.removable(steps, now_ms).cloned()) {
             self.remove(&name);
         }
         Ok(Step::Done(steps.iter().map(|step| self.run(step, now_ms)).collect()))
@@ -250,8 +250,11 @@ impl Cursors {
         self.changed.insert(name);
     }
 
-    fn first_expired(&self, now_ms: u64) -> Option<Arc<str>> {
-        self.deadlines.first().filter(|(at_ms, _)| *at_ms <= self.own_time(now_ms)).map(|(_, name)| Arc::clone(name))
+    /// The expired cursors that an operation removes: more than it can add, so that they do not pile up.
+    fn removable(&self, steps: &[CursorStep], now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
+        let now_ms = self.own_time(now_ms);
+        let expired = self.deadlines.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms);
+        expired.map(|(_, name)| name).take(2 * steps.len() + 16)
     }
 
     const fn own_time(&self, log_ms: u64) -> u64 {
@@ -366,7 +369,8 @@ mod tests {
         let cursors = &mut Cursors { bytes_max: cost("a"), ..Cursors::default() };
         let outcomes = [(0, "a"), (1, "b"), (2, "a"), (10, "b")].map(|(ms, name)| apply(cursors, ms, once(name, 10)));
         assert_eq!(outcomes, [Some(true), None, Some(false), Some(true)]);
-        assert_eq!(cursors.cursors.len(), 1);
+        let two = CursorTxn { success: [once("c", 1).success, once("d", 1).success].concat(), ..once("c", 1) };
+        assert_eq!((apply(cursors, 20, two), cursors.cursors.len()), (None, 1));
     }
 
     #[test]

@@ -30,7 +30,6 @@ CREATE TABLE IF NOT EXISTS triune.commits (
     committed_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
     txn          uuid        NOT NULL UNIQUE
 ) WITH (vacuum_truncate = false);
-CREATE INDEX IF NOT EXISTS commits_xid ON triune.commits (xid);
 
 -- One row: the cluster that reads this database, its last batch that was deleted here, and the highest deleted seq.
 -- The index on `batch` finds the newest version of the row at once, however many an old snapshot keeps.
@@ -106,15 +105,17 @@ BEGIN
     RETURN NULL;
 END $$;
 
+-- These statements lock their tables. In a later run they could deadlock with the application's commits.
 DO $$
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = 'triune.calls'::regclass AND tgname = 'draw_seq') THEN
         CREATE CONSTRAINT TRIGGER draw_seq AFTER INSERT ON triune.calls DEFERRABLE INITIALLY DEFERRED
             FOR EACH ROW WHEN (NEW.n = 1) EXECUTE FUNCTION triune.draw_seq();
+        -- Also under session_replication_role = replica, which bulk loaders set.
+        ALTER TABLE triune.calls ENABLE ALWAYS TRIGGER draw_seq;
+        CREATE INDEX commits_xid ON triune.commits (xid);
     END IF;
 END $$;
--- Also under session_replication_role = replica, which bulk loaders set.
-ALTER TABLE triune.calls ENABLE ALWAYS TRIGGER draw_seq;
 
 CREATE OR REPLACE FUNCTION triune.checked_topic(topic text) RETURNS bytea LANGUAGE plpgsql AS $$
 BEGIN

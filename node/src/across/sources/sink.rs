@@ -11,7 +11,7 @@ use triune_cache::{Class, Command};
 use triune_listener::login::Logins;
 use triune_member::Handle;
 use triune_member::api::{Call as MemberCall, Refusal};
-use triune_member::users::Principal;
+use triune_member::users::{Account, Principal};
 use triune_mq::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
 use triune_txn::source::{Call, Outcome, Sink};
@@ -27,9 +27,10 @@ pub(super) struct StoreSink {
 impl Sink for StoreSink {
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
         let principal = Principal::of_certificate(source);
-        // Without its user every transaction would be rejected, although the mistake is in the setup.
-        if self.logins.accounts().authorize(&principal, |_| true).is_err() {
-            return Outcome::Failed(format!("authentication is on, but the user {source} is missing or disabled"));
+        // Every transaction would be rejected, although the mistake is in the setup. A user is added before its role.
+        let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
+        if self.logins.accounts().authorize(&principal, has_rights).is_err() {
+            return Outcome::Failed(format!("the user {source} is missing, disabled or without a role"));
         }
         // The SQL functions write no guard. One that failed would look like another reader, in every round.
         if calls.iter().any(is_guard) {
@@ -68,6 +69,11 @@ impl Sink for StoreSink {
                 if !is_bound && rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
                     let args = vec!["DEL".into(), Bytes::copy_from_slice(key)];
                     deletions.push(Call { db: call.db, args, invalidates: true });
+                } else if !is_bound {
+                    tracing::warn!(
+                        source,
+                        "a rejected transaction leaves a stale cache key: the user may not delete it"
+                    );
                 }
             }
         }

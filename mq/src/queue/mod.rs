@@ -46,7 +46,7 @@ use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::rows::PartitionId;
 use self::shard::Shard;
 use self::shard::outbox::Outbox;
-use self::shard::parcel::Arrivals;
+use self::shard::subtransaction::Arrivals;
 use self::share::Shares;
 use self::sweep::{SWEEP_ROWS, Sweep};
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};

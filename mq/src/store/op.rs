@@ -125,7 +125,7 @@ impl Op {
             Self::Share(op) => op.may_append(),
             // Each added partition gets a marker, which cannot be refused later.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
-            Self::Txn(txn) => txn.is_legacy || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
+            Self::Txn(txn) => txn.is_first_shard_only || txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
             op => matches!(op, Self::Produce(_) | Self::ProduceAs(..)),
         }
     }
@@ -171,7 +171,9 @@ impl Operation for Op {
             }
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
-            Self::Txn(txn) => body.put_field(if txn.is_legacy { LEGACY_TXN } else { TXN }, &LoggedTxn::new(txn)),
+            Self::Txn(txn) => {
+                body.put_field(if txn.is_first_shard_only { FIRST_SHARD_TXN } else { TXN }, &LoggedTxn::new(txn))
+            }
             Self::Share(op) => {
                 body.put_field(SHARE, &());
                 body.sections.push(op.to_bytes());
@@ -216,7 +218,7 @@ impl Operation for Op {
             RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             INIT_PRODUCER => Self::InitProducer,
-            TXN | LEGACY_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == LEGACY_TXN)),
+            TXN | FIRST_SHARD_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == FIRST_SHARD_TXN)),
             GROUP => {
                 payload.next().and_then(|op| group::Op::from_bytes(op).ok()).ok_or(CommandError::Malformed)?.into()
             }
@@ -280,7 +282,7 @@ const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
 const INIT_PRODUCER: u32 = 99;
-const LEGACY_TXN: u32 = 100;
+const FIRST_SHARD_TXN: u32 = 100;
 const ALTER_TOPICS: u32 = 101;
 const DELETE_RECORDS: u32 = 102;
 const CLEAN: u32 = 103;

@@ -51,11 +51,11 @@ impl LoggedTxn {
         Self { success, failure, partitions_default, retention_ms_default, requires_topics }
     }
 
-    /// The number of the operation tells whether it `is_legacy`.
-    pub(super) fn into_txn(self, is_legacy: bool) -> Txn {
+    /// The number of the operation tells whether it `is_first_shard_only`.
+    pub(super) fn into_txn(self, is_first_shard_only: bool) -> Txn {
         let Self { success, failure, partitions_default, retention_ms_default, requires_topics } = self;
         let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::into_step).collect());
-        Txn { success, failure, requires_topics, partitions_default, retention_ms_default, is_legacy }
+        Txn { success, failure, requires_topics, partitions_default, retention_ms_default, is_first_shard_only }
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
     fn an_old_entry_without_a_value_is_no_tombstone() {
         let field = Bytes::from_static(b"\x0a\x03\x0a\x01t\x18\x01");
         let success = vec![Publish::new("t", "").into()];
-        let expected = Txn { success, partitions_default: 1, is_legacy: true, ..Txn::default() };
+        let expected = Txn { success, partitions_default: 1, is_first_shard_only: true, ..Txn::default() };
         assert_eq!(Op::decode(100, field, &mut Vec::new().into_iter()).unwrap(), Op::Txn(expected));
     }
 }

@@ -17,7 +17,9 @@ impl Delivery {
             match self.receive(all.queue, message, &mut deleted) {
                 Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
                 Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
-                Some(Message::Parcel(parcel)) => parcel.arrive(all.queue, all.groups, position, all.stamp_ms),
+                Some(Message::Subtransaction(subtransaction)) => {
+                    subtransaction.arrive(all.queue, all.groups, position, all.stamp_ms)
+                }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::Shard;
-use super::parcel::Parcel;
+use super::subtransaction::Subtransaction;
 use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
@@ -34,7 +34,7 @@ pub(crate) enum Message {
     /// For the topic with this number, and not for a later one of the same name.
     Append(u64, Append),
     /// The steps of a transaction across stores that concern the receiver.
-    Parcel(Parcel),
+    Subtransaction(Subtransaction),
     /// The coordinator of a share group has changed its start offsets.
     ResetShare(Reset),
     /// The share group with this id is deleted.
@@ -96,7 +96,7 @@ impl Delivery {
             Message::Mark(subjects) => queue.mark(&subjects, 0),
             other @ (Message::ResetShare(_)
             | Message::DeleteShare(_)
-            | Message::Parcel(_)
+            | Message::Subtransaction(_)
             | Message::AbortAll
             | Message::Join(..)
             | Message::End(..)) => return Some(other),
@@ -158,7 +158,7 @@ impl Wire for Message {
             7 => Self::KeepTopics(reader.read()?),
             8 => Self::AbortAll,
             9 => Self::Mark(reader.read()?),
-            10 => Self::Parcel(reader.read()?),
+            10 => Self::Subtransaction(reader.read()?),
             20 => Self::ResetShare(reader.read()?),
             21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -177,7 +177,7 @@ impl Wire for Message {
             Self::ResetShare(reset) => writer.variant(20, reset),
             Self::DeleteShare(id) => writer.variant(21, id),
             Self::Mark(subjects) => writer.variant(9, subjects),
-            Self::Parcel(parcel) => writer.variant(10, parcel),
+            Self::Subtransaction(subtransaction) => writer.variant(10, subtransaction),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! shard 0: the topic table ── one stream to all ──▶ every other shard: a copy of the table
-//! shard 0: a transaction across stores ── one stream to each ─▶ the shards of its steps: a parcel
+//! shard 0: a transaction across stores ── one stream to each ─▶ the shards of its steps: a subtransaction
 //! any shard: a coordinator ── one stream to each ─▶ the shards of its transaction: joins, then a marker
 //! ```
 //! 1. Only shard 0 changes topics. A partition and a name stay in their shard.
@@ -15,7 +15,7 @@
 
 pub(crate) mod message;
 pub(crate) mod outbox;
-pub(crate) mod parcel;
+pub(crate) mod subtransaction;
 #[cfg(test)]
 mod tests;
 

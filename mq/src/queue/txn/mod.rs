@@ -1,14 +1,14 @@
 //! The queue's part of a transaction over several stores: records and offsets that take effect all or not at all.
 //!
 //! ```text
-//! check_txn ─▶ execute_txn ─┬─ this shard's parcel ──▶ applied at once
-//!   in shard 0              └─ each other parcel ────▶ outbox ─▶ applied by its shard ─▶ Decided::arrived
+//! check_txn ─▶ execute_txn ─┬─ this shard's subtransaction ──▶ applied at once
+//!   in shard 0              └─ each other subtransaction ────▶ outbox ─▶ applied by its shard ─▶ Decided::arrived
 //! ```
 //! Shard 0 has the topic table, so it can check every step, and the other shards need no vote.
 //!
 //! 1. Each shard applies its steps once, in the order of the transactions and of their steps.
 //! 2. Shards do not wait for each other. A reader may see one shard's records or offsets before another's.
-//! 3. If a topic is deleted while a parcel is on its way, the steps for it are dropped, as if they had come first.
+//! 3. If a topic is deleted while a subtransaction is on its way, its steps are dropped, as if they had come first.
 //!
 //! This is not a Kafka transaction. The records are in ordinary batches, and there are no markers.
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::Queue;
 use super::shard::message::Message;
-use super::shard::parcel::{Commit, Packer};
+use super::shard::subtransaction::{Commit, Packer};
 use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
 use crate::group::{self, Coordinator};
@@ -38,7 +38,7 @@ pub struct Txn {
     /// For the same topics. See [`Settings::with_retention_default`].
     pub retention_ms_default: Option<i64>,
     /// Set only for old log entries. They reach only shard 0, pin new topics to it, and make a batch of each record.
-    pub is_legacy: bool,
+    pub is_first_shard_only: bool,
 }
 
 /// One change of a [`Txn`].
@@ -97,7 +97,7 @@ pub struct Published {
     pub offset: Option<i64>,
 }
 
-/// A parcel in the outbox.
+/// A subtransaction in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Sent {
     shard: u32,
@@ -121,7 +121,7 @@ impl Decided {
 
     fn set_offsets(&mut self, indexes: &[usize], offsets: &[Option<i64>]) {
         for (index, offset) in indexes.iter().zip(offsets) {
-            self.records.get_mut(*index).expect("a parcel has records of its transaction").offset = *offset;
+            self.records.get_mut(*index).expect("a subtransaction has records of its transaction").offset = *offset;
         }
     }
 }
@@ -146,7 +146,7 @@ impl Queue {
                 }
             }
         }
-        if txn.is_legacy {
+        if txn.is_first_shard_only {
             return Ok(());
         }
         let created: Vec<_> = created.into_iter().map(|name| NewTopic::new(name, txn.partitions_default)).collect();
@@ -167,14 +167,14 @@ impl Queue {
     /// May panic if [`Queue::check_txn`] rejects the branch.
     pub fn execute_txn(&mut self, groups: &mut Coordinator, txn: &Txn, held: bool, now_ms: u64, seed: u64) -> Decided {
         let mut decided = Decided::default();
-        for steps in txn.branch(held).chunks(if txn.is_legacy { 1 } else { PARCEL_STEPS_MAX }) {
-            let mut parcels = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
+        for steps in txn.branch(held).chunks(if txn.is_first_shard_only { 1 } else { SUBTRANSACTION_STEPS_MAX }) {
+            let mut subtransactions = BTreeMap::<u32, (Packer, Vec<usize>)>::new();
             for step in steps {
                 match step {
                     Step::Publish(step) => {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
-                        let (packer, records) = parcels.entry(topic.placement.shard_of(partition)).or_default();
+                        let (packer, records) = subtransactions.entry(topic.placement.shard_of(partition)).or_default();
                         let record = step.record(self.day_ms(now_ms).cast_signed());
                         packer.add_record((topic.number, partition), record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
@@ -183,15 +183,15 @@ impl Queue {
                     Step::Commit(CommitOffset { group, topic, partition, offset }) => {
                         let topic = self.topics.get(topic).expect("the branch was checked").number;
                         let commit = Commit { group: group.clone(), topic, partition: *partition, offset: *offset };
-                        parcels.entry(self.shard().of_name(group)).or_default().0.add_commit(commit);
+                        subtransactions.entry(self.shard().of_name(group)).or_default().0.add_commit(commit);
                     }
                 }
             }
-            for (shard, (packer, records)) in parcels {
+            for (shard, (packer, records)) in subtransactions {
                 if shard == self.shard().index {
                     decided.set_offsets(&records, &packer.finish().apply(self, groups, now_ms));
                 } else {
-                    let position = self.send(shard, &Message::Parcel(packer.finish()));
+                    let position = self.send(shard, &Message::Subtransaction(packer.finish()));
                     decided.sent.push(Sent { shard, position, records });
                 }
             }
@@ -225,7 +225,7 @@ impl Queue {
         let partitions = topic.map_or(txn.partitions_default, |topic| topic.partitions);
         if step.partition.is_some_and(|index| !(0..partitions).contains(&index)) {
             Err(QueueError::UnknownTopicOrPartition)
-        } else if txn.is_legacy && !self.holds(step) {
+        } else if txn.is_first_shard_only && !self.holds(step) {
             Err(QueueError::OtherShard)
         } else if settings.iter().any(|settings| bytes > settings.get(Setting::MaxMessageBytes)) {
             Err(QueueError::RecordTooLarge)
@@ -273,7 +273,7 @@ impl Queue {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
             topic.settings = topic.settings.with_retention_default(txn.retention_ms_default);
-            if let Some(shard) = self.totals.shard.filter(|_| txn.is_legacy) {
+            if let Some(shard) = self.totals.shard.filter(|_| txn.is_first_shard_only) {
                 topic.settings = topic.settings.pinned(shard.index.into());
             }
             self.create_topic(&topic, seed)?;
@@ -328,8 +328,8 @@ impl From<CommitOffset> for Step {
     }
 }
 
-/// A tiny record can cost a whole batch header. This keeps a parcel within 320 KiB of the size of its transaction.
-const PARCEL_STEPS_MAX: usize = 4096;
+/// A tiny record can cost a whole batch header. This keeps a subtransaction within 320 KiB of the size of its transaction.
+const SUBTRANSACTION_STEPS_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests;

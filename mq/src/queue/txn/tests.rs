@@ -73,7 +73,7 @@ impl Cluster {
         *queue = Queue::load(queue.store.0.clone()).unwrap();
     }
 
-    /// Returns `None` while a parcel is on its way.
+    /// Returns `None` while a subtransaction is on its way.
     fn offsets(&self, mut decided: Decided) -> Option<Vec<Option<i64>>> {
         while let Some((shard, position)) = decided.awaited() {
             decided.arrived(&self.queues[shard as usize].arrival(position)?);
@@ -243,7 +243,7 @@ fn new_offsets_are_bounded_in_every_shard() {
 #[test]
 fn an_old_entry_keeps_its_meaning() {
     let mut c = Cluster::new();
-    let mut run = |steps: &[Step]| c.run(&Txn { is_legacy: true, ..txn(steps.to_vec()) });
+    let mut run = |steps: &[Step]| c.run(&Txn { is_first_shard_only: true, ..txn(steps.to_vec()) });
     assert_eq!(run(&[record("t", 1)]), Err(TxnError::Publish { topic: "t".into(), error: QueueError::OtherShard }));
     assert_eq!(run(&[record("old", 1), record("old", 1)]).unwrap().awaited(), None);
     assert_eq!(c.batches("old", 1).len(), 2);

@@ -10,7 +10,7 @@ use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{Batch, Queue, Record};
 
 #[derive(Default)]
-pub(crate) struct Parcel {
+pub(crate) struct Subtransaction {
     appends: Vec<Append>,
     commits: Vec<Commit>,
 }
@@ -30,7 +30,7 @@ messages! {
     }
 }
 
-impl Parcel {
+impl Subtransaction {
     /// Returns the offset of each record, or `None` if its topic is gone.
     pub(crate) fn apply(self, queue: &mut Queue, groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
@@ -49,7 +49,7 @@ impl Parcel {
         offsets
     }
 
-    /// Applies a parcel that has come from shard 0 at this position.
+    /// Applies a subtransaction that has come from shard 0 at this position.
     pub(crate) fn arrive(mut self, queue: &mut Queue, groups: &mut Coordinator, position: u64, now_ms: u64) {
         // The sender cannot see this shard's limit on offsets. Without any bound, a client could fill the memory.
         self.commits.retain(|Commit { group, topic, partition, .. }| {
@@ -64,12 +64,12 @@ impl Parcel {
     }
 }
 
-/// Builds a parcel. Consecutive records for one partition share a batch.
+/// Builds a subtransaction. Consecutive records for one partition share a batch.
 ///
 /// Records are not sorted by partition, because clients can ask for the order of appends across partitions.
 #[derive(Default)]
 pub(crate) struct Packer {
-    parcel: Parcel,
+    subtransaction: Subtransaction,
     /// The topic and partition of `records`.
     target: (u64, i32),
     /// They have one timestamp.
@@ -89,27 +89,27 @@ impl Packer {
     }
 
     pub(crate) fn add_commit(&mut self, commit: Commit) {
-        self.parcel.commits.push(commit);
+        self.subtransaction.commits.push(commit);
     }
 
-    pub(crate) fn finish(mut self) -> Parcel {
+    pub(crate) fn finish(mut self) -> Subtransaction {
         self.end_batch();
-        self.parcel
+        self.subtransaction
     }
 
     fn end_batch(&mut self) {
         if !self.records.is_empty() {
             let (topic, partition) = self.target;
-            self.parcel.appends.push(Append { topic, partition, batch: Batch::build(&self.records, None) });
+            self.subtransaction.appends.push(Append { topic, partition, batch: Batch::build(&self.records, None) });
             self.records.clear();
             self.bytes = 0;
         }
     }
 }
 
-/// The offsets that the records of the newest parcels got, by position. It is no part of the replicated state.
+/// The offsets that the records of the newest subtransactions got, by position. It is no part of the replicated state.
 ///
-/// A replica cannot keep only what its own clients wait for: it may apply a parcel before the entry that sent it.
+/// A replica cannot keep only what its own clients wait for: it may apply a subtransaction before the entry that sent it.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     offsets: BTreeMap<u64, Vec<Option<i64>>>,
@@ -124,7 +124,7 @@ impl Arrivals {
     fn remember(&mut self, position: u64, offsets: Vec<Option<i64>>) {
         self.records += offsets.len();
         self.offsets.extend((!offsets.is_empty()).then_some((position, offsets)));
-        while (self.records > ARRIVED_RECORDS_MAX || self.offsets.len() > ARRIVED_PARCELS_MAX)
+        while (self.records > ARRIVED_RECORDS_MAX || self.offsets.len() > ARRIVED_SUBTRANSACTIONS_MAX)
             && let Some((_, oldest)) = self.offsets.pop_first()
         {
             self.records -= oldest.len();
@@ -132,7 +132,7 @@ impl Arrivals {
     }
 }
 
-impl Wire for Parcel {
+impl Wire for Subtransaction {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { appends: reader.read()?, commits: reader.read()? })
     }
@@ -146,8 +146,9 @@ impl Wire for Parcel {
 impl Wire for Append {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (topic, partition) = (reader.read()?, reader.read()?);
-        let batch =
-            Batch::split(reader.read()?).next().ok_or(DecodeError::Malformed("a parcel has a truncated batch"))?;
+        let batch = Batch::split(reader.read()?)
+            .next()
+            .ok_or(DecodeError::Malformed("a subtransaction has a truncated batch"))?;
         Ok(Self { topic, partition, batch })
     }
 
@@ -162,4 +163,4 @@ impl Wire for Append {
 const OFFSET_DELTA_BYTES_MAX: usize = 5;
 /// Together about 2 MiB. A client asks within milliseconds.
 const ARRIVED_RECORDS_MAX: usize = 64 << 10;
-const ARRIVED_PARCELS_MAX: usize = 8 << 10;
+const ARRIVED_SUBTRANSACTIONS_MAX: usize = 8 << 10;

@@ -89,13 +89,13 @@ fn the_seeded_world_is_an_option_of_consensus() {
 }
 
 #[test]
-fn the_gate_runs_every_test_that_cargo_test_leaves_out() {
-    let gate = fs::read_to_string(root().join(".ci/run")).unwrap();
-    let named: Vec<_> = gate.split("--test ").filter_map(|rest| rest.split_whitespace().next()).collect();
+fn ci_runs_every_test_that_cargo_test_leaves_out() {
+    let scripts = [".ci/run", ".ci/long"].map(|path| fs::read_to_string(root().join(path)).unwrap()).concat();
+    let named: Vec<_> = scripts.split("--test ").filter_map(|rest| rest.split_whitespace().next()).collect();
     for manifest in CRATES.map(manifest) {
         let tests = manifest.get("test").and_then(toml::Value::as_array).into_iter().flatten();
         for test in tests.filter(|test| test.get("test").and_then(toml::Value::as_bool) == Some(false)) {
-            assert!(named.contains(&test["name"].as_str().unwrap()), ".ci/run does not run {:?}", test["name"]);
+            assert!(named.contains(&test["name"].as_str().unwrap()), "no script in .ci runs {:?}", test["name"]);
         }
     }
 }

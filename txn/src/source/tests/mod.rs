@@ -1,6 +1,6 @@
 //! The round under random faults, single cases of it, and the store's conformance.
 //!
-//! `TRIUNE_SIM_SEED` is the first seed, and `TRIUNE_SIM_SEEDS` their number.
+//! `TRIUNE_SIM_SEED` is the first seed or `fresh`, and `TRIUNE_SIM_SEEDS` their number.
 
 mod database;
 mod world;
@@ -30,7 +30,10 @@ fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>) -> Summary {
 #[test]
 fn nothing_is_lost_repeated_torn_or_out_of_order() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let summary = run_seeds(number("TRIUNE_SIM_SEED", 1), number("TRIUNE_SIM_SEEDS", 200), None);
+    let is_fresh = std::env::var("TRIUNE_SIM_SEED").is_ok_and(|text| text == "fresh");
+    let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
+    let summary =
+        run_seeds(if is_fresh { now() } else { number("TRIUNE_SIM_SEED", 1) }, number("TRIUNE_SIM_SEEDS", 200), None);
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     println!("{summary}");
     if summary.seeds >= 100 {

@@ -106,6 +106,19 @@ fn a_transaction_across_stores_reaches_the_other_groups_without_waiting_for_a_ti
 }
 
 #[test]
+fn a_flush_waits_for_the_transactions_of_other_members() {
+    let c = &mut spread();
+    write(c, 2, Op::Hold { id: 1, ms: 60_000 }).unwrap();
+    let success = vec![Publish { partition: Some(2), ..Publish::new("t", "") }.into()];
+    c.call(1, Call::write(Op::Txn(Txn { success, ..Txn::default() }))).unwrap();
+    let flush = c.ask(0, read_call(Query::Flush, true));
+    c.run_for(Nanos::from_secs(2));
+    assert!(!c.nodes[0].answers.contains_key(&flush));
+    write(c, 2, Op::Hold { id: 1, ms: 0 }).unwrap();
+    assert_eq!((c.answer(0, flush).1, stable_offsets(c)), (Ok(Reply::Mq(QueueReply::Flushed)), [0, 0, 1]));
+}
+
+#[test]
 fn the_quota_and_a_deletion_cover_all_groups() {
     let c = &mut spread();
     let produce = |partition| {

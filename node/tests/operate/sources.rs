@@ -45,6 +45,7 @@ fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
     let follower = (owner(&cluster) + 1) % 3;
     let mut redis = connect(&cluster, follower);
     retry("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
+    retry("the slots are spread", || run(&cluster, follower, "slots rebalance").ok());
     assert_eq!(redis.call("SELECT 8;SET order:42 old"), "+OK +OK");
     postgres.sql(
         r#"CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new');
@@ -147,7 +148,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     postgres.sql("CREATE ROLE reader LOGIN");
     let (cluster, addr) = one_member(&[format!("--source=shop=postgres://reader@{hosts}/postgres").leak(), CLASSES]);
     let mut redis = Redis::connect(&addr);
-    assert!(list(&cluster, 0).contains("triune source sql"), "{}", list(&cluster, 0));
+    retry("the outbox is missed", || list(&cluster, 0).contains("triune source sql").then_some(()));
     postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
 
     // The standby gets this transaction, but not its cleanup.
@@ -159,7 +160,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
 
     postgres.crash();
     assert!(redis.call("SOURCE.WAIT shop 100").starts_with("-TIMEOUT"));
-    assert!(list(&cluster, 0).starts_with("shop waiting 1 - - - shop is waiting:"), "{}", list(&cluster, 0));
+    retry("the source waits", || list(&cluster, 0).starts_with("shop waiting 1 - - - shop is waiting:").then_some(()));
     postgres.restart();
     push(&postgres, "b");
     assert_eq!(redis.call(WAIT), "+OK");

@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 /// The outbox tables of one database.
 ///
-/// After an error, and after a call that was cancelled, the next call connects again.
+/// Each call must fail in time if the database is silent. After an error, and after a call that was cancelled, the next
+/// call connects again.
 #[async_trait]
 pub trait Outbox: Send {
     /// Reads the mark and the first transactions by `seq`, in one snapshot of the primary. It writes nothing.

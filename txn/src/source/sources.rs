@@ -17,7 +17,7 @@ use super::cursor::Cursor;
 use super::outbox::{Backlog, Outbox};
 use super::relay::{Relay, SERVICE};
 use super::store::{Answer, Query, SourceStore};
-use super::task::{Signals, Sink, Task, leads, within};
+use super::task::{Signals, Sink, Task, leads};
 
 /// Returns a new way to one database. It must not connect yet.
 pub type Connect = Box<dyn Fn() -> Box<dyn Outbox> + Send + Sync>;
@@ -39,7 +39,7 @@ struct Database {
     connect: Connect,
     signals: Signals,
     /// A second connection, so that a report does not wait for a round.
-    for_reports: Mutex<Box<dyn Outbox>>,
+    for_reports: Arc<Mutex<Box<dyn Outbox>>>,
 }
 
 /// The state of one source.
@@ -113,8 +113,11 @@ struct Response {
 impl Sources {
     /// Adds the store to `host`. Every member needs it, even without `databases`. Call [`Self::start`] next.
     pub fn add_store(host: &mut Host, databases: impl IntoIterator<Item = (String, Connect)>) -> Self {
-        let database =
-            |connect: Connect| Database { for_reports: connect().into(), signals: Signals::default(), connect };
+        let database = |connect: Connect| Database {
+            for_reports: Arc::new(connect().into()),
+            signals: Signals::default(),
+            connect,
+        };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
         let (relay, inbox) = Relay::new(Arc::clone(host.bridge()));
         let (bridge, store, relay) = (Arc::clone(host.bridge()), host.add_store(()), Arc::new(relay));
@@ -256,9 +259,15 @@ impl fmt::Debug for Sources {
 }
 
 async fn report((name, database): (String, Arc<Database>)) -> Report {
-    let backlog = within(BACKLOG_TIMEOUT, async { database.for_reports.lock().await.backlog().await }).await;
-    let failure = database.signals.progress.borrow().failure.clone().or_else(|| backlog.clone().err());
-    Report { name, is_configured: true, cursor: None, backlog: backlog.ok(), failure }
+    let query = async {
+        let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
+        // It goes on after the timeout. Otherwise it would never get past a host that is silent, to the new primary.
+        tokio::spawn(async move { outbox.backlog().await }).await
+    };
+    let backlog = timeout(BACKLOG_TIMEOUT, query).await.ok().and_then(Result::ok).transpose();
+    let failure = database.signals.progress.borrow().failure.clone();
+    let failure = failure.or_else(|| backlog.as_ref().err().map(ToString::to_string));
+    Report { name, is_configured: true, cursor: None, backlog: backlog.unwrap_or_default(), failure }
 }
 
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use triune_member::{Bridge, Handle, Topology};
 
-use super::outbox::{self, Call, Outbox};
+use super::outbox::{Call, Outbox};
 use super::reader::{Action, End, Input, Limits, Note, Outcome, Reader};
 use super::store::{Answer, Op, Part, SourceStore};
 use crate::global::Transaction;
@@ -95,7 +95,7 @@ impl Task<'_> {
         loop {
             let input = match action {
                 Action::Read { transactions_max, bytes_max } => {
-                    Input::Page(within(DATABASE_TIMEOUT, self.outbox.read(transactions_max, bytes_max)).await?)
+                    Input::Page(self.outbox.read(transactions_max, bytes_max).await.map_err(|it| it.to_string())?)
                 }
                 Action::Look(query) => match self.store.read(query).await.map_err(|refusal| refusal.to_string())? {
                     Answer::View(view) => Input::View(*view),
@@ -114,7 +114,7 @@ impl Task<'_> {
                 Action::Flush => self.sink.flush().await.map(|()| Input::Flushed)?,
                 Action::Settle { from, to, settlement } => {
                     let settle = self.outbox.settle(&from, &to, &settlement.applied, &settlement.rejected);
-                    Input::Settled(within(DATABASE_TIMEOUT, settle).await?)
+                    Input::Settled(settle.await.map_err(|error| error.to_string())?)
                 }
                 Action::End(end) => return Ok(end),
             };
@@ -153,15 +153,6 @@ pub(super) fn leads(topology: &Topology) -> bool {
     topology.leader == Some(topology.node)
 }
 
-/// Ends a call that hangs, as one does when the database's machine has vanished.
-pub(super) async fn within<T>(
-    limit: Duration,
-    call: impl Future<Output = Result<T, outbox::Error>>,
-) -> Result<T, String> {
-    let late = |_| Err(outbox::Error::Unavailable(format!("it did not answer within {limit:?}")));
-    timeout(limit, call).await.unwrap_or_else(late).map_err(|error| error.to_string())
-}
-
 fn guarded(op: Op) -> Transaction {
     let mut transaction = Transaction::default();
     transaction.part::<Part>().op = op;
@@ -186,5 +177,3 @@ fn log(source: &str, note: &Note) {
 /// From the start of one round to the next, unless more waits than one batch holds. A commit waits half of it on average.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Long enough to delete all kept ids on a busy server.
-const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);

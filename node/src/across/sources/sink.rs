@@ -27,6 +27,7 @@ pub(super) struct StoreSink {
 impl Sink for StoreSink {
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
         let principal = Principal::of_certificate(source);
+        self.logins.ready().await;
         // Every transaction would be rejected, although the mistake is in the setup. A user is added before its role.
         let has_rights = |account: &Account| !account.user.roles.is_empty() || !account.user.rules.is_empty();
         if self.logins.accounts().authorize(&principal, has_rights).is_err() {

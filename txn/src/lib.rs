@@ -85,6 +85,7 @@
 //! | `global` | `global`: one transaction across the stores of a `triune-member` |
 //! | `source` | `source`: applies what the transactions of a SQL database name, exactly once |
 //! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
+//! | `mariadb` | `mariadb`: MariaDB as a source |
 //! | `mutants` | known bugs, for tests of tests; never in production |
 
 #![forbid(unsafe_code)]
@@ -97,6 +98,8 @@ pub mod driver;
 pub mod e3pc;
 #[cfg(feature = "global")]
 pub mod global;
+#[cfg(feature = "mariadb")]
+pub mod mariadb;
 #[cfg(feature = "paxos-commit")]
 pub mod paxos_commit;
 #[cfg(feature = "postgres")]
@@ -107,6 +110,11 @@ pub mod source;
 pub mod three_phase;
 #[cfg(feature = "two-phase")]
 pub mod two_phase;
+#[cfg(any(feature = "postgres", feature = "mariadb"))]
+mod url;
+
+#[cfg(any(feature = "postgres", feature = "mariadb"))]
+pub use url::UrlError;
 
 #[cfg(all(doctest, feature = "driver", feature = "two-phase"))]
 #[doc = include_str!("../README.md")]

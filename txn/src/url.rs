@@ -1,28 +1,56 @@
 //! Splits libpq's two forms of connection string into options (PostgreSQL manual, "Connection Strings").
 //!
-//! The driver's own parser rejects `sslmode=verify-full` and `sslrootcert`. No error quotes the input, because a
+//! The drivers' own parsers lack `sslmode=verify-full` and `sslrootcert`. No error here quotes the input, because a
 //! password with a character that should have been escaped can end up in any part of it.
 
 use std::collections::BTreeMap;
 
 /// Why a connection string is invalid. Correct it. The message never contains the password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid PostgreSQL connection string: {0}")]
-pub struct UrlError(pub(super) String);
+#[error("invalid connection string: {0}")]
+pub struct UrlError(pub(crate) String);
 
-pub(super) type Options = BTreeMap<&'static str, String>;
+pub(crate) type Options = BTreeMap<&'static str, String>;
 
-/// A later option replaces an earlier one, and an empty one counts as absent.
-pub(super) fn parse(text: &str) -> Result<Options, UrlError> {
-    let url = text.strip_prefix("postgres://").or_else(|| text.strip_prefix("postgresql://"));
+/// Accepts only the options in `names`. A later one replaces an earlier one, and an empty one counts as absent.
+pub(crate) fn parse(text: &str, schemes: [&str; 2], names: &[&'static str]) -> Result<Options, UrlError> {
+    let url = schemes.iter().find_map(|scheme| text.strip_prefix(scheme));
     let mut options = Options::new();
-    for (name, value) in url.map_or_else(|| split_pairs(text), split_url)? {
-        let known = NAMES.iter().find(|known| **known == name);
-        let unknown = || UrlError(format!("an option is unknown; the options are {}", NAMES.join(", ")));
+    for (name, value) in url.map_or_else(|| split_pairs(text, schemes[0]), split_url)? {
+        let known = names.iter().find(|known| **known == name);
+        let unknown = || UrlError(format!("an option is unknown; the options are {}", names.join(", ")));
         options.insert(known.ok_or_else(unknown)?, value);
     }
     options.retain(|_, value| !value.is_empty());
     Ok(options)
+}
+
+/// Pairs each host with its port.
+pub(crate) fn hosts(options: &Options, port_default: u16) -> Result<Vec<(String, u16)>, UrlError> {
+    let list = |name| options.get(name).map_or("", String::as_str).split(',').collect::<Vec<_>>();
+    let (hosts, ports) = (list("host"), list("port"));
+    if ports.len() != 1 && ports.len() != hosts.len() {
+        return Err(UrlError("give one port, or one for each host".into()));
+    }
+    let address = |(host, port): (&str, &str)| {
+        let port = if port.is_empty() { Ok(port_default) } else { port.parse() };
+        let port = port.map_err(|_| UrlError("a port is not a number up to 65535".into()))?;
+        Ok((if host.is_empty() { "localhost" } else { host }.to_owned(), port))
+    };
+    hosts.into_iter().zip(ports.into_iter().cycle()).map(address).collect()
+}
+
+/// The inverse of [`hosts`], as in a URL.
+pub(crate) fn show_hosts(hosts: &[(String, u16)]) -> String {
+    let address = |(host, port): &(String, u16)| {
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{}:{port}", host.replace('/', "%2F")) }
+    };
+    Vec::from_iter(hosts.iter().map(address)).join(",")
+}
+
+pub(crate) fn positive(options: &Options, name: &str, default: u32) -> Result<u32, UrlError> {
+    let value = options.get(name).map_or(Some(default), |value| value.parse().ok());
+    value.filter(|value| *value > 0).ok_or_else(|| UrlError(format!("{name} must be a positive integer")))
 }
 
 fn split_url(url: &str) -> Result<Vec<(String, String)>, UrlError> {
@@ -64,9 +92,8 @@ fn decode(text: &str) -> Result<String, UrlError> {
     String::from_utf8(bytes).map_err(|_| UrlError("a value is not UTF-8".into()))
 }
 
-fn split_pairs(text: &str) -> Result<Vec<(String, String)>, UrlError> {
-    let syntax =
-        || UrlError("expected postgres://user@host:port/database, or pairs such as host=db user=triune".into());
+fn split_pairs(text: &str, scheme: &str) -> Result<Vec<(String, String)>, UrlError> {
+    let syntax = || UrlError(format!("expected {scheme}user@host:port/database, or pairs such as host=db user=triune"));
     let (mut pairs, mut rest) = (Vec::new(), text.trim_start());
     while pairs.is_empty() || !rest.is_empty() {
         let (name, after) = rest.split_once('=').filter(|(name, _)| !name.contains("://")).ok_or_else(syntax)?;
@@ -93,34 +120,14 @@ fn split_pairs(text: &str) -> Result<Vec<(String, String)>, UrlError> {
 
 const ESCAPE: &str = "in a name or password, write / as %2F, ? as %3F, @ as %40 and % as %25";
 
-const NAMES: [&str; 19] = [
-    "host",
-    "port",
-    "dbname",
-    "user",
-    "password",
-    "passfile",
-    "sslmode",
-    "sslrootcert",
-    "channel_binding",
-    "target_session_attrs",
-    "connect_timeout",
-    "reply_timeout",
-    "tcp_user_timeout",
-    "keepalives",
-    "keepalives_idle",
-    "keepalives_interval",
-    "keepalives_count",
-    "application_name",
-    "options",
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn both_forms_give_the_same_options() {
+        let names = ["user", "password", "host", "port", "dbname", "sslmode", "options"];
+        let parse = |text| parse(text, ["postgres://", "postgresql://"], &names);
         let url = parse("postgresql://me:it's%20a%2F@[::1]:6432,b/shop?sslmode=require&options=").unwrap();
         let pairs = parse(r"user = me password='it\'s a/' host=::1,b port=6432, dbname=shop sslmode=require ").unwrap();
         assert_eq!(url, pairs);

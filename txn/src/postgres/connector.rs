@@ -14,9 +14,9 @@ use tokio_postgres::config::{ChannelBinding, SslMode, TargetSessionAttrs};
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Config, Row};
 
-use super::options::{self, Options, UrlError};
 use super::passfile;
 use super::tls::Tls;
+use crate::url::{self, Options, UrlError, positive};
 
 /// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq takes them.
 ///
@@ -24,7 +24,7 @@ use super::tls::Tls;
 /// let url = "postgres://triune:secret@db1,db2:6432/shop?sslmode=verify-full&sslrootcert=/etc/db/ca.pem";
 /// let connector: triune_txn::postgres::Connector = url.parse()?;
 /// assert_eq!(connector.to_string(), "postgres://triune@db1:5432,db2:6432/shop");
-/// # Ok::<(), triune_txn::postgres::UrlError>(())
+/// # Ok::<(), triune_txn::UrlError>(())
 /// ```
 ///
 /// The password comes from the string, from `PGPASSWORD`, or from the file that `passfile` or `PGPASSFILE` names, which
@@ -115,13 +115,13 @@ impl FromStr for Connector {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        let mut options = options::parse(text)?;
+        let mut options = url::parse(text, ["postgres://", "postgresql://"], &NAMES)?;
         if !matches!(options.remove("target_session_attrs").as_deref(), None | Some("read-write" | "primary")) {
             return Err(UrlError("only a primary can be used; leave out target_session_attrs".into()));
         }
         Ok(Self {
             config: driver_config(&mut options)?,
-            hosts: hosts(&options)?,
+            hosts: url::hosts(&options, 5432)?,
             tls: Tls::new(options.remove("sslmode").as_deref(), options.remove("sslrootcert"))?,
             passfile: options.remove("passfile").map(PathBuf::from),
             connect_timeout: Duration::from_secs(positive(&options, "connect_timeout", 5)?.into()),
@@ -133,11 +133,7 @@ impl FromStr for Connector {
 impl fmt::Display for Connector {
     /// Writes the user, the hosts and the database, but neither the password nor options.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let address = |(host, port): &(String, u16)| {
-            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{}:{port}", host.replace('/', "%2F")) }
-        };
-        let hosts: Vec<_> = self.hosts.iter().map(address).collect();
-        write!(f, "postgres://{}@{}/{}", self.user(), hosts.join(","), self.database())
+        write!(f, "postgres://{}@{}/{}", self.user(), url::show_hosts(&self.hosts), self.database())
     }
 }
 
@@ -280,24 +276,27 @@ fn driver_config(options: &mut Options) -> Result<Config, UrlError> {
     Ok(config)
 }
 
-fn hosts(options: &Options) -> Result<Vec<(String, u16)>, UrlError> {
-    let list = |name| options.get(name).map_or("", String::as_str).split(',').collect::<Vec<_>>();
-    let (hosts, ports) = (list("host"), list("port"));
-    if ports.len() != 1 && ports.len() != hosts.len() {
-        return Err(UrlError("give one port, or one for each host".into()));
-    }
-    let address = |(host, port): (&str, &str)| {
-        let port = if port.is_empty() { Ok(5432) } else { port.parse() };
-        let port = port.map_err(|_| UrlError("a port is not a number up to 65535".into()))?;
-        Ok((if host.is_empty() { "localhost" } else { host }.to_owned(), port))
-    };
-    hosts.into_iter().zip(ports.into_iter().cycle()).map(address).collect()
-}
-
-fn positive(options: &Options, name: &str, default: u32) -> Result<u32, UrlError> {
-    let value = options.get(name).map_or(Some(default), |value| value.parse().ok());
-    value.filter(|value| *value > 0).ok_or_else(|| UrlError(format!("{name} must be a positive integer")))
-}
+const NAMES: [&str; 19] = [
+    "host",
+    "port",
+    "dbname",
+    "user",
+    "password",
+    "passfile",
+    "sslmode",
+    "sslrootcert",
+    "channel_binding",
+    "target_session_attrs",
+    "connect_timeout",
+    "reply_timeout",
+    "tcp_user_timeout",
+    "keepalives",
+    "keepalives_idle",
+    "keepalives_interval",
+    "keepalives_count",
+    "application_name",
+    "options",
+];
 
 #[cfg(test)]
 mod tests {

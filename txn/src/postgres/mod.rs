@@ -9,7 +9,6 @@
 //! Nothing here keeps named statements or other state in a session, so a pooler in transaction mode can be in between.
 
 mod connector;
-mod options;
 #[cfg(feature = "source")]
 mod outbox;
 mod passfile;
@@ -18,7 +17,6 @@ mod resource;
 mod tls;
 
 pub use connector::{Connector, Error, Session};
-pub use options::UrlError;
 #[cfg(feature = "source")]
 pub use outbox::{MIGRATION, PostgresOutbox};
 #[cfg(feature = "driver")]

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::options::UrlError;
+use crate::url::UrlError;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tls {

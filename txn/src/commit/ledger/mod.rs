@@ -554,7 +554,11 @@ impl<C: CoordinatorState> Ledger<C> {
             unacked_by_node += missing.len();
         }
         assert_eq!(live, self.live.len(), "nothing else is live");
-        assert_eq!(unacked_by_node, self.unacked_by_node.values().map(BTreeSet::len).sum(), "nothing else is missing");
+        assert_eq!(
+            unacked_by_node,
+            self.unacked_by_node.values().map(BTreeSet::len).sum::<usize>(),
+            "nothing else is missing"
+        );
         assert!(self.unacked_by_node.values().all(|unacked_by_node| !unacked_by_node.is_empty()), "no set is empty");
         assert!(
             self.unacked_by_node.is_empty() || self.timers.is_armed(self.collection()),

@@ -1,0 +1,148 @@
+//! Finds the primary among the hosts of a URL, and logs in.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+use std::{env, fmt};
+
+use mysql_async::prelude::Queryable as _;
+use mysql_async::{Conn, DriverError, OptsBuilder, SslOpts};
+use tokio::time::timeout;
+
+use crate::source::Error;
+use crate::url::{self, UrlError, positive};
+
+/// Says where a [`MariadbOutbox`](super::MariadbOutbox) connects. Parse it from a `mariadb://` or `mysql://` URL.
+///
+/// The password comes from the URL or from `MYSQL_PWD`. `Debug` and `Display` do not show it. The book's page on SQL
+/// sources lists the options.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Connector {
+    hosts: Vec<(String, u16)>,
+    user: String,
+    password: Option<String>,
+    tls: Tls,
+    connect_timeout: Duration,
+    pub(super) reply_timeout: Duration,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+enum Tls {
+    Disable,
+    Prefer,
+    Require,
+    /// Checks the host name, and that one of the certificates in this file is the issuer.
+    VerifyFull(PathBuf),
+}
+
+impl Connector {
+    /// Connects to the first host that is not read-only, and logs its settings that can lose a visible commit.
+    pub(super) async fn connect(&self) -> Result<Conn, Error> {
+        let mut errors = Vec::new();
+        for (host, port) in &self.hosts {
+            match in_time(self.connect_timeout, self.connect_to(host, *port)).await {
+                Ok(connection) => return Ok(connection),
+                Err(error) => {
+                    tracing::debug!(host, port, %error, "cannot use this MariaDB server");
+                    errors.push(error);
+                }
+            }
+        }
+        // A replica or a host that is down is expected. What an operator must correct matters more.
+        let error = errors.into_iter().min_by_key(|error| matches!(error, Error::Unavailable(_)));
+        Err(error.unwrap_or_else(|| Error::Unavailable("the URL names no host".into())))
+    }
+
+    async fn connect_to(&self, host: &str, port: u16) -> Result<Conn, mysql_async::Error> {
+        let plain = OptsBuilder::default()
+            .ip_or_hostname(host)
+            .tcp_port(port)
+            .user(Some(&self.user))
+            .pass(self.password.clone().or_else(|| env::var("MYSQL_PWD").ok()))
+            .tcp_keepalive(Some(KEEPALIVE))
+            // The driver would otherwise move to the server's Unix socket, and lose TLS.
+            .prefer_socket(false);
+        let tls = match &self.tls {
+            Tls::Disable => None,
+            Tls::Prefer | Tls::Require => Some(SslOpts::default().with_danger_accept_invalid_certs(true)),
+            Tls::VerifyFull(roots) => {
+                Some(SslOpts::default().with_disable_built_in_roots(true).with_root_certs(vec![roots.clone().into()]))
+            }
+        };
+        let mut connection = match Conn::new(plain.clone().ssl_opts(tls)).await {
+            Err(mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer)) if self.tls == Tls::Prefer => {
+                Conn::new(plain).await?
+            }
+            connection => connection?,
+        };
+        // No procedure may leave a transaction open, or wait long for a reader that has been replaced.
+        connection.query_drop("SET autocommit = 1, completion_type = NO_CHAIN, innodb_lock_wait_timeout = 5").await?;
+        for row in connection.query::<mysql_async::Row, _>("CALL triune.check_server()").await? {
+            let risk = row.get_opt::<String, _>(0).and_then(Result::ok).unwrap_or_default();
+            tracing::warn!(host, port, "Triune may apply a call that MariaDB then loses: {risk}");
+        }
+        Ok(connection)
+    }
+}
+
+impl FromStr for Connector {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        let invalid = |why: &str| Err(UrlError(why.into()));
+        let mut options = url::parse(text, ["mariadb://", "mysql://"], &NAMES)?;
+        if options.get("dbname").is_some_and(|database| database != "triune") {
+            return invalid("leave out the database; a server has one outbox, in the database triune");
+        }
+        let tls = match (options.remove("sslmode").as_deref(), options.remove("sslrootcert")) {
+            (Some("disable"), None) => Tls::Disable,
+            (Some("prefer") | None, None) => Tls::Prefer,
+            (Some("require"), None) => Tls::Require,
+            (Some("verify-full"), Some(roots)) if roots != "system" => Tls::VerifyFull(roots.into()),
+            _ => return invalid("use sslmode=disable, prefer or require, or verify-full with a file as sslrootcert"),
+        };
+        Ok(Self {
+            hosts: url::hosts(&options, 3306)?,
+            user: options.remove("user").unwrap_or_else(|| "triune".into()),
+            password: options.remove("password"),
+            tls,
+            connect_timeout: Duration::from_secs(positive(&options, "connect_timeout", 5)?.into()),
+            reply_timeout: Duration::from_secs(positive(&options, "reply_timeout", 20)?.into()),
+        })
+    }
+}
+
+impl fmt::Display for Connector {
+    /// Writes the user and the hosts, but neither the password nor options.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mariadb://{}@{}", self.user, url::show_hosts(&self.hosts))
+    }
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Connector({self})")
+    }
+}
+
+/// Waits for the driver, and tells its errors apart.
+pub(super) async fn in_time<T>(
+    limit: Duration,
+    reply: impl Future<Output = Result<T, mysql_async::Error>>,
+) -> Result<T, Error> {
+    let silent = |_| Error::Unavailable(format!("no reply within {} s", limit.as_secs()));
+    timeout(limit, reply).await.map_err(silent)?.map_err(|error| match error {
+        mysql_async::Error::Server(error) => match error.code {
+            // No right for the database; a wrong password; a host that may not connect; no right for the procedure.
+            1044 | 1045 | 1130 | 1370 => Error::Denied(error.to_string()),
+            // No such database, column, table or procedure; another number of arguments.
+            1049 | 1054 | 1146 | 1305 | 1318 => Error::NotInstalled(error.to_string()),
+            _ => Error::Unavailable(error.to_string()),
+        },
+        error => Error::Unavailable(error.to_string()),
+    })
+}
+
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const NAMES: [&str; 9] =
+    ["host", "port", "dbname", "user", "password", "sslmode", "sslrootcert", "connect_timeout", "reply_timeout"];

@@ -1,0 +1,233 @@
+//! The outbox against real MariaDB servers, which `scripts/install-mariadb` installs. Each test starts its own.
+//!
+//! `cargo test -p triune-txn --features mariadb --test mariadb`
+
+#![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
+
+#[path = "mariadb/server.rs"]
+mod server;
+
+use std::fs;
+
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable as _;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use server::Mariadb;
+use triune_txn::mariadb::{MIGRATION, MariadbOutbox};
+use triune_txn::source::{Backlog, Error, Mark, Outbox, Page, TxnId};
+
+fn migrated(options: &[&str]) -> Mariadb {
+    let server = Mariadb::start(options);
+    server.sql(MIGRATION);
+    server
+}
+
+fn outbox(url: &str) -> MariadbOutbox {
+    MariadbOutbox::new(url.parse().unwrap())
+}
+
+/// Opens a connection and runs the statements, which may leave a transaction open.
+async fn session(server: &Mariadb, statements: &str) -> Conn {
+    let mut session = Conn::from_url(format!("{}?prefer_socket=false", server.url())).await.unwrap();
+    session.query_drop(statements).await.unwrap();
+    session
+}
+
+fn call(key: &str) -> String {
+    format!("CALL triune.apply(JSON_ARRAY(JSON_ARRAY('KV.DEL', '{key}')));")
+}
+
+fn mark(batch: u64) -> Mark {
+    Mark { cluster: Some("ours".into()), batch }
+}
+
+async fn read(outbox: &mut MariadbOutbox) -> Page {
+    outbox.read(1000, 1 << 20).await.unwrap()
+}
+
+/// Reads and deletes a page. Returns one line for each of its transactions.
+async fn drain(outbox: &mut MariadbOutbox) -> Vec<String> {
+    let page = read(outbox).await;
+    let ids: Vec<_> = page.transactions.iter().map(|waiting| waiting.id).collect();
+    assert!(outbox.settle(&page.mark, &mark(page.mark.batch + 1), &ids, &[]).await.unwrap());
+    let words =
+        |call: &triune_txn::source::Call| format!("{} {}", call.db, String::from_utf8_lossy(&call.args.join(&b' ')));
+    page.transactions.iter().map(|waiting| Vec::from_iter(waiting.calls.iter().map(words)).join(", ")).collect()
+}
+
+#[tokio::test]
+async fn a_committed_call_is_read_whole_and_one_that_is_rolled_back_never() {
+    let server = migrated(&[]);
+    let never = call("never");
+    server.sql(&format!(
+        r#"BEGIN; {never} ROLLBACK; BEGIN; SAVEPOINT s; {never} ROLLBACK TO s;
+        CALL triune.apply(JSON_ARRAY(
+            JSON_ARRAY(8, 'DEL', 'null', ''),
+            JSON_ARRAY(0, 'XGROUP', 'destroy', 's', 'g'),
+            JSON_ARRAY('MQ.PRODUCE', 'orders', 42, JSON_OBJECT('z', 1, 'a', NULL), 'PARTITION', 3, 'HEADER', 'a', 'NOKEY'),
+            JSON_ARRAY('kv.put', 'ü😀"', 12345678901234567890.10)));
+        COMMIT;"#
+    ));
+    let expected = concat!(
+        r#"8 DEL null , 0 XGROUP destroy s g, 0 MQ.PRODUCE orders 42 {"z": 1, "a": null} PARTITION 3 HEADER a NOKEY, "#,
+        r#"0 kv.put ü😀" 12345678901234567890.10"#
+    );
+    assert_eq!(drain(&mut outbox(&server.url())).await, [expected]);
+
+    let mut application = session(&server, "DO 1").await;
+    for (commands, message) in [
+        ("[", "expected a JSON array"),
+        ("[]", "expected a JSON array"),
+        (r#"[8, "DEL", "k"]"#, "each command must be a JSON array"),
+        (r#"[["DEL", "k"]]"#, "a command begins with"),
+        ("[[]]", "a command begins with"),
+        (r#"[[16, "DEL", "k"]]"#, "from 0 to 15"),
+        ("[[0]]", "is not a Redis command"),
+        (r#"[[0, "GET", "k"]]"#, "'get' is not a Redis command that writes"),
+        (r#"[[0, "SET", "k"]]"#, "wrong number of arguments for 'set'"),
+        (r#"[[0, "DEL", "k"], [0, "INCR", "k", 1]]"#, "wrong number of arguments for 'incr'"),
+        (r#"[[0, "SET", "k", null]]"#, "an argument is NULL"),
+        (r#"[["KV.PUT", "k"]]"#, "wrong number of arguments"),
+        (r#"[["KV.DEL", ""]]"#, "must not be empty"),
+        (r#"[["KV.DEL", ".triune/cache/0/k"]]"#, "begin with"),
+        (r#"[["MQ.PRODUCE", "a b", "k", "v"]]"#, "not a topic name"),
+        (r#"[["MQ.PRODUCE", "t", "k"]]"#, "expected MQ.PRODUCE"),
+        (r#"[["MQ.PRODUCE", "t", "k", "v", "PARTITION", -1]]"#, "expected MQ.PRODUCE"),
+        (r#"[["MQ.PRODUCE", "t", "k", "v", "HEADER", "a"]]"#, "expected MQ.PRODUCE"),
+        (&format!(r#"[["KV.PUT", "k", "{}"]]"#, "x".repeat(1_000_000)), "the limit is 1000000"),
+    ] {
+        let error = application.exec_drop("CALL triune.apply(?)", (commands,)).await.expect_err(message).to_string();
+        assert!(error.contains(message) && error.contains("22023"), "{commands:.100}: {error}");
+    }
+    let largest = format!(r#"[["KV.PUT", "k", "{}"]]"#, "x".repeat(999_000));
+    application.exec_drop("CALL triune.apply(?)", (largest,)).await.unwrap();
+    assert_eq!(Vec::from_iter(drain(&mut outbox(&server.url())).await.iter().map(String::len)), [999_011]);
+}
+
+#[test]
+fn both_migrations_allow_the_same_redis_commands() {
+    let list = |script: &'static str| script.split_once("\"append\":").unwrap().1.split_once('}').unwrap().0;
+    assert_eq!(list(MIGRATION), list(include_str!("../src/postgres/migration.sql")));
+}
+
+#[tokio::test]
+async fn pages_have_limits_and_settling_needs_the_current_mark() {
+    let server = migrated(&[]);
+    server.sql(&["a", "b", "c"].map(call).concat());
+    let mut outbox = outbox(&server.url());
+    for (limits, length) in [((3, usize::MAX), 3), ((2, usize::MAX), 2), ((usize::MAX, 40), 2), ((3, 1), 1)] {
+        let page = outbox.read(limits.0, limits.1).await.unwrap();
+        assert_eq!((page.transactions.len(), page.more_until), (length, (length < 3).then_some(3)), "{limits:?}");
+    }
+    let page = read(&mut outbox).await;
+    let (applied, rejected) = ([page.transactions[0].id, TxnId(7)], [(page.transactions[1].id, "no \"ü\"".to_owned())]);
+    for stale in [mark(0), Mark { cluster: None, batch: 1 }] {
+        assert!(!outbox.settle(&stale, &mark(2), &applied, &rejected).await.unwrap());
+    }
+    assert_eq!(read(&mut outbox).await, page);
+    assert!(outbox.settle(&Mark::default(), &mark(2), &applied, &rejected).await.unwrap());
+    assert_eq!(server.sql("SELECT commands, reason FROM triune.rejected"), "[[\"KV.DEL\", \"b\"]]\tno \"ü\"");
+    server.sql("UPDATE triune.calls SET called_at = called_at - INTERVAL 1 HOUR");
+    let backlog = outbox.backlog().await.unwrap();
+    assert_eq!((backlog.transactions, backlog.oldest_ms / 600_000, backlog.rejected), (1, 6, 1));
+    assert_eq!(read(&mut outbox).await, Page { mark: mark(2), transactions: page.transactions[2..].into(), ..page });
+    server.sql("UPDATE triune.calls SET commands = 'edited by hand'");
+    assert_eq!(drain(&mut outbox).await, ["0 (invalid JSON)"]);
+    assert_eq!(outbox.backlog().await.unwrap(), Backlog { transactions: 0, oldest_ms: 0, rejected: 1 });
+}
+
+#[tokio::test]
+async fn an_uncommitted_call_does_not_block_settling_and_is_not_skipped() {
+    let server = migrated(&["--innodb-lock-wait-timeout=1"]);
+    let mut slow = session(&server, &format!("BEGIN; {}", call("slow"))).await;
+    server.sql(&call("fast").repeat(50));
+    let list = server.sql("SELECT GROUP_CONCAT('0x', HEX(txn)) FROM triune.calls");
+    let at_once = server.try_sql(&format!("DELETE FROM triune.calls WHERE txn IN ({list})"));
+    assert!(at_once.unwrap_err().contains("1205"));
+    let mut outbox = outbox(&server.url());
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL fast"; 50]);
+    slow.query_drop("COMMIT").await.unwrap();
+    assert_eq!(drain(&mut outbox).await, ["0 KV.DEL slow"]);
+}
+
+#[tokio::test]
+async fn it_warns_if_calls_are_visible_before_a_semi_synchronous_replica_has_them() {
+    let server = migrated(&["--log-bin", "--sync-binlog=1", "--rpl-semi-sync-master-timeout=600000"]);
+    for (wait_point, is_unsafe) in [("AFTER_SYNC", false), ("AFTER_COMMIT", true)] {
+        let log = server.dir.join(wait_point);
+        let subscriber = tracing_subscriber::fmt().with_writer(fs::File::create(&log).unwrap()).finish();
+        let _logging = tracing::subscriber::set_default(subscriber);
+        server.sql(&format!(
+            "SET GLOBAL rpl_semi_sync_master_wait_point = {wait_point}, GLOBAL rpl_semi_sync_master_enabled = 1"
+        ));
+        let mut committing = server.client().args(["-e", &call("a")]).spawn().unwrap();
+        server.wait_until(
+            "SELECT COUNT(*) FROM information_schema.processlist WHERE state LIKE 'Waiting for semi-sync%'",
+        );
+        let mut outbox = outbox(&server.url());
+        assert_eq!(read(&mut outbox).await.transactions.len(), usize::from(is_unsafe));
+        assert_eq!(fs::read_to_string(log).unwrap().contains("set rpl_semi_sync_master_wait_point"), is_unsafe);
+        server.sql("SET GLOBAL rpl_semi_sync_master_enabled = 0");
+        assert!(committing.wait().unwrap().success());
+        assert_eq!(drain(&mut outbox).await, ["0 KV.DEL a"]);
+    }
+}
+
+#[tokio::test]
+async fn the_reader_needs_its_grant_and_a_primary_and_outlives_a_crash() {
+    let mut server = Mariadb::start(&[]);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let hosts = format!("{},127.0.0.1:{}", silent.local_addr().unwrap(), server.port);
+    assert!(matches!(outbox(&server.url()).read(1, 1).await, Err(Error::NotInstalled(_))));
+    server.sql(&format!(
+        "{MIGRATION} CREATE USER app, source IDENTIFIED BY 'secret'; GRANT EXECUTE ON PROCEDURE triune.apply TO app"
+    ));
+    let mut source = outbox(&format!("mariadb://source:secret@{hosts}?connect_timeout=2"));
+    assert!(matches!(source.read(1, 1).await, Err(Error::Denied(_))));
+    server.sql(&format!("GRANT EXECUTE ON triune.* TO source; {MIGRATION}"));
+    let as_app = |statement: &str| server::run(server.client().args(["-u", "app", "-e", statement]));
+    as_app(&call("a")).unwrap();
+    assert!(as_app("CALL triune.read_page(1, 1)").unwrap_err().contains("denied"));
+    let page = read(&mut source).await;
+    assert!(!format!("{source:?}").contains("secret"));
+
+    server.sql("SET GLOBAL read_only = 1");
+    assert!(source.read(1, 1).await.unwrap_err().to_string().contains("read-only"));
+    server.crash_and_restart(&[]);
+    assert_eq!((read(&mut source).await, page.transactions.len()), (page, 1));
+}
+
+#[tokio::test]
+async fn each_sslmode_checks_what_it_promises() {
+    let mut server = migrated(&[]);
+    let port = server.port;
+    let connect =
+        async |host: &str, options: &str| outbox(&format!("mariadb://root@{host}:{port}?{options}")).backlog().await;
+    connect("127.0.0.1", "sslmode=require").await.unwrap_err();
+
+    let [ours, other] = [(); 2].map(|()| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    });
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &ours).unwrap();
+    for (name, pem) in
+        [("ours", ours.pem()), ("other", other.pem()), ("cert", certificate.pem()), ("key", key.serialize_pem())]
+    {
+        fs::write(server.dir.join(name), pem).unwrap();
+    }
+    server.crash_and_restart(&["--ssl", "--ssl-cert=cert", "--ssl-key=key", "--require-secure-transport"]);
+    let verify = |roots| format!("sslmode=verify-full&sslrootcert={}", server.dir.join(roots).display());
+    for (host, options, works) in [
+        ("127.0.0.1", "sslmode=disable".to_owned(), false),
+        ("127.0.0.1", "sslmode=prefer".to_owned(), true),
+        ("127.0.0.1", "sslmode=require".to_owned(), true),
+        ("localhost", verify("ours"), true),
+        ("localhost", verify("other"), false),
+        ("127.0.0.1", verify("ours"), false),
+    ] {
+        let result = connect(host, &options).await;
+        assert_eq!(result.is_ok(), works, "{host} {options}: {result:?}");
+    }
+}

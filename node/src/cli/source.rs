@@ -41,12 +41,24 @@ pub(super) enum Action {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum Dialect {
     Postgres,
+    #[cfg(feature = "mariadb")]
+    Mariadb,
+}
+
+impl Dialect {
+    fn migration(self) -> &'static str {
+        match self {
+            Self::Postgres => triune_txn::postgres::MIGRATION,
+            #[cfg(feature = "mariadb")]
+            Self::Mariadb => triune_txn::mariadb::MIGRATION,
+        }
+    }
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     let (resume, forget, target) = match action {
-        Action::Sql { dialect: Dialect::Postgres } => {
-            print_line(triune_txn::postgres::MIGRATION.trim_end());
+        Action::Sql { dialect } => {
+            print_line(dialect.migration().trim_end());
             return Ok(ExitCode::SUCCESS);
         }
         Action::List(target) => (None, None, target),

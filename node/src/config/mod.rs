@@ -26,5 +26,5 @@ pub use origin::Origin;
 pub use resolve::{Dev, Resolved, Setting};
 pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_name};
 #[cfg(feature = "all-stores")]
-pub use sources::SourceUrls;
+pub use sources::{SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;

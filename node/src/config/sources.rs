@@ -1,14 +1,37 @@
 //! The setting that names the SQL databases. Its text may have passwords, so nothing here repeats it.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use triune_member::settings::{Key, local};
-use triune_txn::postgres::Connector;
+#[cfg(feature = "mariadb")]
+use triune_txn::mariadb;
+use triune_txn::postgres;
 
 use super::sections::parse_name;
 
 /// The database of each source, by the source's name.
-pub type SourceUrls = BTreeMap<String, Connector>;
+pub type SourceUrls = BTreeMap<String, SourceUrl>;
+
+/// Where a source's database is. `Debug` and `Display` do not show the password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SourceUrl {
+    /// From `postgres://` or `postgresql://`.
+    Postgres(Box<postgres::Connector>),
+    /// From `mariadb://` or `mysql://`.
+    #[cfg(feature = "mariadb")]
+    Mariadb(mariadb::Connector),
+}
+
+impl fmt::Display for SourceUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Postgres(url) => url.fmt(f),
+            #[cfg(feature = "mariadb")]
+            Self::Mariadb(url) => url.fmt(f),
+        }
+    }
+}
 
 /// It is not shared, because `triune member add` prints the shared settings.
 pub(super) const KEY: Key = Key {
@@ -31,7 +54,7 @@ pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
     let mut urls = SourceUrls::new();
     for (name, url) in pairs {
         let name = parse_name(name).map_err(|expected| format!("the name of a source must have {expected}"))?;
-        let connector = url.parse().map_err(|error| format!("the URL of {name}: {error}"))?;
+        let connector = parse_url(&url).map_err(|error| format!("the URL of {name}: {error}"))?;
         if urls.insert(name.clone(), connector).is_some() {
             return Err(format!("two sources are named {name}"));
         }
@@ -44,6 +67,16 @@ pub(super) fn without_passwords(text: &str) -> String {
     Vec::from_iter(parse(text).unwrap_or_default().iter().map(|(name, url)| format!("{name}={url}"))).join(",")
 }
 
+fn parse_url(url: &str) -> Result<SourceUrl, Box<dyn std::error::Error>> {
+    if url.starts_with("postgres") {
+        return Ok(SourceUrl::Postgres(Box::new(url.parse()?)));
+    }
+    #[cfg(feature = "mariadb")]
+    return Ok(SourceUrl::Mariadb(url.parse()?));
+    #[cfg(not(feature = "mariadb"))]
+    Err("this binary cannot read MariaDB; build it with --features mariadb".into())
+}
+
 fn is_url(text: &str) -> bool {
-    text.starts_with("postgres://") || text.starts_with("postgresql://")
+    ["postgres://", "postgresql://", "mariadb://", "mysql://"].iter().any(|scheme| text.starts_with(scheme))
 }

@@ -171,7 +171,11 @@ fn the_password_of_a_source_is_never_shown() {
     for (text, advice) in [
         ("postgres://me:secret@db/a", "expected NAME=postgres://"),
         ("postgres://me:secret@db/a?b=postgres://", "the name of a source"),
-        ("a=mysql://me:secret@db/a", "expected NAME=postgres://"),
+        ("a=oracle://me:secret@db/a", "expected NAME=postgres://"),
+        (
+            "a=mysql://me:secret@db/a",
+            if cfg!(feature = "mariadb") { "leave out the database" } else { "--features mariadb" },
+        ),
         ("a=postgres://me:secret@db/a?sslmode=on", "the URL of a: "),
         ("a=postgres://me:secret@db/a,a=postgres://db/b", "two sources are named a"),
     ] {

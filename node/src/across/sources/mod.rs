@@ -13,13 +13,13 @@ use triune_kv::api::{CallOptions, EtcdApi};
 use triune_listener::Listeners;
 use triune_member::api::Call;
 use triune_member::host::Host;
-use triune_txn::postgres::{Connector, PostgresOutbox};
+use triune_txn::postgres::PostgresOutbox;
 use triune_txn::source::{Answer, Connect, Op, Query, Report, Sink, SourceStore, Sources};
 
 use self::metrics::SourceMetrics;
 use self::sink::StoreSink;
 use super::commit::Commits;
-use crate::config::SourceUrls;
+use crate::config::{SourceUrl, SourceUrls};
 
 pub(crate) const PATH: &str = "/triune.Sources/Manage";
 
@@ -39,7 +39,13 @@ pub(crate) struct SourcesResponse {
 }
 
 pub(super) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
-    let connect = |url: Connector| -> Connect { Box::new(move || Box::new(PostgresOutbox::new(url.clone()))) };
+    let connect = |url| -> Connect {
+        match url {
+            SourceUrl::Postgres(url) => Box::new(move || Box::new(PostgresOutbox::new((*url).clone()))),
+            #[cfg(feature = "mariadb")]
+            SourceUrl::Mariadb(url) => Box::new(move || Box::new(triune_txn::mariadb::MariadbOutbox::new(url.clone()))),
+        }
+    };
     Sources::add_store(host, urls.iter().map(|(name, url)| (name.clone(), connect(url.clone()))))
 }
 

@@ -61,7 +61,7 @@ mod voter;
 use std::any::{Any, TypeId};
 use std::fmt;
 
-use triune_member::api::{Call, Header, Refusal, Reply};
+use triune_member::api::{Header, Refusal, Reply};
 use triune_member::store::Op;
 use triune_member::users::Principal;
 use triune_transport::Nanos;
@@ -133,13 +133,6 @@ impl Transaction {
     pub fn push<P: Participant>(&mut self, branch: Branch, step: P::Step) {
         self.part::<P>().steps(branch).push(step);
     }
-
-    /// Returns one entry for group 0 with all parts, and the way to read its reply. There must be a part, and group 0
-    /// must have all keys. [`Self::commit`] has neither condition.
-    pub fn into_call(self) -> (Call, Pending) {
-        let kinds = self.parts.iter().map(|part| part.kind()).collect();
-        (Call::commit(self.parts.into_iter().map(AnyPart::into_op).collect()), Pending { kinds })
-    }
 }
 
 /// On whose behalf a transaction runs, and how its client waits.
@@ -173,25 +166,6 @@ impl From<Refusal> for Error {
 impl From<Error> for Refusal {
     fn from((Error::Refused(refusal) | Error::Unknown(refusal)): Error) -> Self {
         refusal
-    }
-}
-
-/// A transaction that waits for its reply.
-#[derive(Debug)]
-pub struct Pending {
-    kinds: Vec<TypeId>,
-}
-
-impl Pending {
-    /// Returns `None` if `reply` does not answer this transaction.
-    pub fn finish(self, reply: Reply) -> Option<Committed> {
-        let Reply::Commit { succeeded, replies } = reply else { return None };
-        let branch = Branch::of(succeeded);
-        (replies.len() == self.kinds.len()).then(|| Committed {
-            header: Header::default(),
-            branch,
-            replies: self.kinds.into_iter().zip(replies).collect(),
-        })
     }
 }
 

@@ -9,14 +9,22 @@ use triune_kv::store as kv;
 use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
 use triune_mq::store as mq;
+use triune_txn::global::{Coordinator, Next, Now};
 
 use super::etcd::{TtlsMs, split};
 use super::*;
 
 fn ops(txn: TxnOp, ttls: &TtlsMs) -> Vec<Op> {
-    let Call::Write { ops, .. } = split(txn, ttls).unwrap().0.into_call().0 else { panic!("not a write") };
+    let Next::Calls(calls, _) = coordinator(split(txn, ttls).unwrap().0).step(NOW, Vec::new()) else { panic!() };
+    let [Call::Write { ops, .. }] = &calls[..] else { panic!("not one write") };
     ops.as_slice().to_vec()
 }
+
+fn coordinator(transaction: Transaction) -> Coordinator {
+    Coordinator::new(transaction, Options::default(), 0, false)
+}
+
+const NOW: Now = Now { elapsed: Nanos::ZERO, log_ms: 0 };
 
 fn put(key: &'static str) -> PutOp {
     PutOp { key: key.into(), value: "v".into(), ..PutOp::default() }
@@ -78,7 +86,10 @@ fn responses_follow_the_steps_of_the_branch_taken() {
         ..StepResult::default()
     }]);
     let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Default::default()))];
-    let committed = transaction.into_call().1.finish(Reply::Commit { succeeded: false, replies }).unwrap();
+    let mut coordinator = coordinator(transaction);
+    coordinator.step(NOW, Vec::new());
+    let answer = Ok((Default::default(), Reply::Commit { succeeded: false, replies }));
+    let Next::Done(Ok(committed)) = coordinator.step(NOW, vec![answer]) else { panic!("not committed") };
     let merged = layout.merge(committed, vec![Published { partition: 0, offset: Some(0) }]).unwrap();
     let [OpResult::Put(_), OpResult::Range(range), last] = &merged.responses[..] else { panic!("{merged:?}") };
     assert_eq!(

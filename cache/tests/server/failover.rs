@@ -169,6 +169,20 @@ fn a_fenced_key_waits_for_its_transaction_and_other_keys_do_not() {
 }
 
 #[test]
+fn a_new_owner_keeps_the_fence_of_a_transaction_that_voted_under_its_predecessor() {
+    let mut cluster = Cluster::new();
+    let client = cluster.connect(1);
+    kill_owner(&mut cluster);
+    let epoch = cluster.epoch + 1;
+    cluster.step(1, Input::Leader(FIRST, Some(id(1)), epoch));
+    cluster.step(1, Input::Fence(epoch, TxnId(1), set_txn("a", "voted")));
+    cluster.elect(1);
+    cluster.check(client, "GET b;SET a later GET", "$-1");
+    cluster.step(1, Input::Conclude(TxnId(1), Some(true)));
+    cluster.expect(client, "$5 voted");
+}
+
+#[test]
 fn subscribers_learn_of_a_gap_that_spans_a_change_of_owner() {
     let mut cluster = Cluster::new();
     let [cut_off, healthy] = [0, 1].map(|member| cluster.connect(member));

@@ -52,7 +52,7 @@ fn each_key_goes_to_its_store_and_may_contain_slashes() {
     let txn = then([put(".triune/mq/t//"), leased, put("row"), put(".triune/mq/t/3/a/b")].map(Request::Put));
     let ops = ops(txn, &[(7, 60_000)].into());
     let (Some(kv::Op::Txn(kv)), Some(cache::Op::Txn(cache)), Some(mq::Op::Txn(queue))) =
-        (ops[0].get(), ops[1].get(), ops[2].get())
+        (ops[0].get(), ops[2].get(), ops[1].get())
     else {
         panic!("{ops:?}")
     };
@@ -85,7 +85,7 @@ fn responses_follow_the_steps_of_the_branch_taken() {
         value: Some("cached".into()),
         ..StepResult::default()
     }]);
-    let replies = vec![Reply::of(kv), Reply::of(cached), Reply::of(mq::QueueReply::Txn(Default::default()))];
+    let replies = vec![Reply::of(kv), Reply::of(mq::QueueReply::Txn(Default::default())), Reply::of(cached)];
     let mut coordinator = coordinator(transaction);
     coordinator.step(NOW, Vec::new());
     let answer = Ok((Default::default(), Reply::Commit { succeeded: false, replies }));

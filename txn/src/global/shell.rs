@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
-use triune_member::Bridge;
 use triune_member::api::Refusal;
 use triune_member::users::Principal;
+use triune_member::{Bridge, Presence};
 
 use super::coordinator::{Coordinator, Next, Now};
 use super::{Committed, Error, Options, Transaction};
@@ -37,8 +37,9 @@ impl Transaction {
         let (client, result) = oneshot::channel();
         let run = run(coordinator, Arc::clone(bridge), needs_leader, client);
         if has_groups {
-            // It must outlive this future if it holds keys.
-            tokio::spawn(run);
+            // It must outlive this future if it holds keys. Its calls remain the client's, so that a decision is not
+            // sent again after the client has hung up.
+            tokio::spawn(Presence::current().scope(run));
         } else {
             run.await;
         }

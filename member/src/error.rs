@@ -198,7 +198,9 @@ pub enum Refusal {
     #[error("{0}")]
     Exhausted(Box<str>),
     /// The key addresses another store, and the request cannot be passed on to it.
-    #[error("keys under {prefix} are reserved for {store}; watches and nested transactions cannot use them")]
+    #[error(
+        "keys under {prefix} are reserved for {store}; watches, nested transactions and KV commands cannot use them"
+    )]
     Reserved { store: &'static str, prefix: &'static str },
 }
 

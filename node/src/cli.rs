@@ -39,7 +39,7 @@ use settings::StartSettings;
 /// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn run() -> ExitCode {
-    match Cli::parse().command {
+    match Cli::try_parse().unwrap_or_else(|error| without_url(error).exit()).command {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
         #[cfg(feature = "all-stores")]
@@ -207,6 +207,15 @@ impl RecoverOptions {
 /// `EX_USAGE` of sysexits.
 const EXIT_USAGE: u8 = 64;
 
+/// A URL that the parser did not expect, as after `--source NAME` without `=`, may have a password.
+fn without_url(mut error: clap::Error) -> clap::Error {
+    use clap::error::{ContextKind::InvalidArg, ContextValue};
+    if matches!(error.get(InvalidArg), Some(ContextValue::String(argument)) if argument.contains("://")) {
+        error.insert(InvalidArg, ContextValue::String("<URL>".into()));
+    }
+    error
+}
+
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory as _;
@@ -232,6 +241,12 @@ mod tests {
         assert_eq!(settings.flags.len(), 6);
         let layers = Layers::read(None, std::iter::empty(), settings.flags).expect("read");
         assert_eq!(Resolved::start(&layers).expect("holds").node.name, "m0");
+    }
+
+    #[test]
+    fn a_stray_url_is_not_repeated() {
+        let error = without_url(parse("triune dev --source shop postgres://me:secret@db/a").unwrap_err()).to_string();
+        assert!(error.contains("<URL>") && !error.contains("secret"), "{error}");
     }
 
     #[test]

@@ -202,7 +202,8 @@ BEGIN
     END IF;
     IF arity IS NULL THEN
         PERFORM triune.refuse(format('%L is not a Redis command that writes data', left(name, 100)));
-    ELSIF cardinality(command) < abs(arity) OR arity > 0 AND cardinality(command) > arity THEN
+    ELSIF cardinality(command) < abs(arity) OR arity > 0 AND cardinality(command) > arity
+        OR name IN ('mset', 'msetnx') AND cardinality(command) % 2 = 0 THEN
         PERFORM triune.refuse(format('wrong number of arguments for %L', name));
     END IF;
     PERFORM triune.append(database, command);
@@ -241,6 +242,13 @@ CREATE OR REPLACE FUNCTION triune.publish(
 ) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     PERFORM triune.publish(topic, convert_to(key, 'UTF8'), convert_to(value, 'UTF8'), headers, partition);
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.publish(
+    topic text, key text, value jsonb, headers jsonb DEFAULT NULL, partition integer DEFAULT NULL
+) RETURNS void LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    PERFORM triune.publish(topic, key, value::text, headers, partition);
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.redis(database integer, VARIADIC command text[])

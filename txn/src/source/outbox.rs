@@ -115,6 +115,8 @@ pub enum Error {
     #[error("the database has no usable outbox: {0}; run the migration that `triune source sql` prints")]
     NotInstalled(String),
     /// The database refused the login or a statement. An operator must correct the URL or grant the right.
-    #[error("the database denied access: {0}; check the source's URL and the rights of its role")]
+    #[error(
+        "the database denied access: {0}; check the source's URL, and that triune.grant_source was run for its role"
+    )]
     Denied(String),
 }

@@ -69,9 +69,11 @@ fn a_removed_role_ends_a_watch_and_a_new_password_voids_a_token() {
     runtime().block_on(async {
         let (mut cluster, root) = secured(&[]).await;
         let app = Client { endpoint: cluster.endpoints().swap_remove(1), ..root.add_app("app").await };
-        // The second key is in the memory class, for which the leader encodes the command again.
-        for key in ["other", ".triune/cache/0/key", ".triune/mq/key//"] {
-            assert_eq!(app.put(key).await.unwrap_err().message(), "etcdserver: permission denied", "{key}");
+        assert_eq!(app.put("other").await.unwrap_err().message(), "etcdserver: permission denied");
+        // The first key is in the memory class, for which the leader encodes the command again.
+        for key in [".triune/cache/0/key", ".triune/mq/key//"] {
+            let status = app.put(key).await.unwrap_err();
+            assert!(status.code() == Code::PermissionDenied && status.message().ends_with("\"key\""), "{status}");
         }
         let mut watch: Streaming<pb::WatchResponse> =
             app.open("Watch/Watch", ["key", "other"].map(create)).await.unwrap();

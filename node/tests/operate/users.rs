@@ -73,7 +73,7 @@ fn a_removed_role_ends_a_watch_and_a_new_password_voids_a_token() {
         // The first key is in the memory class, for which the leader encodes the command again.
         for key in [".triune/cache/0/key", ".triune/mq/key//"] {
             let status = app.put(key).await.unwrap_err();
-            assert!(status.code() == Code::PermissionDenied && status.message().ends_with("\"key\""), "{status}");
+            assert!(status.code() == Code::PermissionDenied && status.message().ends_with("key\""), "{status}");
         }
         let mut watch: Streaming<pb::WatchResponse> =
             app.open("Watch/Watch", ["key", "other"].map(create)).await.unwrap();

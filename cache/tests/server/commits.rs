@@ -1,12 +1,12 @@
 //! Transactions that go to the embedder. The test plays it.
 
 use bytes::Bytes;
-use triune_cache::server::{CommitRequest, DurableResult, Effect, Input, Mode, TxnId};
+use triune_cache::server::{CommitRequest, DurableResult, Effect, Input, Mode, Settings, TxnId};
 use triune_cache::txn::{Step, Txn};
 use triune_cache::{Durable, End, Replies, Stamp};
 
 use crate::access::user;
-use crate::cluster::{Cluster, Conn};
+use crate::cluster::{Cluster, Conn, Node};
 use crate::near::{settings, start};
 use crate::read_through::load;
 use crate::tracking::tracker;
@@ -172,4 +172,12 @@ fn a_commit_loads_the_bound_keys_that_it_reads_and_does_not_write_them() {
     load(&mut cluster, 1, Some("a"));
     let replies = cluster.conclude().unwrap();
     assert!(replies[0].starts_with(b"-ERR this key is bound") && replies[1] == "$1\r\na\r\n", "{replies:?}");
+}
+
+#[test]
+fn a_member_that_does_not_know_the_classes_yet_holds_a_commit_instead_of_refusing_it() {
+    let mut cluster = Cluster::new();
+    cluster.nodes[1] = Node::start_with(1, cluster.now, Settings { keeps_values: true, ..Settings::default() });
+    let conn = cluster.connect(1);
+    cluster.check(conn, "MULTI;TXN.ONCE id 9;APPEND k v;EXEC", "+OK +QUEUED +QUEUED");
 }

@@ -179,6 +179,11 @@ fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Res
 
 /// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
 fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
+    // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
+    if clients.router.awaits_first_owner() && !conn.pending.has_run() {
+        conn.pending.group = FIRST;
+        clients.require_leader(conn).map_err(discarded)?;
+    }
     let (map, Some(multi)) = (&clients.router.layout.map, &conn.multi) else { return Ok(()) };
     let (mut plan, commands) = Plan::for_commit(map, conn, multi);
     if !conn.pending.has_run() {

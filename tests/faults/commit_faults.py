@@ -12,6 +12,7 @@ import http.client
 import itertools
 import json
 import random
+import re
 import subprocess
 import sys
 import time
@@ -71,7 +72,7 @@ class RedisClient:
             txn.reads |= zip(reads, map(ids_of, multi.execute()))
             txn.committed, txn.end = True, time.monotonic()
         except (redis.WatchError, redis.ResponseError) as error:
-            assert isinstance(error, redis.WatchError) or "TRYAGAIN" in str(error), error
+            assert isinstance(error, redis.WatchError) or re.search("TRYAGAIN|LOADING", str(error)), error
             txn.committed = False
         finally:
             if is_repeated and txn.committed is not False:

@@ -37,6 +37,7 @@ impl Hashed for Paxos {
             lead,
             snapshot_handover,
             source,
+            handover_chunk_at,
             held,
             change,
             reads,
@@ -74,6 +75,7 @@ impl Hashed for Paxos {
         hash.option(recipient.as_ref(), |hash, recipient| recipient.hash_into(hash));
         hash.option(lead.as_deref(), |hash, lead| lead.hash_into(hash));
         hash.option(snapshot_handover.as_deref(), |hash, snapshot_handover| snapshot_handover.hash_into(hash));
+        hash.option(handover_chunk_at.filter(|at| hash.since(*at) < cfg.election_min), |hash, at| hash.age(at));
         hash.option(*source, |hash, (node, ballot)| {
             hash.node(node);
             hash.epoch(ballot);

@@ -134,6 +134,8 @@ pub struct Paxos {
     snapshot_handover: Option<Box<SnapshotHandover>>,
     /// The sender and ballot of the incoming snapshot. Ballot zero marks a handover.
     source: Option<(NodeId, Epoch)>,
+    /// When the last chunk came from a source that does not lead.
+    handover_chunk_at: Option<Nanos>,
     /// Proposals that wait for phase 1, or for a stop-sign.
     held: Held,
     /// The change in progress, and the index of its stop-sign.
@@ -229,6 +231,7 @@ impl Protocol for Paxos {
             lead: None,
             snapshot_handover: None,
             source: None,
+            handover_chunk_at: None,
             held: Held::default(),
             change: None,
             reads: Reads::new(cfg.boot),

@@ -73,6 +73,12 @@ impl Paxos {
         if !self.hear_sender(from, ballot, out) || self.receiver.is_installing() {
             return;
         }
+        // Without a leader, several peers can offer a snapshot again and again. If each offer replaced the sender, no
+        // transfer would ever finish.
+        let is_receiving = self.handover_chunk_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min);
+        if is_receiving && ballot == Epoch::ZERO && self.source != Some((from, ballot)) {
+            return;
+        }
         self.source = Some((from, ballot));
         if self.decline(&meta.mark, out) {
             // Drop a partial copy. This replica may now send the same snapshot itself.
@@ -123,6 +129,7 @@ impl Paxos {
         out: &mut Effects<PaxosMsg>,
     ) {
         if self.hear_sender(from, ballot, out) && self.source == Some((from, ballot)) {
+            self.handover_chunk_at = (ballot == Epoch::ZERO).then_some(self.now);
             self.receiver.on_chunk(position, offset, data, out);
         }
     }

@@ -228,7 +228,7 @@ impl Reader {
                 (self.window, self.settled) = (1, None);
                 return Action::End(End::Stopped(reason));
             }
-            // An operator who has corrected the cause, such as a wrong URL, gives up no guarantee by resuming.
+            // If the cause is corrected, such as a wrong URL, there is no conflict and all guarantees hold.
             (Some(Cursor { is_resumed: true, .. }), conflict) => {
                 Change::Start(Start { owner, adopts: conflict.map(|_| page.mark) })
             }

@@ -1,4 +1,4 @@
-/* The load generator of bench/kafka: four librdkafka producers in a closed loop, or one consumer.
+/* The load generator of the queue's benchmarks: four librdkafka producers in a closed loop, or one consumer.
  *
  * Usage: bench-kafka [-f IN_FLIGHT] [-n MESSAGES | -r PART/PARTS] BROKERS TOPIC BYTES SECONDS SERVER_PID...
  *

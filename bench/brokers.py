@@ -1,0 +1,94 @@
+"""Apache Kafka's brokers, and topics under the load of kafka.c on any server that implements Kafka's protocol."""
+
+import itertools
+import json
+import os
+from collections import namedtuple
+from subprocess import DEVNULL
+
+from common import HOST, ROOT, install, output, triune_binary, until
+
+Load = namedtuple("Load", "in_flight linger_ms")
+SMALL, LARGE, BULK = Load(64, 0), Load(1024, 5), Load(20000, 20)
+# Topics are created by name, and their files vanish as soon as they are deleted.
+TOPIC_SETTINGS = "auto.create.topics.enable=false", "log.segment.delete.delay.ms=0", "log.initial.task.delay.ms=0"
+
+
+def java(jars, *arguments):
+    return ["java", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{jars}/*", *arguments]
+
+
+def kafka_broker(directory, number, ports, settings=TOPIC_SETTINGS):
+    """Formats a broker's storage and returns its command. `ports` has the client and controller port of each broker."""
+    voters = ",".join(f"{n}@{HOST}:{controller}" for n, (_, controller) in enumerate(ports))
+    home = directory / f"kafka{number}"
+    home.mkdir()
+    properties = home / "server.properties"
+    properties.write_text(f"""process.roles=broker,controller
+node.id={number}
+controller.quorum.voters={voters}
+controller.listener.names=CONTROLLER
+listeners=PLAINTEXT://{HOST}:{ports[number][0]},CONTROLLER://{HOST}:{ports[number][1]}
+log.dirs={home}/log
+default.replication.factor={len(ports)}
+min.insync.replicas={min(len(ports), 2)}
+""" + "\n".join(settings))
+    jars = install("kafka")
+    formatter = ["-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "-t", "dHJpdW5lLWJlbmNobWFyaw"]
+    output(*java(jars, *formatter, "-c", properties))
+    return java(jars, "-Xms1g", "-XX:+UseG1GC", "kafka.Kafka", properties)
+
+
+class Brokers:
+    """The running brokers of one cluster. `directory` is on their file system, and gets the load generator."""
+
+    def __init__(self, addresses, pids, directory):
+        self.addresses, self.pids, self.directory = ",".join(addresses), pids, directory
+        output("cc", "-O2", "-Wall", "-o", directory / "load", ROOT / "bench/kafka.c", "-lrdkafka", "-pthread")
+        until("all brokers serve", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == len(pids))
+
+    def kcat(self, *arguments):
+        return output("kcat", "-b", self.addresses, *arguments, stderr=DEVNULL)
+
+
+class Topic:
+    """A topic with a replica on each broker. `settings` are flags of `triune topic create`."""
+
+    numbers = itertools.count()
+
+    def __init__(self, brokers, partitions=4, settings=()):
+        self.brokers, self.partitions, self.settings = brokers, partitions, settings
+        self.create()
+
+    def admin(self, verb, *flags):
+        return output(triune_binary(), "topic", verb, self.name, f"--brokers={self.brokers.addresses}", *flags)
+
+    def create(self):
+        self.name, self.acknowledged = f"bench{next(self.numbers)}", 0
+        self.admin("create", f"--partitions={self.partitions}", *self.settings)
+        until(f"{self.name} is replicated", lambda: self.replicas() == self.partitions * len(self.brokers.pids))
+
+    def replicas(self):
+        [topic] = json.loads(self.brokers.kcat("-LJ", "-t", self.name))["topics"]
+        return sum(len(partition["isrs"]) for partition in topic["partitions"])
+
+    def stored(self):
+        ends = self.brokers.kcat("-Q", *(f"-t{self.name}:{partition}:-1" for partition in range(self.partitions)))
+        return sum(int(line.split()[-1]) for line in ends.splitlines())
+
+    def delete(self):
+        until(f"{self.name} holds all acknowledged messages", lambda: self.stored() >= self.acknowledged)
+        self.admin("delete")
+
+    def run(self, size, seconds, *options, **environment):
+        brokers = self.brokers
+        command = [brokers.directory / "load", *options, brokers.addresses, self.name, size, seconds, *brokers.pids]
+        result = json.loads(output(*command, env=os.environ | environment))
+        self.acknowledged += result["acknowledged"]
+        # Otherwise the next run would pay for writing back this one's pages.
+        output("sync", "-f", brokers.directory)
+        return result
+
+    def produce(self, load, size, seconds, *options):
+        settings = f"linger.ms={load.linger_ms} {os.getenv('KAFKA_SETTINGS', '')}"
+        return self.run(size, seconds, f"-f{load.in_flight}", *options, KAFKA_SETTINGS=settings)

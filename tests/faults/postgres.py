@@ -27,7 +27,7 @@ class Postgres:
         primary, *standbys = self.ports
         self.run("initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", str(primary))
         with open(self.directory / str(primary) / "postgresql.conf", "a") as conf:
-            print(*self.settings, "synchronous_standby_names = '*'" if standbys else "", sep="\n", file=conf)
+            print("synchronous_standby_names = '*'" if standbys else "", *self.settings, sep="\n", file=conf)
         self.start(primary)
         for port in standbys:
             self.follow(port)

@@ -75,7 +75,7 @@ impl State {
         let (logged, active) = (&self.maintenance.alarms_logged, &self.system().tables.alarms);
         for (member, kind) in active.difference(logged) {
             let (member, alarm) = (format!("{member:x}"), kind.name());
-            tracing::error!(member, alarm, "alarm raised: remove its cause, then disarm it");
+            tracing::error!(member, alarm, "alarm raised: remove its cause, then run `etcdctl alarm disarm`");
         }
         for (member, kind) in logged.difference(active) {
             tracing::info!(member = format!("{member:x}"), alarm = kind.name(), "alarm cleared");

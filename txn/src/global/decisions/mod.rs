@@ -38,8 +38,6 @@ use super::Branch;
 use super::voter::{Hold, Setback, Vote, Voter};
 
 /// Records which transactions across groups have committed, and ends the holds of `V` that a coordinator leaves behind.
-///
-/// Its query is the id of a transaction, and the answer whether that has a record.
 #[derive(Debug)]
 pub struct Decisions<V> {
     log: DecisionLog,
@@ -129,7 +127,7 @@ struct Arguments {
 
 impl<V: Voter> Engine for Decisions<V> {
     type Op = DecisionOp;
-    type Query = u64;
+    type Query = Infallible;
     type Answer = bool;
     type Input = Infallible;
     type Event = Infallible;
@@ -175,8 +173,8 @@ impl<V: Voter> Engine for Decisions<V> {
         Ok(Step::Done(self.log.execute(op, held, origin.stamp_ms)))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, id: u64) -> Deferrable<bool> {
-        Ok(Some(self.log.records.contains_key(&id)))
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Infallible) -> Deferrable<bool> {
+        match query {}
     }
 
     fn next_turn(&self) -> Option<Nanos> {

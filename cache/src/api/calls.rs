@@ -98,11 +98,15 @@ impl Clients {
 
     /// Holds the command until a leader is reachable, and refuses it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        let reachable = self.router.reachable_leader(conn.pending.group).is_some()
-            && conn.pending.misrouted_at != Some(self.router.slot_updates)
-            && !self.router.awaits_first_owner();
+        let has_leader =
+            self.router.reachable_leader(conn.pending.group).is_some() && !self.router.awaits_first_owner();
+        let reachable = has_leader && conn.pending.misrouted_at != Some(self.router.slot_updates);
         if conn.pending.overdue || conn.pending.optional && !reachable {
             self.counters.unavailable += u64::from(!conn.pending.optional);
+            // Unless slots move, only a held key makes a group turn a command away.
+            if has_leader && conn.pending.misrouted_at.is_some() && self.router.layout.moving.is_none() {
+                return Err(HELD.into());
+            }
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
         }
         if !reachable {
@@ -370,6 +374,7 @@ const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.
 const DOUBT_HOLD: Nanos = Nanos::from_secs(10);
 const LOADING: &str = "LOADING Redis is loading the dataset in memory";
+const HELD: &str = "TRYAGAIN A transaction across groups holds a key of this command";
 const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";
 /// A larger command travels alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;

@@ -2,6 +2,7 @@
 
 use triune_cache::server::{DurableResult, Effect, Input, Mode, TxnId};
 use triune_cache::txn::{Step, Txn};
+use triune_cache::{End, Replies};
 use triune_transport::Nanos;
 
 use crate::cluster::{Cluster, FIRST, id};
@@ -180,6 +181,18 @@ fn a_new_owner_keeps_the_fence_of_a_transaction_that_voted_under_its_predecessor
     cluster.check(client, "GET b;SET a later GET", "$-1");
     cluster.step(1, Input::Conclude(TxnId(1), Some(true)));
     cluster.expect(client, "$5 voted");
+}
+
+#[test]
+fn a_command_that_waits_too_long_for_a_held_durable_key_is_told_to_try_again() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(0);
+    cluster.check(conn, "SELECT 8", "+OK");
+    cluster.check(conn, "INCR held", "");
+    let Some((0, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("nothing was logged") };
+    cluster.step(0, Input::Durable(call, DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() })));
+    cluster.advance(2_600);
+    cluster.expect(conn, "-TRYAGAIN A transaction across groups holds a key of this command");
 }
 
 #[test]

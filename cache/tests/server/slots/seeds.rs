@@ -177,7 +177,7 @@ impl Run {
                 Some(false) => {}
             },
             (_, "") => return,
-            _ if reply == "CLOSED" || reply.contains("LOADING") => {
+            _ if reply == "CLOSED" || reply.contains("LOADING") || reply.contains("TRYAGAIN") => {
                 return self.clients[index] = self.connect(conn.0, db);
             }
             (Expect::Anything, _) if !reply.starts_with('-') => {}

@@ -187,15 +187,8 @@ impl EtcdApi {
     /// # Errors
     /// The member's refusal, as etcd would report it.
     pub async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
-        let limit = options.within.map(|within| (Instant::now(), within));
-        let refusal = match self.call_member(options, call).await {
-            Ok(answer) => return Ok(answer),
-            Err(refusal) => refusal,
-        };
-        if refusal == Refusal::TimedOut && limit.is_some_and(|(start, within)| Nanos::from(start.elapsed()) >= within) {
-            return Err(tonic::Status::deadline_exceeded("context deadline exceeded"));
-        }
-        Err(status_of(&refusal))
+        let start = Instant::now();
+        self.call_member(options, call).await.map_err(|refusal| options.status(start, &refusal))
     }
 
     /// Like [`Self::ask`], for a call that a store answers with an `A`.
@@ -254,6 +247,14 @@ impl CallOptions {
             within: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
             needs_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
         }
+    }
+
+    /// Like [`status_of`], for a call that began at `start`. It tells the client's own time limit from the member's.
+    pub fn status(&self, start: Instant, refusal: &Refusal) -> tonic::Status {
+        if *refusal == Refusal::TimedOut && self.within.is_some_and(|within| Nanos::from(start.elapsed()) >= within) {
+            return tonic::Status::deadline_exceeded("context deadline exceeded");
+        }
+        status_of(refusal)
     }
 }
 

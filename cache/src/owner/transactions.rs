@@ -20,6 +20,9 @@ impl Owner {
                 self.keyspace.commit(&txn, held, time.unix_ms);
                 self.drain_changes(txn.tracker);
                 self.serve_fill_waiters(time);
+                if self.transfer.stage == Stage::Starting {
+                    self.transfer.early_commits.push((txn, held, time.unix_ms));
+                }
             }
             (Some(_), None) => {}
             (None, _) => self.queue.retain(|(_, task)| !matches!(task, Task::Prepare(queued, _) if *queued == id)),

@@ -9,6 +9,7 @@ use super::{Attempt, Caller, Owner, Task};
 use crate::Keyspace;
 use crate::messages::{Job, Reading, Reply, Settings, Status, ToClients, value_bytes_max};
 use crate::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
+use crate::txn::Txn;
 
 #[derive(Debug, Default)]
 pub(crate) struct TransferState {
@@ -22,6 +23,8 @@ pub(crate) struct TransferState {
     /// The values of the incoming slots are complete and in use, although the log does not say so yet.
     pub(crate) has_received: bool,
     pub(crate) unanswered: Unanswered,
+    /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its time.
+    pub(crate) early_commits: Vec<(Txn, bool, u64)>,
     /// Set while strays are being deleted.
     pub(crate) next_sweep: Option<Nanos>,
 }
@@ -119,11 +122,14 @@ impl Owner {
             inherits = retained.is_some(),
             "the cache owner starts to serve, because it waits for no further values"
         );
+        let early_commits = std::mem::take(&mut self.transfer.early_commits);
         if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
             (self.keyspace, self.transfer.unanswered) = (keyspace, unanswered);
             self.keyspace.end_export();
             self.keyspace.reset_stats();
             set_up(&mut self.keyspace, settings, self.group, self.epoch);
+            // They have written to the keyspace that was just replaced, and nothing has run since.
+            early_commits.iter().for_each(|(txn, held, now_ms)| self.keyspace.commit(txn, *held, *now_ms));
             self.update_reporting();
             self.follow(&self.transfer.layout.clone());
         }

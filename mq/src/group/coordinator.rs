@@ -188,7 +188,7 @@ impl Coordinator {
         self.has_offset(id, topic, partition) || !self.rows.are_full(id, Budget::Offsets)
     }
 
-    /// Like [`Self::has_room`] for an offset that is already decided. It may exceed the limit, up to twice its size.
+    /// Like [`Self::has_room`], for twice the limit. Only old log entries use it.
     pub(crate) fn has_reserve(&self, id: &str, topic: &str, partition: i32) -> bool {
         self.has_offset(id, topic, partition) || self.rows.offsets.total() / 2 < self.rows.limits.offset_bytes
     }

@@ -1,5 +1,6 @@
-//! Waits until the other groups have applied their steps of a transaction across stores.
+//! The other groups' steps of a transaction across stores: the check before its decision, and the wait after it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -9,7 +10,33 @@ use triune_member::store::Engine;
 use triune_transport::GroupId;
 
 use super::{MqStore, Query, QueueReply};
-use crate::{Decided, Published};
+use crate::{Decided, Published, Step, Txn};
+
+/// Asks this member's replicas whether the other groups have room for the new offsets of both branches.
+///
+/// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. So only the
+/// transactions that are already on their way can exceed a limit.
+///
+/// # Errors
+/// [`Refusal::Exhausted`] if a group has no room, or the refusal of a read. Nothing has changed.
+pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
+    let steps = txn.success.iter().chain(&txn.failure);
+    let offsets = Vec::from_iter(steps.filter_map(|step| if let Step::Commit(it) = step { Some(it) } else { None }));
+    if offsets.is_empty() {
+        return Ok(());
+    }
+    // Until the queue is spread, group 0 has all offsets and checks them itself.
+    let reply = bridge.ask(Call::read::<MqStore>(Query::Shard, false)).await?;
+    let Some(QueueReply::Shard(Some(shard))) = reply.answer() else { return Ok(()) };
+    let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+    for offset in offsets {
+        by_shard.entry(shard.of_name(&offset.group)).or_default().push(offset.clone());
+    }
+    for (index, offsets) in by_shard.split_off(&1) {
+        bridge.ask(Call::read::<MqStore>(Query::Room(offsets), false).in_group(GroupId(index))).await?;
+    }
+    Ok(())
+}
 
 /// Waits until every client can read the records and offsets of a committed transaction. Returns one result for each
 /// record, in the order of the steps. If all steps were in group 0, it returns at once.

@@ -7,8 +7,8 @@ use triune_member::api::Time;
 use super::ShareQuery;
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, Cleaner, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery,
-    QueueError, Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
+    Appended, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan,
+    OrderQuery, QueueError, Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -60,6 +60,8 @@ pub enum Query {
     Arrival(u64),
     /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
     Flush,
+    /// Is refused if one of these offsets is new and this group has no room for it.
+    Room(Vec<CommitOffset>),
 }
 
 /// The result of an operation or a query.
@@ -99,6 +101,8 @@ pub enum QueueReply {
     Arrival(Vec<Option<i64>>),
     /// Answers [`Query::Flush`].
     Flushed,
+    /// Answers [`Query::Room`].
+    HasRoom,
     /// The API finishes the plan, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The API finishes this plan too.

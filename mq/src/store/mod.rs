@@ -34,7 +34,7 @@ use triune_member::users::{Access, Account, Resource};
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
 use triune_transport::{GroupId, Nanos};
 
-pub use self::delivered::delivered;
+pub use self::delivered::{check_room, delivered};
 use self::groups::ConsumerGroups;
 pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
@@ -311,6 +311,15 @@ impl Engine for MqStore {
             ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::Flush => return Ok(self.await_flush(ticket)),
+            Query::Room(offsets) => {
+                match offsets
+                    .into_iter()
+                    .find(|it| !self.groups.coordinator.has_room(&it.group, &it.topic, it.partition))
+                {
+                    Some(offset) => return Err(refusal(TxnError::TooManyOffsets { group: offset.group }).into()),
+                    None => QueueReply::HasRoom,
+                }
+            }
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::Group(query) => return Ok(self.groups.read(ticket, *query)),
             Query::Share(query) => query.read(queue),

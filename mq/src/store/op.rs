@@ -143,7 +143,7 @@ impl Operation for Op {
             }
             Self::Spread(count) => body.put_field(SPREAD, &count),
             Self::Deliver(delivery) => {
-                body.put_field(DELIVER, &());
+                body.put_field(if delivery.may_drop_offsets { DROPPING_DELIVER } else { DELIVER }, &());
                 body.sections.push(delivery.to_bytes());
             }
             Self::Trim(receipts) => body.put_field(TRIM, &receipts),
@@ -195,9 +195,11 @@ impl Operation for Op {
                 }
             }
             SPREAD => Self::Spread(u32::decode(field)?),
-            DELIVER => {
+            DELIVER | DROPPING_DELIVER => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
-                Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
+                let mut delivery = delivery.ok_or(CommandError::Malformed)?;
+                delivery.may_drop_offsets = number == DROPPING_DELIVER;
+                Self::Deliver(delivery)
             }
             TRIM => Self::Trim(Positions::decode(field)?),
             HOLD => Hold::decode(field).map(|Hold(id, ms)| Self::Hold { id, ms })?,
@@ -290,7 +292,7 @@ const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
 const TXN: u32 = 106;
 const SPREAD: u32 = 108;
-const DELIVER: u32 = 109;
+const DROPPING_DELIVER: u32 = 109;
 const TRIM: u32 = 110;
 const HOLD: u32 = 111;
 const GROUP: u32 = 112;
@@ -298,3 +300,4 @@ const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const FENCED: u32 = 116;
+const DELIVER: u32 = 117;

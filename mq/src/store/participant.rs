@@ -6,7 +6,7 @@ use triune_txn::global::{Branch, Participant};
 use super::{Op, QueueReply};
 use crate::{Decided, Step, Txn};
 
-/// Pass the results to [`delivered`](super::delivered()).
+/// Pass it to [`check_room`](super::check_room) first, and the results to [`delivered`](super::delivered()).
 impl Participant for Txn {
     type Step = Step;
     type Results = Decided;

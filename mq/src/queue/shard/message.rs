@@ -50,6 +50,8 @@ pub struct Delivery {
     pub(super) first: u64,
     /// Each is a valid [`Message`].
     pub(super) messages: Vec<Bytes>,
+    /// Set only for old log entries. They drop the new offsets of a transaction at twice the limit on offsets.
+    pub(crate) may_drop_offsets: bool,
 }
 
 impl Delivery {
@@ -121,7 +123,7 @@ impl Delivery {
 impl Wire for Delivery {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (stream, to) = (reader.read::<i32>()?.cast_unsigned(), reader.read::<i32>()?.cast_unsigned());
-        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()? };
+        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()?, may_drop_offsets: false };
         delivery.messages.iter().try_for_each(|bytes| from_stored::<Message>(bytes.clone()).map(drop))?;
         Ok(delivery)
     }

@@ -95,7 +95,7 @@ impl Queue {
             bytes += message.len();
             bytes == message.len() || bytes <= DELIVERY_BYTES_MAX
         });
-        Some(Delivery { stream, to, first, messages: fitting.cloned().collect() })
+        Some(Delivery { stream, to, first, messages: fitting.cloned().collect(), may_drop_offsets: false })
     }
 
     /// Returns how far the streams have arrived. `shards` holds a replica of every shard, in order.

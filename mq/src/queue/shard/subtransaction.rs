@@ -50,8 +50,13 @@ impl Subtransaction {
     }
 
     /// Applies a subtransaction that has come from shard 0 at this position.
-    pub(crate) fn arrive(mut self, queue: &mut Queue, groups: &mut Coordinator, position: u64, now_ms: u64) {
-        // The sender cannot see this shard's limit on offsets. Without any bound, a client could fill the memory.
+    pub(crate) fn arrive(self, queue: &mut Queue, groups: &mut Coordinator, position: u64, now_ms: u64) {
+        let offsets = self.apply(queue, groups, now_ms);
+        queue.arrivals.remember(position, offsets);
+    }
+
+    /// Only for old log entries. It tears the transaction, so the limit is now checked before the decision.
+    pub(crate) fn drop_excess_offsets(&mut self, queue: &Queue, groups: &Coordinator) {
         self.commits.retain(|Commit { group, topic, partition, .. }| {
             let fits = queue.topics.by_number(*topic).is_none_or(|it| groups.has_reserve(group, &it.name, *partition));
             if !fits {
@@ -59,8 +64,6 @@ impl Subtransaction {
             }
             fits
         });
-        let offsets = self.apply(queue, groups, now_ms);
-        queue.arrivals.remember(position, offsets);
     }
 }
 

@@ -24,6 +24,8 @@ mod cleanup;
 mod clients;
 #[path = "sim_member/clocks.rs"]
 mod clocks;
+#[path = "sim_member/coordinator.rs"]
+mod coordinator;
 #[path = "sim_member/damage.rs"]
 mod damage;
 #[path = "sim_member/delays.rs"]

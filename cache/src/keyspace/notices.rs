@@ -3,6 +3,7 @@
 //! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
 //! events names them itself.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
@@ -18,7 +19,8 @@ pub struct EventClasses(u16);
 /// Something has happened to a key.
 #[derive(Debug)]
 pub(crate) struct Notice {
-    pub(crate) event: Event,
+    /// An [`Event`]. Its name is owned if it comes from the log.
+    pub(crate) event: (char, Cow<'static, str>),
     pub(crate) db: u8,
     pub(crate) key: Bytes,
 }
@@ -82,13 +84,18 @@ impl Keyspace {
 
     #[inline(never)]
     fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
-        let Notices { wanted, list, bytes, current } = &mut self.notices;
-        if db < DATABASES && wanted.has(event.0) && *bytes < BYTES_MAX {
-            *bytes += key.len() + size_of::<Notice>();
-            list.push(Notice { event, db, key: Bytes::copy_from_slice(key) });
+        if db < DATABASES && self.notices.wanted.has(event.0) {
+            self.push_notice(Notice { event: (event.0, event.1.into()), db, key: Bytes::copy_from_slice(key) });
         }
         // `BITFIELD` writes several times, but has one event.
-        current.take_if(|_| event.1 == "setbit");
+        self.notices.current.take_if(|_| event.1 == "setbit");
+    }
+
+    pub(crate) fn push_notice(&mut self, notice: Notice) {
+        if self.notices.bytes < BYTES_MAX {
+            self.notices.bytes += notice.key.len() + size_of::<Notice>();
+            self.notices.list.push(notice);
+        }
     }
 }
 

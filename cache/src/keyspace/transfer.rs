@@ -6,6 +6,7 @@
 
 use std::mem;
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::outflow::Outflow;
@@ -152,6 +153,12 @@ impl Keyspace {
         }
     }
 
+    /// Encodes these keys for [`Self::unpack`], which deletes those that are missing here.
+    pub(crate) fn pack_all<'a>(&self, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> Bytes {
+        let packed = keys.map(|(db, key)| self.pack(db, key.to_vec(), now_ms).encode_length_delimited_to_vec());
+        packed.collect::<Vec<_>>().concat().into()
+    }
+
     fn pack(&self, db: u8, key: Vec<u8>, now_ms: u64) -> Transferred {
         let (entry, mut rows) = (self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)), Vec::new());
         if let Some(collection) = entry.and_then(Entry::collection) {
@@ -162,7 +169,7 @@ impl Keyspace {
     }
 
     /// Returns `None` if the bytes are malformed.
-    fn unpack(&mut self, mut bytes: &[u8]) -> Option<()> {
+    pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Option<()> {
         while !bytes.is_empty() {
             let Transferred { db, key, record, elements } = Transferred::decode_length_delimited(&mut bytes).ok()?;
             let db = u8::try_from(db).ok().filter(|db| *db < DATABASES)?;

@@ -52,7 +52,7 @@ pub(crate) fn matching<'a, T>(
 /// Turns key events into messages on Redis' channels.
 pub(crate) fn publications(notices: Vec<keyspace::Notice>, wanted: EventClasses) -> impl Iterator<Item = Publication> {
     notices.into_iter().filter(move |notice| wanted.has(notice.event.0)).flat_map(move |notice| {
-        let (db, key, event) = (notice.db, notice.key, Bytes::from(notice.event.1));
+        let (db, key, event) = (notice.db, notice.key, Bytes::from(notice.event.1.into_owned()));
         let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
         channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(move |(_, kind, suffix, payload)| {
             let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();

@@ -259,7 +259,12 @@ impl Service for CacheService {
 
 #[async_trait::async_trait]
 impl Collector for CacheService {
-    async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
+    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
         self.figures().export(page);
+        let Some(crate::store::Report { holds, votes }) = member.map(|(_, status)| status.reports.get()) else {
+            return;
+        };
+        page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", holds);
+        page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
     }
 }

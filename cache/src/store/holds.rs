@@ -18,6 +18,7 @@ use triune_member::store::{Rng, StateError};
 use triune_storage::{StoreBatch, StoreView, Table};
 use triune_txn::global::{self, Hold, Setback};
 
+use super::messages::Report;
 use crate::HeldKeys;
 use crate::txn::{Prepare, StepResult, Txn};
 
@@ -71,6 +72,11 @@ impl Holds {
 
     pub(super) const fn last_serial(&self) -> u64 {
         self.last_serial
+    }
+
+    pub(super) fn report(&self, report: &mut Report) {
+        report.holds += self.by_id.len() as u64;
+        report.votes += self.last_serial;
     }
 
     /// Refuses a prepare for the reasons that do not depend on its keys.

@@ -6,8 +6,8 @@ use triune_txn::global::Vote;
 use super::Finished;
 use crate::partition::{Ownership, SlotMap, StepResult};
 use crate::server::TxnId;
-use crate::txn::{self, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats};
+use crate::txn::{self, Copies, Txn};
+use crate::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats, Watch};
 
 /// A read of the durable databases.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +21,10 @@ pub enum Query {
     Stats,
     /// Returns what the group's log says about slots.
     Ownership,
-    /// In group 0, returns the newest slot map in any of this member's replicas.
+    /// In group 0, returns the newest slot map in any of this member's replicas, and the classes.
     Slots,
+    /// See [`Durable::copies`](crate::Durable::copies).
+    Copies(Vec<Watch>),
 }
 
 /// The result of an operation or a query.
@@ -43,7 +45,9 @@ pub enum CacheReply {
     /// Answers the query of the same name.
     Ownership(Box<Ownership>),
     /// Answers the query of the same name.
-    Slots(SlotMap),
+    Slots(SlotMap, Classes),
+    /// Answers the query of the same name.
+    Copies(Box<Copies>),
     /// Answers a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
     /// The operation has no result.
@@ -80,6 +84,15 @@ pub enum Event {
     Released,
     /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
     Conclude(TxnId, Option<bool>),
+}
+
+/// What the store adds to the member's status, summed over the groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The votes whose keys are still held. A transaction has one in each of its groups, except group 0.
+    pub holds: u64,
+    /// The votes since the cluster was formed.
+    pub votes: u64,
 }
 
 /// This member's settings.

@@ -45,7 +45,7 @@ use job::{Applied, Job, Loan, Task, TaskResult, Work};
 use leader::Preparations;
 use line::Line;
 use long_read::LongRead;
-pub use messages::{CacheReply, Event, Input, Limits, Query, Request};
+pub use messages::{CacheReply, Event, Input, Limits, Query, Report, Request};
 pub use op::{Finish, Op};
 pub use rights::rules_of;
 use sweeper::Sweeper;
@@ -255,8 +255,12 @@ impl Engine for CacheStore {
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
             Query::Slots => {
                 let newest = cmp::max_by_key(&durable.ownership().layout, &self.other_layout, |it| it.version);
-                CacheReply::Slots(newest.map.clone())
+                CacheReply::Slots(newest.map.clone(), newest.classes())
             }
+            Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
+                return Err(refusal(TxnError::NoSuchDatabase).into());
+            }
+            Query::Copies(keys) => CacheReply::Copies(Box::new(durable.copies(keys))),
             Query::Stats => CacheReply::Stats(Box::new(durable.keyspace().stats())),
         }))
     }
@@ -342,6 +346,7 @@ impl Engine for CacheStore {
     }
 
     fn report(&self, status: &mut Status) {
+        self.holds.report(status.reports.entry());
         status.usage.record(limits::WORK.setting, self.peak_work.0 / UNITS_PER_LIMIT, self.work_max);
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", self.durable.keyspace().stats().used_bytes, self.evictor.bytes_max);
@@ -425,11 +430,13 @@ impl CacheStore {
     }
 }
 
-fn refusal(error: TxnError) -> Refusal {
+/// Returns the refusal that the caller of a transaction gets for this error.
+pub fn refusal(error: TxnError) -> Refusal {
     match error {
         TxnError::OutOfMemory => Refusal::Exhausted(error.to_string().into()),
         TxnError::NotEvaluated => Refusal::NoLeader,
         TxnError::OtherGroup => Setback::Moved.into(),
+        TxnError::Stale => Setback::Stale.into(),
         _ => Refusal::Invalid(error.to_string().into()),
     }
 }

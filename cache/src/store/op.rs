@@ -62,6 +62,7 @@ impl Operation for Op {
             }
             Self::Evict(eviction) => body.put_field(EVICT, &eviction),
             Self::Finish(finish) => body.put_field(FINISH, &finish),
+            Self::Txn(txn) if txn.writeback.is_some() => body.put_field(WRITEBACK, &txn),
             Self::Txn(txn) if txn.prepare.is_some() => body.put_field(PREPARE, &txn),
             Self::Txn(txn) => body.put_field(if txn.has_commands_or_watches() { REDIS_TXN } else { TXN }, &txn),
             Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
@@ -80,7 +81,7 @@ impl Operation for Op {
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             EVICT => Self::Evict(Message::decode(field)?),
-            TXN | REDIS_TXN | PREPARE => Self::Txn(Message::decode(field)?),
+            TXN | REDIS_TXN | PREPARE | WRITEBACK => Self::Txn(Message::decode(field)?),
             FINISH => Self::Finish(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
@@ -132,3 +133,5 @@ const REDIS_TXN: u32 = 69;
 const PREPARE: u32 = 70;
 const FINISH: u32 = 71;
 const STEP: u32 = 72;
+/// Members from before `Txn::writeback` would ignore that field.
+const WRITEBACK: u32 = 73;

@@ -10,8 +10,8 @@ use triune_txn::global::{self, Branch, Participant, Sharding, Shares, Vote};
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, refusal};
 use crate::partition::SlotMap;
-use crate::slot;
-use crate::txn::{Prepare, Step, StepResult, Txn, TxnError};
+use crate::txn::{Optimistic, Prepare, Step, StepResult, Txn, TxnError};
+use crate::{Classes, Stamp, slot};
 
 impl Participant for Txn {
     type Step = Step;
@@ -38,10 +38,11 @@ impl Participant for Txn {
 #[derive(Debug)]
 struct BySlot;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct SlotShares {
     shares: BTreeMap<GroupId, Txn>,
-    /// Each step of the whole transaction, with the groups that run its pieces.
+    optimistic: Optimistic,
+    /// Each step of the whole transaction, with the groups that run its pieces. There are none if it runs on copies.
     success: Vec<(Step, Vec<GroupId>)>,
     failure: Vec<(Step, Vec<GroupId>)>,
 }
@@ -52,20 +53,21 @@ impl Sharding for BySlot {
     }
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, Refusal> {
-        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map))) = (op.get(), located.answer()) else {
+        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.answer()) else {
             unreachable!("the coordinator passes this store's operation and answer");
         };
-        Ok(Box::new(SlotShares::new(txn.clone(), &map).map_err(refusal)?))
+        Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(refusal)?))
     }
 }
 
 impl SlotShares {
-    fn new(mut txn: Txn, map: &SlotMap) -> Result<Self, TxnError> {
+    fn new(mut txn: Txn, map: &SlotMap, classes: Classes) -> Result<Self, TxnError> {
         let (compares, watches) = (std::mem::take(&mut txn.compares), std::mem::take(&mut txn.watches));
         let branches =
             [Branch::Success, Branch::Failure].map(|it| (it, std::mem::take(Participant::steps(&mut txn, it))));
         // What is left of `txn` are the options, which all shares have in common.
-        let (mut all, blank) = (Self::default(), || txn.clone());
+        let (blank, optimistic) = (|| txn.clone(), Optimistic::new(map.clone(), classes, txn.resp3));
+        let mut all = Self { shares: BTreeMap::new(), optimistic, success: Vec::new(), failure: Vec::new() };
         for compare in compares {
             all.shares.entry(map.group_of(slot(compare.key()))).or_insert_with(blank).compares.push(compare);
         }
@@ -73,14 +75,20 @@ impl SlotShares {
             all.shares.entry(map.group_of(slot(&watch.key))).or_insert_with(blank).watches.push(watch);
         }
         for (branch, steps) in branches {
-            for step in steps {
+            let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
+            let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
+            let on_copies = all.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
+            for (at, (step, pieces)) in steps.into_iter().zip(pieces).enumerate() {
                 let mut groups = Vec::new();
-                for (group, piece) in step.split(map)? {
+                for (group, piece) in pieces.into_iter().filter(|_| !on_copies.contains(&at)) {
                     Participant::steps(all.shares.entry(group).or_insert_with(blank), branch).push(piece);
                     groups.push(group);
                 }
                 if branch == Branch::Success { &mut all.success } else { &mut all.failure }.push((step, groups));
             }
+        }
+        for (group, _) in all.optimistic.wanted() {
+            all.shares.entry(group).or_insert_with(blank);
         }
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
@@ -100,9 +108,24 @@ impl Shares for SlotShares {
         self.shares.keys().copied().collect()
     }
 
+    fn reads(&self) -> Vec<Call> {
+        let read =
+            |(group, keys): (_, &[_])| Call::read::<CacheStore>(Query::Copies(keys.to_vec()), false).in_group(group);
+        self.optimistic.wanted().map(read).collect()
+    }
+
+    fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64) {
+        let copies = |reply: Reply| match reply.answer() {
+            Some(CacheReply::Copies(copies)) => *copies,
+            other => unreachable!("{other:?} does not answer the query"),
+        };
+        self.optimistic.run(&Vec::from_iter(replies.into_iter().map(copies)), Stamp { now_ms, seed });
+    }
+
     fn op(&self, group: GroupId, prepare: Option<global::Prepare>) -> store::Op {
         let prepare = prepare.map(|global::Prepare { id, deadline_ms, waits }| Prepare { id, deadline_ms, waits });
-        Txn { prepare, ..self.shares.get(&group).cloned().unwrap_or_default() }.into_op()
+        let writeback = self.optimistic.writeback(group);
+        Txn { prepare, writeback, ..self.shares.get(&group).cloned().unwrap_or_default() }.into_op()
     }
 
     fn vote(&self, reply: Reply) -> Option<Vote> {
@@ -116,7 +139,11 @@ impl Shares for SlotShares {
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply> {
         let results = replies.into_iter().map(|(group, reply)| Some((group, Txn::results(reply)?.into_iter())));
         let mut results: BTreeMap<_, _> = results.collect::<Option<_>>()?;
+        let mut from_copies = self.optimistic.results(branch == Branch::Success).iter();
         let merge = |(step, groups): &(Step, Vec<GroupId>)| {
+            if groups.is_empty() {
+                return from_copies.next().cloned();
+            }
             Some(step.merge(groups.iter().map(|group| results.get_mut(group)?.next()).collect::<Option<_>>()?))
         };
         let steps = if branch == Branch::Success { &self.success } else { &self.failure };

@@ -36,11 +36,12 @@ impl CacheStore {
         }
         let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
         self.holds.check(prepare, now_ms)?;
-        // These two concern both branches. Any other error is the veto of one, which may not be taken.
+        // These concern both branches. Any other error is the veto of one, which may not be taken.
         match self.durable.check(txn, false, now_ms) {
             // The owner does not evaluate a transaction that would have to wait, and may not.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(Setback::Held.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(Setback::Moved.into()),
+            Err(TxnError::Stale) => Err(Setback::Stale.into()),
             _ => Ok(()),
         }
     }

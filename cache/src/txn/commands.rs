@@ -1,5 +1,7 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use triune_transport::GroupId;
 
@@ -50,10 +52,10 @@ impl Step {
     /// Returns the steps that stand for this one, each with the group that must run it. See also [`Self::merge`].
     ///
     /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
+    /// For any other command that does, the list is empty. It must run [on copies](super::Optimistic).
     ///
     /// # Errors
-    /// [`TxnError::SpansGroups`] if any other command needs several groups. One that can reach keys which it does not
-    /// name needs all slots in group 0.
+    /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
     pub fn split(&self, map: &SlotMap) -> Result<Vec<(GroupId, Self)>, TxnError> {
         let request = self.request();
         if request.as_ref().is_some_and(|(command, args)| command.reaches_any_key(args))
@@ -66,7 +68,7 @@ impl Step {
         if groups.all(|group| group == first) {
             return Ok(vec![(first, self.clone())]);
         }
-        let args_per_key = request.and_then(|(command, _)| command.args_per_key()).ok_or(TxnError::SpansGroups)?;
+        let Some(args_per_key) = request.and_then(|(command, _)| command.args_per_key()) else { return Ok(Vec::new()) };
         let (name, operands) = self.args.split_at(1);
         let part = |operands: &[Bytes]| {
             let step = Self { db: self.db, args: [name, operands].concat(), ..Self::default() };
@@ -123,6 +125,13 @@ impl Step {
         let existed = !matches!(&*reply, b"" | b":0\r\n" | b"$-1\r\n" | b"_\r\n");
         let header_end = reply.iter().position(|byte| *byte == b'\n').filter(|_| existed && reply.starts_with(b"$"));
         StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
+    }
+
+    /// The databases in which it can use its keys. For `MOVE` and `COPY`, any number among the options may be one.
+    pub(super) fn databases(&self) -> BTreeSet<u32> {
+        let names_another = self.request().is_some_and(|(command, _)| matches!(command.name, "move" | "copy"));
+        let options = self.args.iter().skip(2).filter(|_| names_another);
+        options.filter_map(|option| parse_int(option)?.try_into().ok()).chain([self.db]).collect()
     }
 
     pub(super) fn is_command(&self) -> bool {

@@ -78,6 +78,12 @@ impl Durable {
             return Err(TxnError::OtherGroup);
         }
         let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
+        if let Some(writeback) = &txn.writeback {
+            writeback.check(txn, held, keyspace, now_ms)?;
+            if is_full && writeback.writes(held).adds_data {
+                return Err(TxnError::OutOfMemory);
+            }
+        }
         match txn.batch(held) {
             Some((batch, _)) if is_full && batch.has(Flags::DENYOOM) => return Err(TxnError::OutOfMemory),
             // Reads count too: unlike those of a batch, they cannot be left to another thread.
@@ -108,6 +114,14 @@ impl Durable {
         let Commit { txn, held, stamp, commands, results } = commit;
         self.advance(*stamp);
         self.choose_classes(txn.memory_databases);
+        if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*held)) {
+            if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
+                return false;
+            }
+            writes.apply(self.advance(*stamp));
+            // The other steps may pause, and this must not happen again when they resume.
+            txn.writeback = None;
+        }
         if let Some((run, _)) = commands {
             return self.resume(run, budget);
         }
@@ -136,3 +150,6 @@ fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<
     };
     positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
 }
+
+/// In the unit of [`Budget`], as in the move of a slot.
+const UNPACKING_PER_BYTE: u64 = 64;

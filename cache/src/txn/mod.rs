@@ -9,15 +9,18 @@
 //! ```
 //!
 //! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
+//! `optimistic.rs` has the commands whose own keys lie in several groups.
 
 mod commands;
 mod commit;
+mod optimistic;
 mod preview;
 
 use bytes::Bytes;
 use triune_transport::GroupId;
 
 pub use self::commit::Commit;
+pub use self::optimistic::{Copies, Optimistic, Writeback};
 use self::preview::Part;
 use crate::acl::{Denial, Rules};
 use crate::classes::{Class, Classes, DATABASES};
@@ -58,6 +61,9 @@ pub struct Txn {
     /// Set if other groups have keys of the transaction too. The entry then only holds these keys and votes.
     #[prost(message, optional, tag = "15")]
     pub prepare: Option<Prepare>,
+    /// Set if some steps of the transaction have run on copies of this group's keys. They are not in the branches.
+    #[prost(message, optional, boxed, tag = "16")]
+    pub writeback: Option<Box<Writeback>>,
 }
 
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
@@ -221,9 +227,21 @@ pub enum TxnError {
     /// Split the transaction, or raise the limit.
     #[error("the transaction would hold up the log for too long and was not run; split it, or raise --cache-work-max")]
     TooMuchWork = 21,
-    /// Give the keys of the command one hash tag.
-    #[error("one command can reach cache keys in several groups; name its keys and give them the same hash tag")]
+    /// Use commands that name their keys.
+    #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
     SpansGroups = 22,
+    /// A key has changed since it was [copied](Optimistic). Copy it again.
+    #[error("a cache key has changed since it was copied; try again")]
+    Stale = 23,
+    /// Give the keys of the command one hash tag.
+    #[error(
+        "commands with keys in several groups run on copies, which are limited to 1 MiB and about 100 ms of work; \
+         give the keys the same hash tag"
+    )]
+    CopiesTooLarge = 24,
+    /// Scan the key outside the transaction.
+    #[error("a transaction cannot scan a key and also use it in a command with keys in several groups")]
+    ScanOfCopy = 25,
 }
 
 impl Txn {
@@ -252,9 +270,10 @@ impl Txn {
     /// or another step stands for. For a forbidden command without keys, it returns the command's name.
     pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !rules.allows(&[b"get", key]));
+        let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
         compared
             .or_else(|| self.watches.iter().map(|watch| &watch.key).find(|key| !rules.allows(&[b"watch", key])))
-            .or_else(|| self.all_steps().find_map(|step| step.denied_key(rules)))
+            .or_else(|| self.all_steps().chain(on_copies).find_map(|step| step.denied_key(rules)))
     }
 
     /// Iterates over the keys of both classes, without their databases. A key may repeat.
@@ -271,6 +290,7 @@ impl Txn {
     /// Whether a branch sets a key, or has another command that may add data.
     pub fn adds_data(&self) -> bool {
         self.all_steps().any(Step::adds_data)
+            || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
     }
 
     /// The memory-class keys that `WATCH` and `GET` look at. If they are bound, they must be loaded first.
@@ -288,12 +308,16 @@ impl Txn {
     fn all_keys(&self) -> impl Iterator<Item = (u32, &Bytes)> {
         let steps = self.all_steps().flat_map(|step| step.keys().map(|key| (step.db, key)));
         let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
-        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps)
+        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps).chain(self.copied())
+    }
+
+    fn copied(&self) -> impl Iterator<Item = (u32, &Bytes)> {
+        self.writeback.iter().flat_map(|writeback| &writeback.reads).map(|read| (read.db, &read.key))
     }
 
     fn databases(&self) -> impl Iterator<Item = u32> {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
-        guards.chain(self.all_steps().map(|step| step.db))
+        guards.chain(self.all_steps().map(|step| step.db)).chain(self.copied().map(|(db, _)| db))
     }
 
     fn classes(&self) -> Classes {

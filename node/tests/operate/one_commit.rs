@@ -1,5 +1,7 @@
 //! One commit from a Redis client, on real processes. Databases 0 to 7 are in memory, and 8 to 15 are durable.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use triune_kv::pb::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthUserGrantRoleRequest, Permission,
@@ -9,6 +11,7 @@ use triune_mq::{Batch, Record};
 
 use crate::cluster::Cluster;
 use crate::kafka::client::{Client, fetch};
+use crate::monitoring::metric;
 use crate::redis::{Redis, one_member, retry};
 use crate::redis_users::auth;
 use crate::{channel, get, runtime, slots};
@@ -157,7 +160,7 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
         assert_eq!(redis.call("WATCH a b c"), "+OK");
         assert_eq!(exec(&mut redis, "DEL a b none;GET c"), "*2 :2 $1 4");
         assert_eq!(other.call("GET a;GET b"), "$-1 $-1");
-        for body in ["RENAME c a", "DEL a;FLUSHDB", "DEL a;EVAL return 1 b"] {
+        for body in ["DEL a;SORT c BY w*", "DEL a;FLUSHDB", "DEL a;EVAL return 1 b"] {
             assert!(exec(&mut redis, body).starts_with("-CROSSSLOT"), "{body}");
         }
     }
@@ -171,4 +174,98 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
     assert_eq!(exec(&mut redis, body), "*-1");
     assert_eq!(other.call("EXISTS a"), ":0");
     assert_eq!(records(&cluster, "t").len(), 1);
+}
+
+#[test]
+fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
+    let (cluster, addr) = one_member(&["--groups", "3", "--notify-keyspace-events=KA"]);
+    let in_one = run_commands_with_several_keys(&addr);
+    slots::run(&cluster, 0, "slots rebalance").unwrap();
+    let in_three = run_commands_with_several_keys(&addr);
+    in_one.iter().zip(&in_three).for_each(|(in_one, in_three)| assert_eq!(in_three, in_one));
+    assert_eq!(in_one.len(), in_three.len());
+    let figure = |name| runtime().block_on(metric(&cluster.endpoints()[0], name)).unwrap();
+    assert!(figure("triune_cache_votes_total") > 30.0 && figure("triune_cache_holds") == 0.0);
+
+    let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
+    assert_eq!([redis.call("SELECT 8"), other.call("SELECT 8")], ["+OK"; 2]);
+    other.send("BRPOP a 0\r\n");
+    redis.await_blocked(1);
+    assert_eq!(exec(&mut redis, "RPUSH c job;TXN.ONCE id 60;RPOPLPUSH c a"), "*3 :1 +OK $3 job");
+    assert_eq!(other.reply(), "*2 $1 a $3 job");
+    assert_eq!(redis.call("SET c 1 EX 600;WATCH c"), "+OK +OK");
+    assert_eq!(exec(&mut other, "RENAME c a"), "*1 +OK");
+    assert_eq!(exec(&mut redis, "RENAME a b"), "*-1");
+    assert!((590..=600).contains(&redis.call("TTL a")[1..].parse().unwrap()));
+
+    redis.call("SETRANGE c 1100000 x");
+    for (body, reason) in [
+        ("RENAME c b", "limited to 1 MiB"),
+        ("RENAME a b;SETRANGE b 1100000 x", "limited to 1 MiB"),
+        ("RENAME a b;SETRANGE b 99999 x;LCS b b", "100 ms of work"),
+        ("SMOVE a b x;SSCAN b 0", "cannot scan"),
+        ("SELECT 0;RENAME a b", "not 'rename'"),
+    ] {
+        let reply = exec(&mut redis, &format!("DEL {{a}}s2;{body}"));
+        assert!(reply.starts_with(ABORTED) && reply.contains(reason), "{body}: {reply}");
+    }
+    assert_eq!(exec(&mut redis, "TXN.ONCE id 60;RENAME c b"), "*-1", "the guard comes first");
+    assert_eq!(redis.call("EXISTS a;EXISTS b;EXISTS {a}s2"), ":1 :0 :1");
+}
+
+/// Returns the replies, then the values, then the keyspace notifications. The tags `b`, `c` and `a` are those of the
+/// groups 0, 1 and 2 once the slots are spread.
+fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
+    let [mut redis, mut subscriber] = [(); 2].map(|()| Redis::connect(addr));
+    assert_eq!(redis.call("FLUSHALL;SELECT 8"), "+OK +OK");
+    subscriber.call("PSUBSCRIBE __keyspace@*");
+    let bodies = [
+        "SET {a}t ohmytext EXAT 4000000000;SET {b}t mynewtext;RPUSH {a}l 3 1 2 4 5;HSET {c}h f 1 g 2",
+        "SADD {a}s 1 2 3;SADD {b}s 2 3 4;ZADD {a}z 1 x 2 y 3 z;ZADD {c}z 5 y 6 w;PFADD {a}p x y;PFADD {b}p y z",
+        "XADD {a}x 1-1 f v;XADD {c}x 2-2 f w;XGROUP CREATE {a}x g 0;XGROUP CREATE {c}x g 0;GEOADD {c}g 13 38 town",
+        "RENAME {a}t {c}t;EXPIRETIME {c}t;RENAME {a}t {c}t;RENAMENX {c}t {b}t;RENAMENX {c}h {a}h",
+        "COPY {c}t {a}t;COPY {a}l {b}t;COPY {a}h {b}h DB 9;COPY {a}h {b}h DB 0;SELECT 9;MOVE {b}h 8;SELECT 8",
+        "INCR {c}n;LMOVE {a}l {b}l LEFT RIGHT;RPOPLPUSH {a}l {c}l;LMOVE {a}l {b}t LEFT LEFT;LLEN {a}l;INCR {c}n",
+        "BLMOVE {b}none {a}l LEFT LEFT 0;BLPOP {b}none {a}l 0;BRPOP {b}none {c}none 0;LMPOP 2 {a}none {c}l LEFT",
+        "SMOVE {a}s {c}s 1;SMOVE {a}s {c}s 9;SUNION {c}s {a}none;SINTER {a}s {c}s;SDIFF {b}s {a}s",
+        "SUNIONSTORE {c}s2 {a}s {b}s;SINTERSTORE {a}s2 {b}s {c}s2;SDIFFSTORE {b}s {a}s {c}s2;SINTERCARD 2 {a}s {c}s2",
+        "ZUNIONSTORE {b}z 2 {a}z {c}z WEIGHTS 2 1;ZINTERSTORE {b}z2 2 {a}z {c}z;ZDIFFSTORE {c}z2 2 {a}z {c}z",
+        "ZUNION 2 {a}z {c}z WITHSCORES;ZINTER 2 {a}z {c}z WITHSCORES;ZDIFF 2 {a}z {c}z;ZINTERCARD 2 {a}z {c}z",
+        "ZRANGESTORE {a}z2 {b}z 1 2;ZMPOP 2 {b}none {a}z MIN;BZPOPMAX {b}none {c}z 0",
+        "MSETNX {a}m 1 {b}m 2;MSETNX {b}m 3 {c}m 4;MSETNX {a}m 1 {c}m;MGET {a}m {b}m {c}m;DEL {a}m {c}n",
+        "BITOP XOR {c}b {a}t {b}t;LCS {a}t {b}t;PFMERGE {c}p {a}p {b}p;PFCOUNT {a}p {b}p",
+        "XREAD STREAMS {a}x {c}x 0 0;XREADGROUP GROUP g me STREAMS {a}x {c}x > >;XREAD BLOCK 0 STREAMS {a}x {c}x $ $",
+        "SORT {a}l DESC STORE {c}l2;GEOSEARCHSTORE {a}g {c}g FROMLONLAT 13 38 BYRADIUS 1 km;RENAME {a}x {b}x",
+    ];
+    let mut seen = Vec::from_iter(bodies.map(|body| exec(&mut redis, body)));
+    redis.call("HELLO 3");
+    seen.push(exec(&mut redis, "SUNION {c}s {a}none;ZUNION 2 {a}z {c}z WITHSCORES;RPOPLPUSH {a}none {c}l"));
+    seen.iter().for_each(|reply| assert!(reply.starts_with('*'), "{reply}"));
+
+    let keys = redis.call("KEYS *");
+    for key in BTreeSet::from_iter(keys.split(' ').filter(|word| word.starts_with('{'))) {
+        let reads = "EXPIRETIME _;GET _;SORT _ ALPHA;LRANGE _ 0 -1;ZRANGE _ 0 -1 WITHSCORES;HMGET _ f g;XRANGE _ - +;\
+                     XPENDING _ g";
+        seen.push(format!("{key}: {}", redis.call(&reads.replace('_', key))));
+    }
+    redis.call("SET last 1");
+    let mut events =
+        Vec::from_iter(std::iter::repeat_with(|| subscriber.reply()).take_while(|it| !it.contains("last")));
+    // The groups do not agree on an order.
+    events.sort();
+    [seen, events].concat()
+}
+
+#[test]
+fn a_new_offset_for_a_full_group_is_refused_before_anything_has_changed() {
+    let (cluster, addr) = one_member(&["--groups", "3", "--mq-offsets-bytes-max=1"]);
+    let mut redis = Redis::connect(&addr);
+    kafka(&cluster).create("t");
+    let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
+    redis.call("SELECT 8");
+    // Each of the three groups has room for one offset.
+    let (stored, refused): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
+    assert_eq!((stored.len(), redis.call("GET count")), (3, "$1 3".into()));
+    stored.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).starts_with('*')));
+    refused.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("--mq-offsets-bytes-max")));
 }

@@ -2,13 +2,16 @@
 //!
 //! Three hash tags move from group to group. Each has a counter, the token of its last writer, and in some seeds that
 //! token again in the memory class. A write changes them for all tags at once. Other clients read some tags in a
-//! transaction, or one key with a plain `GET`. Some coordinators stop between two phases. The checker requires:
+//! transaction, or one key with a plain `GET`. Some coordinators stop between two phases, and some clients hang up.
+//! The checker requires:
 //!
 //! 1. A transaction sees the same counter and token at all tags. The memory class has that token or none.
 //! 2. A value of the counter has one token, and a token one value. A refused transaction has none.
 //! 3. Every call sees what any call had seen before it began, at whichever tag. So no read sees half a transaction.
 //! 4. A compare at one tag selects the branch at all tags.
-//! 5. When the faults end, a transaction commits. At the end, no hold and no decision remains.
+//! 5. Each write adds one element to the lists and one to the sets of the tags. Some also move elements, or the counter,
+//!    from tag to tag, with commands that run on copies. No element is lost or doubled.
+//! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -27,7 +30,10 @@ use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Optio
 use crate::redis::Socket;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 8] = [
+pub const SOMETIMES: [&str; 11] = [
+    "commit of commands on copies",
+    "copies were stale",
+    "client hung up while keys were held",
     "commit across groups in three log rounds",
     "commit across groups with memory keys",
     "compare failed across groups",
@@ -64,6 +70,7 @@ pub struct Driver {
     log_rounds: u32,
     tags: usize,
     writes: bool,
+    has_copied: bool,
     /// The value that its compare expects.
     expected: Option<u64>,
     count_min: u64,
@@ -136,8 +143,19 @@ impl SpanningClients {
         let options = Options { within, ..Options::default() };
         let coordinator = Coordinator::new(transaction, options, self.rng.next_u64(), self.rng.below(16) > 0);
         let (began, answers, tags) = (now, Vec::new(), tags.len());
-        let driver =
-            Driver { member, coordinator, began, answers, log_rounds: 0, tags, writes, expected, count_min, is_last };
+        let driver = Driver {
+            member,
+            coordinator,
+            began,
+            answers,
+            log_rounds: 0,
+            tags,
+            writes,
+            has_copied: false,
+            expected,
+            count_min,
+            is_last,
+        };
         self.drivers.insert(token, driver);
         Some(token)
     }
@@ -150,6 +168,12 @@ impl SpanningClients {
             self.history.abandoned.push(token);
             return Ok(None);
         }
+        if driver.log_rounds > 0 && self.rng.below(40) == 0 {
+            if !driver.coordinator.abandon() {
+                return Ok(None);
+            }
+            counters.hit("client hung up while keys were held");
+        }
         let answers = driver.answers.drain(..).flatten().collect();
         match driver.coordinator.step(Now { elapsed: now.since(driver.began), log_ms }, answers) {
             Next::Done(result) => {
@@ -160,6 +184,7 @@ impl SpanningClients {
                 if let Next::Calls(calls, _) = &next {
                     driver.answers = vec![None; calls.len()];
                     driver.log_rounds += u32::from(matches!(calls[0], Call::Write { .. }));
+                    driver.has_copied |= matches!(calls[..], [Call::Read { .. }, _, ..]);
                 }
                 self.drivers.insert(token, driver);
                 Ok(Some(next))
@@ -184,6 +209,7 @@ impl SpanningClients {
     ) -> Option<u64> {
         match answer.as_ref().err().and_then(Refusal::as_own) {
             Some(Setback::Held) => counters.hit("prepare met a hold"),
+            Some(Setback::Stale) => counters.hit("copies were stale"),
             Some(Setback::Moved) => counters.hit("transaction met a moving slot"),
             _ => {}
         }
@@ -233,20 +259,36 @@ impl SpanningClients {
     }
 
     /// Both branches read first.
-    fn part(&self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
+    fn part(&mut self, tags: &[&str], token: Option<u64>, expected: Option<u64>) -> Txn {
         let step = |db, text: String| {
             Step::command(db, &text.split_whitespace().map(|it| Bytes::from(it.to_owned())).collect::<Vec<_>>())
                 .unwrap()
         };
         let all = |operands: &str| tags.iter().map(|tag| format!(" {{{tag}}}{operands}")).collect::<String>();
-        let in_memory = tags.iter().filter(|_| self.uses_memory);
+        let in_memory = if self.uses_memory { tags } else { &[] }.iter();
         let mut reads = ["count", "writer"].map(|name| step(DURABLE, format!("MGET{}", all(name)))).to_vec();
         reads.extend(in_memory.clone().map(|tag| step(MEMORY, format!("GET {{{tag}}}writer"))));
+        reads.extend(tags.iter().map(|tag| step(DURABLE, format!("LLEN {{{tag}}}list"))));
+        reads.extend(tags.iter().map(|tag| step(DURABLE, format!("SCARD {{{tag}}}set"))));
+        // The sets have no element in common, so this adds no number to the replies.
+        if tags.len() > 1 && self.rng.below(4) == 0 {
+            reads.push(step(DURABLE, format!("SINTER{}", all("set"))));
+        }
         let mut success = reads.clone();
         if let Some(token) = token {
             success.extend(tags.iter().map(|tag| step(DURABLE, format!("INCR {{{tag}}}count"))));
             success.push(step(DURABLE, format!("MSET{}", all(&format!("writer {token}")))));
             success.extend(in_memory.map(|tag| step(MEMORY, format!("SET {{{tag}}}writer {token}"))));
+            let ([from, to, _], earlier) = (<[&str; 3]>::try_from(tags).unwrap(), self.rng.below(token));
+            let moves = [
+                format!("LMOVE {{{from}}}list {{{to}}}list LEFT RIGHT"),
+                format!("SMOVE {{{from}}}set {{{to}}}set {token}; SMOVE {{{to}}}set {{{from}}}set {earlier}"),
+                format!("RENAME {{{from}}}count {{{to}}}spare; RENAME {{{to}}}spare {{{from}}}count"),
+            ];
+            success.push(step(DURABLE, format!("RPUSH {{{from}}}list {token}")));
+            success.push(step(DURABLE, format!("SADD {{{from}}}set {token}")));
+            let chosen = moves.iter().filter(|_| self.rng.below(4) == 0).flat_map(|commands| commands.split("; "));
+            success.extend(chosen.map(|command| step(DURABLE, command.into())));
         }
         let key = format!("{{{}}}count", tags[0]);
         let compare = expected.map(|count| Compare::new(DURABLE, key.into(), Test::Equal, count.to_string().into()));
@@ -263,6 +305,9 @@ impl SpanningClients {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
+            Err(Error::Refused(refusal)) if refusal == Setback::Stale.into() => {
+                return Ok(self.history.place(token, None)?);
+            }
             Err(Error::Refused(Refusal::Invalid(_) | Refusal::Exhausted(_) | Refusal::Own(_))) => {
                 return Err(format!("unexpected {result:?}"));
             }
@@ -278,6 +323,7 @@ impl SpanningClients {
             self.written_at = self.written_at.max(driver.began);
             counters.add("commit across groups in three log rounds", (driver.log_rounds == 3).into());
             counters.add("commit across groups with memory keys", self.uses_memory.into());
+            counters.add("commit of commands on copies", driver.has_copied.into());
         }
         counters.add("compare failed across groups", (committed.branch == Branch::Failure).into());
         let History { abandoned, counts, .. } = &mut self.history;
@@ -293,6 +339,10 @@ impl SpanningClients {
         require(counts.iter().all(|it| *it == count) && writers.iter().all(|it| *it == writer), "it is torn")?;
         let in_memory = if self.uses_memory { replies.next().ok_or("too few replies")? } else { &[] };
         require(in_memory.iter().all(|it| [0, writer].contains(it)), "the memory class has an old value")?;
+        for _lists_then_sets in 0..2 {
+            let elements: u64 = replies.next().ok_or("too few replies")?.iter().sum();
+            require(elements == count || driver.tags < 3 && elements < count, "an element is lost or doubled")?;
+        }
         require(branch == Branch::of(driver.expected.is_none_or(|it| it == count)), "it took the wrong branch")?;
         self.history.saw(count, driver.count_min)?;
         self.history.place(writer, Some(count))?;

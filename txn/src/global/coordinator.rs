@@ -12,6 +12,8 @@
 //! The first attempt prepares in all groups at once, and waits for no held key. If it meets one, it aborts, and the
 //! later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups above
 //! those in which it holds keys, and no cycle can form.
+//!
+//! If a single step needs keys of several groups, *copying* follows locating: see [`Shares::run_on_copies`].
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -68,6 +70,7 @@ type Answer = Result<(Header, Reply), Refusal>;
 enum Phase {
     Ready,
     Locating,
+    Copying(Box<dyn Shares>),
     /// With the groups that were asked in this round.
     Preparing(Attempt, Vec<GroupId>),
     /// Without an attempt, the keys were not located.
@@ -123,6 +126,7 @@ impl Coordinator {
         match mem::replace(&mut self.phase, Phase::Ready) {
             Phase::Ready => self.begin(now),
             Phase::Locating => self.on_located(now, answers.remove(0)),
+            Phase::Copying(shares) => self.on_copies(now, shares, answers),
             Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(answers)),
             Phase::Deciding(attempt) => self.on_decision(now, attempt, answers.remove(0)),
             Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
@@ -136,7 +140,7 @@ impl Coordinator {
     pub fn abandon(&mut self) -> bool {
         self.is_abandoned = true;
         match &self.phase {
-            Phase::Ready | Phase::Locating => false,
+            Phase::Ready | Phase::Locating | Phase::Copying(_) => false,
             Phase::Deciding(attempt) => attempt.as_ref().is_some_and(|attempt| !attempt.votes.is_empty()),
             Phase::Preparing(..) | Phase::Committing(..) | Phase::Aborting(_) => true,
         }
@@ -155,6 +159,23 @@ impl Coordinator {
             Ok(shares) => shares,
             Err(refusal) => return self.retry(now, definite(refusal)),
         };
+        let reads = shares.reads();
+        if reads.is_empty() {
+            return self.begin_attempt(now, shares);
+        }
+        self.phase = Phase::Copying(shares);
+        Next::Calls(reads, self.time_left(now))
+    }
+
+    fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, answers: Vec<Answer>) -> Next {
+        match answers.into_iter().map(|answer| answer.map(|(_, reply)| reply)).collect() {
+            Ok(replies) => shares.run_on_copies(replies, now.log_ms, self.ids.draw()),
+            Err(refusal) => return self.retry(now, definite(refusal)),
+        }
+        self.begin_attempt(now, shares)
+    }
+
+    fn begin_attempt(&mut self, now: Now, shares: Box<dyn Shares>) -> Next {
         // A transaction that concerns a single group is one ordinary entry there.
         let home = match *shares.groups() {
             [group] if self.ops.len() == 1 => group,
@@ -300,8 +321,11 @@ impl Coordinator {
     fn retry(&mut self, now: Now, reason: Refusal) -> Next {
         let Some(&setback) = reason.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(reason))) };
         if self.is_abandoned || self.has_given_up(now) {
-            let refusal = if setback == Setback::Late { Refusal::NeverProposed } else { Refusal::Busy };
-            return Next::Done(Err(Error::Refused(refusal)));
+            return Next::Done(Err(Error::Refused(match setback {
+                Setback::Late => Refusal::NeverProposed,
+                Setback::Stale => reason,
+                _ => Refusal::Busy,
+            })));
         }
         self.locates = true;
         match setback {
@@ -312,6 +336,8 @@ impl Coordinator {
             }
             // On slow disks, a fixed limit would let no attempt through.
             Setback::Late => self.hold_ms = (2 * self.hold_ms).min(Prepare::HOLD_MS_MAX / 2),
+            // With a fixed pause, the losers of one attempt would all meet again in the next.
+            Setback::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
             Setback::Moved | Setback::Paused => {}
         }
         Next::Pause(RETRY_PAUSE)

@@ -17,7 +17,7 @@ pub trait Sharding: fmt::Debug + Sync {
     /// Takes the part's operation and the answer to [`Self::locate`].
     ///
     /// # Errors
-    /// If a single step needs keys of several groups.
+    /// If a step cannot run with its keys where they are.
     fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, Refusal>;
 }
 
@@ -25,6 +25,11 @@ pub trait Sharding: fmt::Debug + Sync {
 pub trait Shares: fmt::Debug + Send {
     /// Lists the groups that have a share, in ascending order. There is at least one.
     fn groups(&self) -> Vec<GroupId>;
+    /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are none.
+    fn reads(&self) -> Vec<Call>;
+    /// Runs those steps on the replies to [`Self::reads`], at this log time and with this random number. The shares then
+    /// carry the writes, and a group whose keys have changed meanwhile refuses with [`Setback::Stale`].
+    fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64);
     /// Returns a group's share. With `prepare`, the operation only holds the keys and votes.
     fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
     /// Returns `None` if `reply` does not answer a prepare.
@@ -89,7 +94,8 @@ pub struct Hold {
     pub serial: u64,
 }
 
-/// Why a group refuses one attempt at a transaction. The coordinator tries again, so no client sees it.
+/// Why a group refuses one attempt at a transaction. The coordinator tries again. A client sees only
+/// [`Self::Stale`], once the coordinator has given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Setback {
     /// Take the groups in order, and wait for the keys.
@@ -98,6 +104,9 @@ pub enum Setback {
     /// Locate the keys again.
     #[error("a key is in another group")]
     Moved,
+    /// Copy the keys again.
+    #[error("other clients keep changing the keys of a command that needs several groups; give them the same hash tag")]
+    Stale,
     /// Allow more time.
     #[error("the transaction has missed its deadline")]
     Late,

@@ -10,7 +10,6 @@ use crate::api::Clients;
 use crate::api::calls::accepted;
 use crate::api::connection::Connection;
 use crate::api::progress::{Progress, Sent, Stop};
-use crate::api::route::group_of_keys;
 use crate::command::slices;
 use crate::messages::{CommitRequest, FIRST, Reply, Status};
 use crate::owner::Effect;
@@ -30,10 +29,9 @@ pub(super) fn run_alone(clients: &mut Clients, conn: &mut Connection, args: &[&[
     Ok(())
 }
 
-/// Whether a command of the cache needs several groups by itself, and cannot be split among them.
+/// Whether a command of the cache can reach keys of other groups that it does not name.
 pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -> bool {
-    command.args_per_key().is_none() && group_of_keys(map, command, args).is_err()
-        || command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
+    command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
 }
 
 /// Returns why a command cannot be part of the commit. The log would refuse it too, but could not name it.

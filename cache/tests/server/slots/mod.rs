@@ -7,11 +7,12 @@ mod world;
 use std::collections::BTreeSet;
 
 use triune_cache::partition::Phase;
-use triune_cache::server::{Mode, Settings};
-use triune_transport::Nanos;
+use triune_cache::server::{Input, Mode, Settings, TxnId};
+use triune_transport::{GroupId, Nanos};
 
 use self::world::World;
 use crate::cluster::Conn;
+use crate::failover::set_txn;
 
 fn start(db: u8) -> (World, Conn) {
     let mut world = World::new(1, Settings { cluster_database: db, ..Settings::default() });
@@ -31,7 +32,7 @@ fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
         let (mut world, conn) = start(db);
         for commands in [
             "MSET a 0 b 0",
-            "MULTI;RENAME a b;EXEC",
+            "RENAME a b",
             "MULTI;DEL a;EVAL return 1 b;EXEC",
             "MULTI;DEL a;SORT b BY *;EXEC",
             "MULTI;FLUSHDB;EXEC",
@@ -60,6 +61,10 @@ fn a_transaction_over_several_groups_goes_to_the_embedder_with_the_place_of_each
         let places: Vec<_> = request.watches.iter().map(|watch| (&*watch.key, watch.group, watch.epoch)).collect();
         let epoch = |group: usize| (db == 0).then_some(world.groups[group].epoch);
         assert_eq!(places, [(&b"b"[..], 0, epoch(0)), (b"a", 2, epoch(2)), (b"{a}x", 2, epoch(2))]);
+
+        let renamed = world.call(conn, "MULTI;RENAME a b;EXEC");
+        assert!(if db == 0 { renamed.ends_with("not 'rename'") } else { renamed == "*1 +RENAME" }, "{renamed}");
+        world.commits.clear();
 
         assert_eq!(world.call(conn, "MULTI;DEL a;DEL {a}x;EXEC"), "*2 :1 :0");
         world.call(conn, "WATCH a b");
@@ -195,6 +200,18 @@ fn a_write_whose_reply_is_lost_in_a_handover_does_not_run_again() {
     assert_eq!(world.reply(conn), "CLOSED");
     let conn = world.connect(0, Mode::Standalone);
     assert_eq!(world.call(conn, "GET c"), "$1 4");
+}
+
+#[test]
+fn a_transaction_that_commits_while_the_owner_starts_keeps_its_write() {
+    let (mut world, conn) = start(0);
+    world.hand_over(1);
+    world.until(|world| world.groups[1].leader == Some(2));
+    let id = TxnId::new(GroupId(1), 1);
+    world.input(2, Input::Fence(world.groups[1].epoch, id, set_txn("c", "voted")));
+    world.input(2, Input::Conclude(id, Some(true)));
+    assert_eq!(world.call(conn, "GET c"), "$5 voted");
+    assert_eq!(world.memory_losses(), 0, "the owner must have inherited the values");
 }
 
 #[test]

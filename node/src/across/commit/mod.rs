@@ -13,20 +13,19 @@ mod redis;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use tonic::Status;
 use triune_cache::service::{self as cache_service, Exec, ExecError};
-use triune_cache::txn as cache_txn;
+use triune_cache::{store as cache_store, txn as cache_txn};
 use triune_kv::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::store::KvError;
 use triune_member::Bridge;
 use triune_member::api::{AuthError, Header, Refusal};
 use triune_mq::Published;
-use triune_transport::Nanos;
-use triune_txn::global::{Branch, Committed, Error, Options, Transaction};
+use triune_txn::global::{Branch, Committed, Error, Options, Setback, Transaction};
 use triune_txn::source::Sources;
 
 use super::read_through::BoundKeys;
@@ -68,13 +67,11 @@ impl Commits {
         let ttls = etcd::granted_ttls(api, options, &txn).await?;
         let (transaction, layout) = etcd::split(txn, &ttls).map_err(status)?;
         let CallOptions { principal, within, needs_leader } = options.clone();
-        let options = Options { principal: Some(principal), within, needs_leader };
-        let (committed, records) = self.commit(transaction, options).await.map_err(|error| match error.into() {
-            Refusal::TimedOut if within.is_some_and(|within| Nanos::from(start.elapsed()) >= within) => {
-                Status::deadline_exceeded("context deadline exceeded")
-            }
+        let result = self.commit(transaction, Options { principal: Some(principal), within, needs_leader }).await;
+        let (committed, records) = result.map_err(|error| match error.into() {
             refusal @ Refusal::Denied(_) => Status::permission_denied(format!("etcdserver: {refusal}")),
-            refusal => status(refusal),
+            refusal if refusal.as_own::<Setback>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),
+            refusal => options.status(start, &refusal),
         })?;
         Ok((committed.header, layout.merge(committed, records).ok_or_else(mismatch)?))
     }
@@ -104,6 +101,9 @@ impl Commits {
         let needs_sync = self.bound_keys.are_written_in(&transaction)?;
         if transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
+        }
+        if let Some(queue) = transaction.get::<triune_mq::Txn>() {
+            triune_mq::store::check_room(&self.bridge, queue).await.map_err(Error::Refused)?;
         }
         let mut committed = transaction.commit_with(&self.bridge, options).await?;
         // It is committed, so whatever fails from here on must not look like a refusal.
@@ -136,6 +136,7 @@ impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
         let Error::Refused(refusal) = error else { return Self::Unknown };
         match refusal {
+            _ if refusal.as_own::<Setback>().is_some() => Self::Passing(format!("TRYAGAIN {refusal}")),
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
                 Self::Rejected(format!("NOPERM {refusal}"))
             }
@@ -144,8 +145,10 @@ impl From<Error> for CommitError {
             }
             // A missing or disabled user is a mistake in the setup. It must not make a source reject all it has.
             Refusal::Auth(_) => Self::Passing(format!("NOPERM {refusal}")),
-            // The cache's own errors already begin with their code.
-            Refusal::Exhausted(text) if text.starts_with("OOM ") => Self::Passing(text.into()),
+            // It begins with its own code.
+            _ if refusal == cache_store::refusal(cache_txn::TxnError::OutOfMemory) => {
+                Self::Passing(refusal.to_string())
+            }
             Refusal::Exhausted(_) | Refusal::NoSpace | Refusal::Corrupt => Self::Passing(format!("ERR {refusal}")),
             _ => Self::Passing(format!("TRYAGAIN {refusal}")),
         }

@@ -9,6 +9,7 @@ use triune_kv::store as kv;
 use triune_member::api::{Call, Reply};
 use triune_member::store::Op;
 use triune_mq::store as mq;
+use triune_transport::Nanos;
 use triune_txn::global::{Coordinator, Next, Now};
 
 use super::etcd::{TtlsMs, split};

@@ -1,0 +1,86 @@
+//! The coordinator of one `RENAME` across groups 1 and 2. The test plays the groups, for the cases that no checker sees.
+
+use triune_cache::acl::Rules;
+use triune_cache::store::{CacheReply, CacheStore, Op, Query};
+use triune_cache::txn::{Step, Txn};
+use triune_cache::{Classes, Durable, Stamp, partition};
+use triune_member::api::{Call, Header, Refusal, Reply};
+use triune_member::store::Ops;
+use triune_transport::Nanos;
+use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, Setback, Transaction, Vote};
+
+#[test]
+fn a_client_that_hangs_up_releases_its_keys_and_commits_nothing() {
+    let (mut coordinator, _) = preparing();
+    assert!(coordinator.abandon(), "the groups may hold keys");
+    let aborts = calls(step(&mut coordinator, 0, vec![vote(), vote()]));
+    assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1, 2]);
+    assert!(aborts.iter().all(|call| format!("{:?}", written(call).1).contains("succeeded: None")), "{aborts:?}");
+    let end = step(&mut coordinator, 0, vec![Ok(CacheReply::Done); 2]);
+    assert!(matches!(end, Next::Done(Err(Error::Refused(_)))), "{end:?}");
+}
+
+#[test]
+fn stale_copies_cost_an_attempt_until_the_time_is_up() {
+    for seconds in [9, 10] {
+        let (mut coordinator, _) = preparing();
+        let aborts = calls(step(&mut coordinator, 0, vec![vote(), Err(Setback::Stale.into())]));
+        assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1]);
+        match (seconds, step(&mut coordinator, seconds, vec![Ok(CacheReply::Done)])) {
+            (9, Next::Pause(_)) => {}
+            (10, Next::Done(Err(Error::Refused(refusal)))) => assert_eq!(refusal, Setback::Stale.into()),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn the_user_needs_the_rights_for_the_command_and_no_others() {
+    let (_, prepares) = preparing();
+    for (rules, is_denied) in [("~a ~c +rename", false), ("~c +rename", true), ("~* +@all -rename", true)] {
+        let rules: Rules = rules.parse().unwrap();
+        let denies = |call: &Call| matches!(written(call).1, Op::Txn(txn) if txn.denied_key(&rules).is_some());
+        assert_eq!(prepares.iter().any(denies), is_denied, "{rules:?}");
+    }
+}
+
+/// Returns a coordinator that waits for the votes on these prepares.
+fn preparing() -> (Coordinator, Vec<Call>) {
+    let (mut replica, stamp) = (Durable::default(), Stamp { now_ms: 0, seed: 0 });
+    replica.step(partition::Step::Rebalance(3), stamp, false);
+    replica.commit(&Txn::new(vec![], vec![Step::set(8, "c".into(), "v".into(), None)], vec![]), true, stamp).unwrap();
+    let mut transaction = Transaction::default();
+    transaction.push::<Txn>(Branch::Success, Step::command(8, &["RENAME", "c", "a"].map(Into::into)).unwrap());
+    let mut coordinator = Coordinator::new(transaction, Options::default(), 1, true);
+    step(&mut coordinator, 0, Vec::new());
+    let slots = CacheReply::Slots(replica.ownership().goal.clone(), Classes::default());
+    let copy = |call: Call| match call {
+        Call::Read { query, .. } => match query.get::<CacheStore>() {
+            Some(Query::Copies(keys)) => Ok(CacheReply::Copies(Box::new(replica.copies(keys.clone())))),
+            other => panic!("{other:?}"),
+        },
+        other => panic!("{other:?}"),
+    };
+    let copies = calls(step(&mut coordinator, 0, vec![Ok(slots)])).into_iter().map(copy).collect();
+    let prepares = calls(step(&mut coordinator, 0, copies));
+    (coordinator, prepares)
+}
+
+fn step(coordinator: &mut Coordinator, seconds: u64, answers: Vec<Result<CacheReply, Refusal>>) -> Next {
+    let answers = answers.into_iter().map(|answer| answer.map(|reply| (Header::default(), Reply::of(reply))));
+    coordinator.step(Now { elapsed: Nanos::from_secs(seconds), log_ms: 0 }, answers.collect())
+}
+
+fn vote() -> Result<CacheReply, Refusal> {
+    Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: Vec::new() }))
+}
+
+fn calls(next: Next) -> Vec<Call> {
+    let Next::Calls(calls, _) = next else { panic!("{next:?}") };
+    calls
+}
+
+fn written(call: &Call) -> (u32, &Op) {
+    let Call::Write { group, ops: Ops::One(op) } = call else { panic!("{call:?}") };
+    (group.0, op.get().unwrap())
+}

@@ -175,7 +175,6 @@ impl Progress {
     ///
     /// A peer that repairs its log or receives a handover never acknowledges a snapshot. If the log was released beyond
     /// that snapshot in the meantime, this request is the only sign that the peer needs a newer one.
-    #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) fn need_snapshot(&mut self, after: Index) {
         let outdated = self.sending_position().is_some_and(|position| position.index <= after);
         if self.state != State::Snapshot || outdated {

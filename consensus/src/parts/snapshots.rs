@@ -88,7 +88,7 @@ impl Snapshots {
             return;
         };
         if now.since(sending.moved_at) >= send_context.cfg.election_min {
-            offer(send_context, node, peer, out);
+            Self::offer(send_context, node, peer, out);
         }
         if self.pace.may_send(now, send_context.cfg.heartbeat) {
             read_chunk(send_context.cfg, peer, fetches, out);
@@ -110,13 +110,26 @@ impl Snapshots {
                 let moved_at = send_context.now;
                 peer.sending =
                     Some(Sending { meta, kept: None, sent: 0, ends_section: false, reading: None, moved_at });
-                offer(send_context, node, peer, out);
+                Self::offer(send_context, node, peer, out);
             }
             _ if !self.taking && send_context.now >= self.ask_at => {
                 self.taking = true;
                 out.push(Effect::snapshot(SnapshotOp::Take { at_least: base }));
             }
             _ => {}
+        }
+    }
+
+    /// Asks the peer from which byte on it needs the snapshot.
+    pub(crate) fn offer<M: SnapshotMsg>(
+        send_context: &SendContext<'_>,
+        node: NodeId,
+        peer: &mut Progress,
+        out: &mut Effects<M>,
+    ) {
+        if let Some(sending) = peer.sending.as_mut() {
+            (sending.kept, sending.reading, sending.moved_at) = (None, None, send_context.now);
+            send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
         }
     }
 
@@ -192,7 +205,7 @@ impl Snapshots {
                 sending.sent = sending.sent.max(upto);
             }
             // The peer lost bytes that it had stored.
-            Some(kept) if upto < kept => offer(send_context, from, peer, out),
+            Some(kept) if upto < kept => Self::offer(send_context, from, peer, out),
             Some(_) => {}
         }
     }
@@ -231,14 +244,6 @@ impl Snapshots {
         hash.each(old.iter(), |hash, position| hash.position(*position));
         hash.flag(*taking);
         hash.until(*ask_at);
-    }
-}
-
-/// Asks the peer from which byte on it needs the snapshot.
-fn offer<M: SnapshotMsg>(send_context: &SendContext<'_>, node: NodeId, peer: &mut Progress, out: &mut Effects<M>) {
-    if let Some(sending) = peer.sending.as_mut() {
-        (sending.kept, sending.reading, sending.moved_at) = (None, None, send_context.now);
-        send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
     }
 }
 

@@ -65,7 +65,10 @@ impl Peer {
     pub(super) fn lose(&mut self) {
         self.sync = None;
         (self.announced, self.up_to_date) = (false, false);
-        self.progress.probe(self.progress.matched.next());
+        // A snapshot outlives its synchronization. Otherwise one that takes longer than a link lasts would never arrive.
+        if self.progress.sending.is_none() {
+            self.progress.probe(self.progress.matched.next());
+        }
     }
 
     /// Resets what the peer is known to hold in this epoch.

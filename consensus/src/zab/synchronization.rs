@@ -62,7 +62,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 
 use super::wire::{LeaderPhase, SyncId, ZabMsg};
 use super::{Claimed, Following, Phase, Stage, Zab, peer::Peer, zxid::last_common};
-use crate::parts::{Progress, Repair, SendContext, State, has_bug};
+use crate::parts::{Progress, Repair, SendContext, Snapshots, State, has_bug};
 use crate::{Effects, Role, RoundId};
 
 // The leader.
@@ -110,7 +110,9 @@ impl Zab {
             let common = last_common(&self.log, claim.committed, &claim.runs);
             peer.begin(sync, goal);
             if common.index < self.log.base().index || !self.log.matches(common) {
-                peer.progress.snapshot();
+                // An earlier synchronization may have sent a part. The offer asks the follower where to go on.
+                peer.progress.need_snapshot(common.index);
+                Snapshots::offer(&self.send_context(lead.epoch), node, &mut peer.progress, out);
             } else {
                 let to = if has_bug!(self.cfg, ZabTruncCommitted) { self.log.base() } else { common };
                 if to < claim.last {

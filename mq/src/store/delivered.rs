@@ -14,8 +14,8 @@ use crate::{Decided, Published, Step, Txn};
 
 /// Asks this member's replicas whether the other groups have room for the new offsets of both branches.
 ///
-/// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. So only the
-/// transactions that are already on their way can exceed a limit.
+/// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. The
+/// transactions that these replicas have not applied yet can therefore exceed a limit.
 ///
 /// # Errors
 /// [`Refusal::Exhausted`] if a group has no room, or the refusal of a read. Nothing has changed.

@@ -143,7 +143,9 @@ impl Operation for Op {
             }
             Self::Spread(count) => body.put_field(SPREAD, &count),
             Self::Deliver(delivery) => {
-                body.put_field(if delivery.may_drop_offsets { DROPPING_DELIVER } else { DELIVER }, &());
+                // Older members stop at the new number, so only the deliveries that it changes get it.
+                let is_new = delivery.has_subtransaction() && !delivery.may_drop_offsets;
+                body.put_field(if is_new { DELIVER_WHOLE } else { DELIVER }, &());
                 body.sections.push(delivery.to_bytes());
             }
             Self::Trim(receipts) => body.put_field(TRIM, &receipts),
@@ -195,10 +197,10 @@ impl Operation for Op {
                 }
             }
             SPREAD => Self::Spread(u32::decode(field)?),
-            DELIVER | DROPPING_DELIVER => {
+            DELIVER | DELIVER_WHOLE => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
                 let mut delivery = delivery.ok_or(CommandError::Malformed)?;
-                delivery.may_drop_offsets = number == DROPPING_DELIVER;
+                delivery.may_drop_offsets = number == DELIVER && delivery.has_subtransaction();
                 Self::Deliver(delivery)
             }
             TRIM => Self::Trim(Positions::decode(field)?),
@@ -292,7 +294,7 @@ const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
 const TXN: u32 = 106;
 const SPREAD: u32 = 108;
-const DROPPING_DELIVER: u32 = 109;
+const DELIVER: u32 = 109;
 const TRIM: u32 = 110;
 const HOLD: u32 = 111;
 const GROUP: u32 = 112;
@@ -300,4 +302,4 @@ const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const FENCED: u32 = 116;
-const DELIVER: u32 = 117;
+const DELIVER_WHOLE: u32 = 117;

@@ -60,6 +60,12 @@ impl Delivery {
         self.stream
     }
 
+    /// Whether it has steps of a transaction across stores.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn has_subtransaction(&self) -> bool {
+        self.messages.iter().any(|bytes| bytes.first() == Some(&SUBTRANSACTION.cast_unsigned()))
+    }
+
     /// Lists the messages with their positions.
     pub(crate) fn messages(&self) -> impl Iterator<Item = (u64, &Bytes)> {
         (self.first..u64::MAX).zip(&self.messages)
@@ -160,7 +166,7 @@ impl Wire for Message {
             7 => Self::KeepTopics(reader.read()?),
             8 => Self::AbortAll,
             9 => Self::Mark(reader.read()?),
-            10 => Self::Subtransaction(reader.read()?),
+            SUBTRANSACTION => Self::Subtransaction(reader.read()?),
             20 => Self::ResetShare(reader.read()?),
             21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -179,7 +185,7 @@ impl Wire for Message {
             Self::ResetShare(reset) => writer.variant(20, reset),
             Self::DeleteShare(id) => writer.variant(21, id),
             Self::Mark(subjects) => writer.variant(9, subjects),
-            Self::Subtransaction(subtransaction) => writer.variant(10, subtransaction),
+            Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
                 writer.variant(4, id);
@@ -216,3 +222,5 @@ messages! {
         forgotten: Vec<u128>,
     }
 }
+
+const SUBTRANSACTION: i8 = 10;

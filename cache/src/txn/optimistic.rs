@@ -55,7 +55,7 @@ pub struct Writeback {
     /// The keys that the steps can use, each with the version of its copy, or 0 if it was missing.
     #[prost(message, repeated, tag = "1")]
     pub(super) reads: Vec<Watch>,
-    /// The user needs the rights for these steps, not for the writes. Only the first group has them.
+    /// The user needs the rights for these steps, not for the writes. Every group checks them before it holds a key.
     #[prost(message, repeated, tag = "2")]
     pub(super) steps: Vec<Step>,
     #[prost(message, required, tag = "3")]
@@ -154,8 +154,12 @@ impl Optimistic {
                 Vec::new()
             })
         });
-        if let Some(first) = self.writebacks.values_mut().next() {
-            first.steps = self.txn.all_steps().cloned().collect();
+        for writeback in self.writebacks.values_mut() {
+            writeback.steps = self.txn.all_steps().cloned().collect();
+            // No branch has used the copies then. If a busy key were validated, it would hide the refusal for good.
+            if are_too_large(copies) {
+                writeback.reads.clear();
+            }
         }
     }
 
@@ -203,7 +207,7 @@ impl Optimistic {
 
     /// Builds a replica that has all slots, and no keys but the copies.
     fn load(&self, copies: &[Copies], stamp: Stamp) -> Result<Durable, TxnError> {
-        if copies.iter().map(|it| it.bytes).sum::<u64>() > BYTES_MAX {
+        if are_too_large(copies) {
             return Err(TxnError::CopiesTooLarge);
         }
         let mut scratch = Durable::default();
@@ -275,6 +279,10 @@ impl Durable {
         let packed = keyspace.pack_all(found().filter(|_| bytes <= BYTES_MAX), clock_ms);
         Copies { keys, bytes, packed, clock_ms, day_offset_ms: keyspace.day_offset_ms() }
     }
+}
+
+fn are_too_large(copies: &[Copies]) -> bool {
+    copies.iter().map(|it| it.bytes).sum::<u64>() > BYTES_MAX
 }
 
 fn size<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> u64 {

@@ -180,7 +180,10 @@ async fn a_participant_on_disk_comes_back_with_everything_it_promised() {
         for n in 0..20 {
             assert_eq!(bank.number(b"n").unwrap(), round * 20 + n);
             let branches = vec![work(1, KvWork::new().add("n", 1)), work(2, KvWork::new().add("n", 1))];
-            assert_eq!(coordinator.commit(coordinator.begin(), branches).await, Ok(Outcome::Commit));
+            // On a slow machine, a participant in doubt asks its peer before that has voted, and the peer aborts.
+            while coordinator.commit(coordinator.begin(), branches.clone()).await.unwrap() == Outcome::Abort {
+                assert_eq!([&bank, &other].map(|store| store.number(b"n").unwrap()), [round * 20 + n; 2]);
+            }
             // Acknowledged to the client before it is carried out here, and there: wait for both.
             while bank.number(b"n").unwrap() != round * 20 + n + 1 || other.prepared() > 0 {
                 tokio::task::yield_now().await;

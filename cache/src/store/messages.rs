@@ -101,6 +101,8 @@ pub struct Limits {
     /// The work of one turn. An operation or a read above it goes to another thread. By default there is no limit.
     pub turn_budget: Budget,
     /// The classes of a new cluster, in case a transaction precedes the first owner.
+    ///
+    /// By default all are durable. A transaction on a memory database waits for an owner, which only `service` has.
     pub first_classes: Classes,
     /// It applies to the groups that this member leads.
     pub policy: Policy,
@@ -112,7 +114,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             turn_budget: Budget::UNLIMITED,
-            first_classes: Classes::default(),
+            first_classes: Classes::ALL_DURABLE,
             policy: Policy::default(),
             maxmemory: 0,
         }

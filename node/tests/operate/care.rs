@@ -8,8 +8,9 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use super::cluster::{Cluster, Server};
 use super::{channel, put, runtime, serving, until};
 
+/// Waits for the port: a member opens its ports one after another, so it may already answer on another one.
 pub async fn http_get(endpoint: &str, path: &str) -> String {
-    let mut stream = TcpStream::connect(endpoint).await.unwrap();
+    let mut stream = until("the port is open", || async { TcpStream::connect(endpoint).await.ok() }).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();

@@ -45,6 +45,8 @@ fn a_step_of_all_clocks_moves_only_absolute_expiries_and_downtime_counts() {
             let time_s = || call(&addr, "TIME").split(' ').nth(2).unwrap().parse::<i64>().unwrap();
             retry("the members follow", || ((time_s() - now_s() - ahead_s).abs() < 60).then_some(()));
         }
+        // Reads take the time of day from the log, where the step may not be committed yet. A write brings it there.
+        assert_eq!(call(&addr, "SELECT 8;SET stamp x"), "+OK +OK");
         // The key that expired with the first step does not return with the second.
         assert_eq!(call(&addr, "SELECT 8;EXISTS relative;EXISTS absolute"), "+OK :1 :0");
     }
@@ -105,9 +107,7 @@ fn clock_file(cluster: &Cluster, at: usize) -> PathBuf {
 
 fn await_skew(cluster: &Cluster, at: usize, ahead_s: i64) {
     retry("the metric shows the skew", || {
-        let addr = &cluster.endpoints()[at];
-        std::net::TcpStream::connect(addr).ok()?;
-        let page = runtime().block_on(http_get(addr, "/metrics"));
+        let page = runtime().block_on(http_get(&cluster.endpoints()[at], "/metrics"));
         let skew_s: f64 =
             page.lines().find_map(|line| line.strip_prefix("triune_clock_skew_seconds "))?.parse().ok()?;
         ((skew_s - ahead_s as f64).abs() < 60.0).then_some(())

@@ -63,7 +63,6 @@ fn the_scrub_repairs_one_batch_that_is_damaged_on_all_members() {
     (0..3).for_each(|member| flip_record(&cluster, member, "value 05", 100 + member));
     (0..3).for_each(|member| cluster.launch(member));
     for member in 0..3 {
-        connect(&cluster, member);
         await_metric(&cluster, member, "triune_mq_chunks_repaired_total", 1.0);
         await_metric(&cluster, member, "triune_mq_damaged_chunks", 0.0);
         assert!(cluster.log_text(member).contains("records are damaged"));

@@ -4,7 +4,8 @@
 //! Replicated systems lose acknowledged writes when a log treats a flipped bit as its end, retries a failed fsync, or
 //! lets an empty disk vote under its old identity. This crate is designed to prevent these failures.
 //!
-//! It does not include consensus, replication or a query language.
+//! [`LsmStore`] makes scattered writes to an ordered store cheap. The crate does not include consensus, replication or a
+//! query language.
 //!
 //! **Duties of the embedder.**
 //! 1. Give each member its own directory and open it once. The `LOCK` file enforces this.
@@ -56,6 +57,7 @@ mod ids;
 pub mod layout;
 #[cfg(feature = "file")]
 mod lossy;
+mod lsm;
 mod mem;
 #[cfg(feature = "redb")]
 mod redb_store;
@@ -74,6 +76,7 @@ pub use identity::{Forcing, Identity, IdentityError, ListedMember};
 pub use ids::{Epoch, Index, IoSeq, Position, StreamId};
 #[cfg(feature = "file")]
 pub use lossy::{DiskMode, DiskModeError, LossyDisk};
+pub use lsm::{LsmConfig, LsmStore};
 pub use mem::{Fate, MemDisk, SECTOR};
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore};

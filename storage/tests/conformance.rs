@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use triune_storage::conformance::{self, MemPower, PowerLoss, Violation};
-use triune_storage::{Disk, DiskMode, FileDisk, MemDisk, MemStore, OrderedStore, RedbConfig, RedbStore};
+use triune_storage::{
+    Disk, DiskMode, FileDisk, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, RedbConfig, RedbStore, Table,
+};
 
 /// A directory of its own, removed when the test passes.
 struct TestDir(PathBuf);
@@ -66,6 +68,12 @@ fn redb(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
     store.map(|s| Box::new(s) as Box<dyn OrderedStore>).map_err(|e| Violation::new("open", e))
 }
 
+fn lsm(disk: &dyn Disk) -> Result<Box<dyn OrderedStore>, Violation> {
+    let store =
+        LsmStore::open(Arc::<dyn OrderedStore>::from(redb(disk)?), [Table(1)].into(), LsmConfig { block_bytes: 32 });
+    store.map(|s| Box::new(s) as Box<dyn OrderedStore>).map_err(|e| Violation::new("open", e))
+}
+
 #[test]
 fn disks_conform() {
     conformance::check_disk_contract(&mut || Ok(Arc::new(MemDisk::new()))).unwrap();
@@ -94,6 +102,7 @@ fn the_log_survives_power_loss_on_each_disk() {
 fn stores_conform() {
     conformance::check_store_contract(&mut || Ok(Box::new(MemStore::new()))).unwrap();
     conformance::check_store_contract(&mut || redb(&MemDisk::new())).unwrap();
+    conformance::check_store_contract(&mut || lsm(&MemDisk::new())).unwrap();
 }
 
 #[test]
@@ -102,6 +111,8 @@ fn the_store_survives_power_loss_on_each_disk() {
     conformance::store_survives_power_loss(&mut || Ok(Box::new(MemPower::new())), open, 15).unwrap();
     conformance::store_survives_power_loss(&mut || Ok(LossyPower::on_memory("lossy")), open, 10).unwrap();
     conformance::store_survives_power_loss(&mut || Ok(LossyPower::on_files("lossy")), open, 2).unwrap();
+    let open = &mut |disk: Arc<dyn Disk>| lsm(&*disk);
+    conformance::store_survives_power_loss(&mut || Ok(LossyPower::on_memory("lossy")), open, 5).unwrap();
 }
 
 #[test]

@@ -1,0 +1,133 @@
+//! The list of a table's runs, and the choice of those to merge.
+//!
+//! 1. A run that is being merged into is followed by its inputs. No run takes part in two merges.
+//! 2. Only the runs after the last merge can begin another. They are small, so it overtakes the older ones.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::{StoreError, StoreView, Table};
+
+/// Where the inner store has manifests and blocks.
+pub(super) const OWN_TABLE: Table = Table(0);
+
+#[derive(Clone, Message)]
+pub(super) struct Manifest {
+    /// Oldest first.
+    #[prost(message, repeated, tag = "1")]
+    runs: Vec<Run>,
+    #[prost(uint64, tag = "2")]
+    last_id: u64,
+}
+
+/// The counts are those of all rows that were written to it, even if a merge has taken some.
+#[derive(Clone, Message)]
+pub(super) struct Run {
+    #[prost(uint64, tag = "1")]
+    pub(super) id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(super) bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) rows: u64,
+    #[prost(uint64, tag = "4")]
+    pub(super) deletions: u64,
+    /// How many of the following runs are being merged into it.
+    #[prost(uint32, tag = "5")]
+    inputs: u32,
+}
+
+impl Manifest {
+    pub(super) fn read(view: &dyn StoreView, table: Table) -> Result<Self, StoreError> {
+        let manifest = Self::decode(view.get(OWN_TABLE, &[table.0])?.unwrap_or_default()).ok();
+        manifest
+            .filter(|manifest| manifest.merges_end() <= manifest.len())
+            .ok_or(StoreError::Corrupt { table: table.0 })
+    }
+
+    pub(super) fn row(&self, table: Table) -> (Table, Bytes, Option<Bytes>) {
+        (OWN_TABLE, vec![table.0].into(), Some(self.encode_to_vec().into()))
+    }
+
+    pub(super) fn runs(&self) -> &[Run] {
+        &self.runs
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.runs.len()
+    }
+
+    pub(super) fn run_mut(&mut self, at: usize) -> &mut Run {
+        self.runs.get_mut(at).expect("the manifest has given this place")
+    }
+
+    pub(super) fn inputs(&self, at: usize) -> &[Run] {
+        self.runs.get(at).and_then(|run| self.runs.get(at + 1..=at + run.inputs as usize)).unwrap_or_default()
+    }
+
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.merges_end() == 0
+    }
+
+    /// The newest run, unless a merge reads it.
+    pub(super) fn newest_at_rest(&self) -> Option<&Run> {
+        self.runs.last().filter(|_| self.merges_end() < self.len())
+    }
+
+    /// Adds an empty run as the newest, and returns its place.
+    pub(super) fn add_run(&mut self) -> usize {
+        self.insert(self.len());
+        self.len() - 1
+    }
+
+    /// Begins a merge if one is due. Returns the place of the output of the newest merge.
+    pub(super) fn next_merge(&mut self, block_bytes: u64, merges_all: bool) -> Option<usize> {
+        let merges_all = self.is_at_rest() && self.len() > 1 && (merges_all || self.wastes_space(block_bytes));
+        if let Some(first) = merges_all.then_some(0).or_else(|| self.oldest_outgrown(block_bytes)) {
+            self.insert(first);
+        }
+        self.runs.iter().rposition(|run| run.inputs > 0)
+    }
+
+    pub(super) fn end_merge(&mut self, at: usize) {
+        let inputs = std::mem::take(&mut self.run_mut(at).inputs) as usize;
+        let is_empty = self.run_mut(at).rows == 0;
+        self.runs.drain(at + usize::from(!is_empty)..=at + inputs);
+    }
+
+    /// Adds an empty run, and makes all after it its inputs.
+    fn insert(&mut self, at: usize) {
+        self.last_id += 1;
+        let inputs = (self.len() - at) as u32;
+        self.runs.insert(at, Run { id: self.last_id, inputs, ..Run::default() });
+    }
+
+    /// The place after the last run that takes part in a merge.
+    fn merges_end(&self) -> usize {
+        let merging = self.runs.iter().enumerate().filter(|(_, run)| run.inputs > 0);
+        merging.map(|(at, run)| at + 1 + run.inputs as usize).max().unwrap_or(0)
+    }
+
+    /// Whether half of all bytes may be dead. A deletion is short, but frees a whole row.
+    fn wastes_space(&self, block_bytes: u64) -> bool {
+        let Some((oldest, newer)) = self.runs.split_first() else { return false };
+        let row_bytes = oldest.bytes / oldest.rows.max(1);
+        let replaced = newer.iter().map(|run| run.bytes.saturating_add(run.deletions.saturating_mul(row_bytes)));
+        replaced.fold(0, u64::saturating_add) >= oldest.bytes.max(SLACK_BLOCKS * block_bytes)
+    }
+
+    /// The oldest run that a merge with all newer ones would enlarge by [`GROWTH`]. Runs below a block count as equal.
+    fn oldest_outgrown(&self, block_bytes: u64) -> Option<usize> {
+        let (mut bytes, mut oldest) = (0_u64, None);
+        for (at, run) in self.runs.iter().enumerate().skip(self.merges_end()).rev() {
+            let own = run.bytes.max(block_bytes);
+            bytes = bytes.saturating_add(own);
+            oldest = (bytes / GROWTH >= own).then_some(at).or(oldest);
+        }
+        oldest
+    }
+}
+
+/// A higher factor rewrites rows less often, and leaves more runs for a read to look into.
+const GROWTH: u64 = 4;
+/// So much dead space is not worth a merge.
+const SLACK_BLOCKS: u64 = 128;

@@ -1,0 +1,263 @@
+//! A log-structured merge tree inside another [`OrderedStore`], for tables whose writes are scattered over their keys.
+//!
+//! A B-tree rewrites a page for each such write. Here a commit sorts its rows and adds them as one *run*, so it costs in
+//! proportion to their size. Merges later combine the runs, and drop the rows that were overwritten or deleted.
+//!
+//! ```text
+//! table 0 of the inner store     table                    ─▶ the manifest: its runs, oldest first
+//!                                table │ run │ last key   ─▶ a block: │ row │ row │ … in the order of their keys
+//! ```
+//! The price is paid by reads, which look into every run. So this suits state that is served from memory.
+//!
+//! 1. A key has the row of the newest run that lists it. That row may be a deletion.
+//! 2. The inner store is the only commit point, and nothing is kept in memory. Its views, its checksums and its
+//!    recovery therefore cover the runs too.
+//! 3. A merge works in steps. Each moves the lowest keys of its inputs to a run just before them, in one commit, so
+//!    rule 1 holds after every step. A merge needs little spare space, unless an open view keeps its inputs.
+//! 4. A commit does merge work in proportion to its size. Writes therefore cannot outrun the merges.
+//!
+//! Sources: O'Neil et al., "The Log-Structured Merge-Tree" (1996). The choice of runs follows RocksDB's universal
+//! compaction.
+
+mod block;
+mod manifest;
+mod reader;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::ops::Bound::Unbounded;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use self::block::{Cursor, Writer};
+use self::manifest::Manifest;
+use self::reader::{LsmView, Reader};
+use crate::{DiskError, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+
+/// How an [`LsmStore`] writes. It can differ from one opening to the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LsmConfig {
+    /// The size of a block with its key, unless one row is larger. A step of a merge reads 64 blocks.
+    ///
+    /// The default is a little under 64 KiB, because redb rounds a page up to a power of two.
+    pub block_bytes: usize,
+}
+
+impl Default for LsmConfig {
+    fn default() -> Self {
+        Self { block_bytes: (64 << 10) - 128 }
+    }
+}
+
+/// Wraps an ordered store, and keeps some of its tables as sorted runs. Other tables pass through.
+///
+/// A reverse scan of such a table holds its whole range in memory.
+#[derive(Debug)]
+pub struct LsmStore<S> {
+    inner: S,
+    tables: Arc<BTreeSet<Table>>,
+    block_bytes: usize,
+    /// Each commit and each step of a merge holds the lock throughout.
+    merges: Mutex<Merges>,
+}
+
+#[derive(Debug, Default)]
+struct Merges {
+    /// The tables whose runs are all to be merged.
+    wanted: BTreeSet<Table>,
+    /// Why the last step has failed. No step follows before the next commit.
+    failure: Option<StoreError>,
+}
+
+impl<S: OrderedStore> LsmStore<S> {
+    /// Moves the rows that `inner` has in `tables` into runs. Every later opening must name these tables too.
+    ///
+    /// # Errors
+    /// If `inner` fails. The next opening continues.
+    pub fn open(inner: S, tables: BTreeSet<Table>, config: LsmConfig) -> Result<Self, StoreError> {
+        let store = Self { inner, tables: Arc::new(tables), block_bytes: config.block_bytes, merges: Mutex::default() };
+        for table in store.tables.iter() {
+            while store.adopt_rows(*table)? {}
+        }
+        Ok(store)
+    }
+
+    /// Returns the wrapped store, for maintenance that keeps its rows as they are.
+    pub const fn inner(&self) -> &S {
+        &self.inner
+    }
+
+    /// Does one step of a merge, and returns whether there was one. Call it when there is nothing to commit.
+    ///
+    /// If a step finds the disk full, merges pause until the next commit. That commit returns any other error.
+    pub fn merge_step(&self) -> bool {
+        self.step(&mut self.lock_merges()) > 0
+    }
+
+    /// Lets the next steps merge all runs, so that no space is taken by old rows.
+    pub fn request_full_merge(&self) {
+        self.lock_merges().wanted.extend(self.tables.iter());
+    }
+
+    fn lock_merges(&self) -> MutexGuard<'_, Merges> {
+        self.merges.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Moves one slice of a table's plain rows. Returns whether there was one.
+    fn adopt_rows(&self, table: Table) -> Result<bool, StoreError> {
+        let (mut batch, mut removals, mut bytes) = (StoreBatch::default(), Vec::new(), 0);
+        self.inner.view()?.scan(table, (Unbounded, Unbounded), false, &mut |key, value| {
+            let key = Bytes::copy_from_slice(key);
+            bytes += key.len() + value.len();
+            removals.push((table, key.clone(), None));
+            batch.ops.push((table, key, Some(Bytes::copy_from_slice(value))));
+            bytes < self.step_bytes()
+        })?;
+        if removals.is_empty() {
+            return Ok(false);
+        }
+        self.add_run(table, &mut batch)?;
+        batch.ops.extend(removals);
+        self.inner.commit(batch).map(|()| true)
+    }
+
+    /// Replaces the batch's rows of `table` by blocks. Returns the number of merge steps that they must pay for.
+    fn add_run(&self, table: Table, batch: &mut StoreBatch) -> Result<usize, StoreError> {
+        let mut rows = sorted_rows(batch, table).peekable();
+        let Some((first_key, _)) = rows.peek() else { return Ok(0) };
+        let view = self.inner.view()?;
+        let mut manifest = Manifest::read(&*view, table)?;
+        // An import arrives in the order of its keys. As one run, it needs no merge.
+        let extends_newest = match manifest.newest_at_rest() {
+            Some(run) => !Cursor::new(table, run).seek(&*view, first_key)?,
+            None => false,
+        };
+        let at = if extends_newest { manifest.len() - 1 } else { manifest.add_run() };
+        let mut writer = Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes);
+        rows.for_each(|(key, value)| writer.push(key, value));
+        let blocks = writer.finish();
+        let bytes: usize = blocks.iter().filter_map(|(_, _, block)| block.as_ref()).map(Bytes::len).sum();
+        batch.ops.retain(|(of, ..)| *of != table);
+        batch.ops.extend(blocks);
+        batch.ops.push(manifest.row(table));
+        // Small commits pay nothing, so they could pile up if nobody calls `merge_step`.
+        Ok(bytes * MERGED_PER_BYTE / self.step_bytes() + usize::from(manifest.len() > RUNS_MAX))
+    }
+
+    /// Returns how many ordinary steps this one was worth.
+    fn step(&self, merges: &mut Merges) -> usize {
+        if merges.failure.is_some() {
+            return 0;
+        }
+        // Each step loads a block of every input. If those hold large rows, a short step would mostly load them again.
+        let usual = |loaded_bytes: usize| loaded_bytes.max(self.step_bytes());
+        let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
+            // A small step may fit, and free the room for larger ones.
+            Err(error) if is_full(&error) => {
+                merges.wanted.insert(table);
+                self.merge(table, &mut merges.wanted, |_| self.block_bytes)
+            }
+            result => result,
+        });
+        done.sum::<Result<_, _>>().unwrap_or_else(|error| {
+            merges.failure = Some(error);
+            0
+        })
+    }
+
+    /// Moves about `bytes` of rows, if a merge is running or due. Returns how many steps that was worth.
+    fn merge(
+        &self,
+        table: Table,
+        wanted: &mut BTreeSet<Table>,
+        bytes: impl Fn(usize) -> usize,
+    ) -> Result<usize, StoreError> {
+        let view = self.inner.view()?;
+        let mut manifest = Manifest::read(&*view, table)?;
+        let merges_all = manifest.is_at_rest() && wanted.remove(&table);
+        let Some(at) = manifest.next_merge(self.block_bytes as u64, merges_all) else { return Ok(0) };
+        let mut inputs = Reader::consuming(table, manifest.inputs(at));
+        inputs.seek(&*view, &[])?;
+        let bytes = bytes(inputs.loaded_bytes());
+        let (mut writer, mut read) = (Writer::new(table, manifest.run_mut(at), at == 0, self.block_bytes), 0);
+        while let Some((key, value)) = inputs.row().filter(|_| read < bytes) {
+            writer.push(key, value);
+            read += inputs.advance(&*view)?;
+        }
+        let mut batch = StoreBatch { ops: writer.finish() };
+        if inputs.row().is_none() {
+            manifest.end_merge(at);
+        }
+        inputs.remove_consumed(&mut batch);
+        batch.ops.push(manifest.row(table));
+        // An open view would keep the inner store from reusing the space of the inputs.
+        drop(view);
+        self.inner.commit(batch).map(|()| (read / self.step_bytes()).max(1))
+    }
+
+    const fn step_bytes(&self) -> usize {
+        self.block_bytes * STEP_BLOCKS
+    }
+}
+
+impl<S: OrderedStore> OrderedStore for LsmStore<S> {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        Ok(Box::new(LsmView::new(self.inner.view()?, Arc::clone(&self.tables))))
+    }
+
+    fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {
+        let mut merges = self.lock_merges();
+        if let Some(error) = merges.failure.clone().filter(|error| !is_full(error)) {
+            return Err(error);
+        }
+        merges.failure = None;
+        let mut steps: usize =
+            self.tables.iter().map(|table| self.add_run(*table, &mut batch)).sum::<Result<_, _>>()?;
+        let result = self.inner.commit(batch);
+        match &result {
+            Ok(()) => {
+                while steps > 0
+                    && let done @ 1.. = self.step(&mut merges)
+                {
+                    steps = steps.saturating_sub(done);
+                }
+            }
+            // Deleted rows still take their space, and the caller's retry may need it.
+            Err(error) if is_full(error) => merges.wanted.extend(self.tables.iter()),
+            Err(_) => {}
+        }
+        result
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if self.tables.contains(&table) { self.view()?.get(table, key) } else { self.inner.get(table, key) }
+    }
+}
+
+/// Yields the last row of each key in `table`, in the order of the keys.
+fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
+    let row = |at: usize| batch.ops.get(at).map(|(_, key, value)| (&**key, value.as_deref())).unwrap_or_default();
+    // Most comparisons end within these words, and so do not wait for the memory of a key.
+    let head = |key: &[u8]| {
+        let mut words = [[0; 8]; 3];
+        words.as_flattened_mut().iter_mut().zip(key).for_each(|(byte, of_key)| *byte = *of_key);
+        words.map(u64::from_be_bytes)
+    };
+    let own = batch.ops.iter().enumerate().filter(|(_, (of, ..))| *of == table);
+    let mut order: Vec<_> = own.map(|(at, (_, key, _))| (head(key), at)).collect();
+    order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).0.cmp(row(b.1).0).then(b.1.cmp(&a.1))));
+    order.dedup_by(|a, b| a.0 == b.0 && row(a.1).0 == row(b.1).0);
+    order.into_iter().map(move |(_, at)| row(at))
+}
+
+const fn is_full(error: &StoreError) -> bool {
+    matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))
+}
+
+const STEP_BLOCKS: usize = 64;
+/// A row is merged once for each fourfold growth of its run. This covers tables of 10,000 times a commit's size.
+const MERGED_PER_BYTE: usize = 8;
+/// More than the merges leave when they have time.
+const RUNS_MAX: usize = 48;

@@ -1,0 +1,198 @@
+//! Compares the tree with a plain store under faults, and counts what it writes and keeps.
+
+use std::ops::Bound::{self, Excluded, Included};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use triune_sim::Rng;
+
+use super::manifest::OWN_TABLE;
+use super::*;
+use crate::MemStore;
+
+const TABLE: Table = Table(8);
+const PLAIN: Table = Table(9);
+
+/// Counts the bytes written, and refuses a commit that does not fit. Like a B-tree, it frees space only afterwards.
+#[derive(Debug, Default)]
+struct Metered {
+    rows: MemStore,
+    written: AtomicUsize,
+    /// 0 for no limit.
+    bytes_max: AtomicUsize,
+}
+
+impl Metered {
+    fn bytes(&self) -> usize {
+        let rows = scan(&*self.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), false, usize::MAX);
+        rows.iter().map(|(key, value)| key.len() + value.len()).sum()
+    }
+}
+
+impl OrderedStore for Metered {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        self.rows.view()
+    }
+
+    fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+        let bytes: usize = batch.ops.iter().filter_map(|(_, key, value)| Some(key.len() + value.as_ref()?.len())).sum();
+        if let bytes_max @ 1.. = self.bytes_max.load(Relaxed)
+            && self.bytes() + bytes > bytes_max
+        {
+            return Err(DiskError::NoSpace { path: String::new() }.into());
+        }
+        self.written.fetch_add(bytes, Relaxed);
+        self.rows.commit(batch)
+    }
+}
+
+fn open(inner: &Arc<Metered>, block_bytes: usize) -> LsmStore<Arc<Metered>> {
+    LsmStore::open(Arc::clone(inner), [TABLE].into(), LsmConfig { block_bytes }).unwrap()
+}
+
+type Rows = Vec<(Vec<u8>, Vec<u8>)>;
+
+fn scan(view: &dyn StoreView, table: Table, range: crate::KeyRange<'_>, reverse: bool, limit: usize) -> Rows {
+    let mut rows = Vec::new();
+    let visit = &mut |key: &[u8], value: &[u8]| {
+        rows.push((key.to_vec(), value.to_vec()));
+        rows.len() < limit
+    };
+    view.scan(table, range, reverse, visit).unwrap();
+    rows
+}
+
+fn manifest(inner: &Metered) -> Manifest {
+    Manifest::read(&*inner.view().unwrap(), TABLE).unwrap()
+}
+
+/// Rows of 100 bytes, or their deletions.
+fn rows(numbers: impl IntoIterator<Item = u64>, exist: bool) -> StoreBatch {
+    let row =
+        |number: u64| (TABLE, number.to_be_bytes().to_vec().into(), exist.then_some(Bytes::from_static(&[7; 92])));
+    StoreBatch { ops: numbers.into_iter().map(row).collect() }
+}
+
+/// Some keys are empty, some extend others by zeros, and some differ only after the sorted words.
+fn key(rng: &mut Rng) -> Vec<u8> {
+    let stem = vec![0; [0, 23, 30][rng.below(3) as usize]];
+    stem.into_iter().chain((0..rng.below(5)).map(|_| rng.below(4) as u8)).collect()
+}
+
+fn batch(rng: &mut Rng) -> StoreBatch {
+    let (rows_max, deletions) = ([3, 60][rng.below(2) as usize], rng.below(10));
+    let ops = (0..rng.below(rows_max)).map(|_| {
+        let table = if rng.below(10) == 0 { PLAIN } else { TABLE };
+        let len_max = if rng.below(20) == 0 { 200 } else { 9 };
+        let value =
+            (rng.below(10) >= deletions).then(|| vec![rng.below(256) as u8; rng.below(len_max) as usize].into());
+        (table, key(rng).into(), value)
+    });
+    StoreBatch { ops: ops.collect() }
+}
+
+fn assert_equal(rng: &mut Rng, [view, model]: [&dyn StoreView; 2], seed: u64) {
+    for _ in 0..4 {
+        let keys = [key(rng), key(rng)];
+        let [low, high]: [Bound<&[u8]>; 2] =
+            keys.each_ref().map(|key| [Included(&**key), Excluded(&**key), Unbounded][rng.below(3) as usize]);
+        let (table, reverse) = (if rng.below(8) == 0 { PLAIN } else { TABLE }, rng.below(8) == 0);
+        let limit = if rng.below(4) == 0 { usize::MAX } else { 3 };
+        let [seen, wanted] = [view, model].map(|view| scan(view, table, (low, high), reverse, limit));
+        assert_eq!(seen, wanted, "seed {seed}");
+        assert_eq!(view.get(table, &keys[0]), model.get(table, &keys[0]), "seed {seed}");
+    }
+}
+
+#[test]
+fn it_equals_a_plain_store_through_merges_restarts_and_full_disks() {
+    let (mut half_merged, mut nested, mut refused) = (0, 0, 0);
+    for seed in 0..8 {
+        let (rng, inner, model) = (&mut Rng::new(seed), Arc::new(Metered::default()), MemStore::new());
+        let before = batch(rng);
+        [&*inner as &dyn OrderedStore, &model].iter().for_each(|store| store.commit(before.clone()).unwrap());
+        let (mut store, mut held) = (open(&inner, 8), None);
+        for _ in 0..150 {
+            match rng.below(20) {
+                0 => store = open(&inner, [2, 16, 100][rng.below(3) as usize]),
+                1 => store.request_full_merge(),
+                2 => inner.bytes_max.store(inner.bytes() + 1 + rng.below(1_000) as usize, Relaxed),
+                3 | 4 => inner.bytes_max.store(0, Relaxed),
+                5 => held = Some([store.view().unwrap(), model.view().unwrap()]),
+                6..11 => _ = store.merge_step(),
+                _ => {
+                    let batch = batch(rng);
+                    store.commit(batch.clone()).map_or_else(|_| refused += 1, |()| model.commit(batch).unwrap());
+                }
+            }
+            let manifest = manifest(&inner);
+            let merges = (0..manifest.len()).filter(|at| !manifest.inputs(*at).is_empty()).count();
+            (half_merged, nested) = (half_merged + merges.min(1), nested + usize::from(merges > 1));
+            assert_equal(rng, [&*store.view().unwrap(), &*model.view().unwrap()], seed);
+            held.iter().for_each(|[view, model]| assert_equal(rng, [&**view, &**model], seed));
+        }
+    }
+    assert!(half_merged > 0 && nested > 0 && refused > 0, "{half_merged} {nested} {refused}");
+}
+
+#[test]
+fn scattered_writes_cost_a_small_multiple_of_their_size_without_any_idle_time() {
+    let (inner, mut rng) = (Arc::new(Metered::default()), Rng::new(1));
+    let store = open(&inner, 2_000);
+    store.commit(rows(0..10_000, true)).unwrap();
+    let live = inner.written.swap(0, Relaxed);
+    for _ in 0..80 {
+        store.commit(rows((0..500).map(|_| rng.below(10_000)), true)).unwrap();
+        assert!(inner.bytes() < live * 9 / 4 && manifest(&inner).len() < 16, "{:?}", manifest(&inner));
+    }
+    assert!(inner.written.load(Relaxed) < 4 * 80 * 500 * 100, "{:?}", inner.written);
+}
+
+#[test]
+fn a_large_row_is_not_loaded_again_for_each_short_step() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    store.commit(rows(0..10_000, true)).unwrap();
+    let mut large = rows([0, u64::MAX], true);
+    large.ops[1].2 = Some(vec![0; 100_000].into());
+    store.commit(large).unwrap();
+    store.request_full_merge();
+    let steps = std::iter::from_fn(|| store.merge_step().then_some(())).count();
+    assert!((2..=20).contains(&steps), "{steps} steps");
+}
+
+#[test]
+fn an_import_is_written_once() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 2_000);
+    (0..20).for_each(|part| store.commit(rows(part * 500..(part + 1) * 500, true)).unwrap());
+    assert!(!store.merge_step() && inner.written.load(Relaxed) < 10_000 * 105);
+}
+
+#[test]
+fn deletions_free_their_space_even_on_a_full_disk() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    store.commit(rows(0..1_000, true)).unwrap();
+    inner.bytes_max.store(inner.bytes() + 3_000, Relaxed);
+    store.commit(rows((0..1_000).step_by(10), false)).unwrap();
+    assert!(is_full(&store.commit(rows(2_000..2_050, true)).unwrap_err()));
+    while store.merge_step() {}
+    store.commit(rows(2_000..2_050, true)).unwrap();
+
+    inner.bytes_max.store(0, Relaxed);
+    store.commit(rows(0..2_050, false)).unwrap();
+    while store.merge_step() {}
+    assert!(inner.bytes() < 10);
+}
+
+#[test]
+fn a_damaged_block_that_a_merge_meets_fails_the_next_commit() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    (0..2).for_each(|_| store.commit(rows(0..4, true)).unwrap());
+    let (key, _) = scan(&*inner.view().unwrap(), OWN_TABLE, (Unbounded, Unbounded), false, 2).remove(1);
+    inner.commit(StoreBatch { ops: vec![(OWN_TABLE, key.into(), Some(Bytes::from_static(&[9, 9])))] }).unwrap();
+    store.request_full_merge();
+    assert!(!store.merge_step());
+    assert_eq!(store.commit(StoreBatch::default()), Err(StoreError::Corrupt { table: TABLE.0 }));
+}

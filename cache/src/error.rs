@@ -64,3 +64,5 @@ pub struct FormatError(pub(crate) &'static str);
 pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
+
+pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

@@ -9,6 +9,7 @@ use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
 
+use crate::error::LOADING;
 use crate::partition::StepResult;
 use crate::server::{DurableRequest, DurableResult, Input, Member, TxnId};
 use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
@@ -49,25 +50,27 @@ pub fn prepared(id: TxnId, txn: Txn) -> Request {
 pub struct DurableCall {
     group: GroupId,
     writes: bool,
+    may_use_log: bool,
 }
 
 impl DurableCall {
     /// Also returns the first call to make. `now_ms` is the log's time, or a guess unless it `is_known`.
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
         let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
+        let may_use_log = !matches!(request, DurableRequest::TryRead(_));
         let read = Call::read::<CacheStore>;
         let call = match request {
             DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
             // Only the log can tell which keys have expired.
-            DurableRequest::Read(batch) if !is_known => Call::write(Op::Batch(batch)),
-            DurableRequest::Read(batch) => read(Query::Batch { batch, now_ms }, true),
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => read(Query::Batch { batch, now_ms }, true),
             DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
             DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
             DurableRequest::CatchUp => read(Query::Ownership, true),
             DurableRequest::Stats => read(Query::Stats, false),
         };
-        (Self { group, writes }, call.in_group(group))
+        (Self { group, writes, may_use_log }, call.in_group(group))
     }
 
     /// Takes the result of the last call. Returns the request's result, or another call to make.
@@ -76,6 +79,7 @@ impl DurableCall {
     /// If `result` answers another call.
     pub fn answered(&self, result: Result<Reply, Refusal>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
+            Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),
             Ok(Some(CacheReply::NeedsLog(batch))) => {
                 return Continue(Call::write(Op::Batch(batch)).in_group(self.group));
             }
@@ -119,9 +123,7 @@ pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
     use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
     Some(match refusal {
         TimedOut | Unknown | Stopped if writes => return None,
-        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => {
-            "LOADING Redis is loading the dataset in memory".into()
-        }
+        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),

@@ -103,6 +103,7 @@ mod messages;
 mod number;
 mod owner;
 pub mod partition;
+mod prefetch;
 mod rdb;
 mod resp;
 mod router;

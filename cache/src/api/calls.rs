@@ -15,6 +15,8 @@ use triune_transport::{GroupId, Nanos};
 use super::Clients;
 use super::connection::Connection;
 use super::progress::{PendingCommand, Progress, Sent, Stop};
+use super::sharing::{BATCH_BYTES_MAX, Kind, Part};
+use crate::error::LOADING;
 use crate::messages::{
     Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
@@ -63,7 +65,19 @@ impl Clients {
         if let Some(batch) = batch {
             self.tracking.begin_call(batch);
         }
-        self.router.effects.push(Effect::Durable(call, conn.pending.group, request));
+        let (group, router) = (conn.pending.group, &mut self.router);
+        match request {
+            DurableRequest::Write(batch) | DurableRequest::Read(batch) if mem::take(&mut conn.pending.may_share) => {
+                let (kind, commands) = Kind::of(group, writes, batch);
+                self.sharing.push(router, kind, Part { call, commands, count: conn.pending.pipeline.len() });
+            }
+            request => {
+                if writes {
+                    self.sharing.send_writes(router, group);
+                }
+                router.effects.push(Effect::Durable(call, group, request));
+            }
+        }
         Err(Stop::Wait)
     }
 
@@ -228,7 +242,8 @@ impl Clients {
         match self.end_call(conn) {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
             Progress::InLog(Sent { call, .. }) | Progress::AwaitsUsers(call) => {
-                self.router.effects.push(Effect::Cancel(call))
+                self.sharing.cancel(call);
+                self.router.effects.push(Effect::Cancel(call));
             }
             _ => {}
         }
@@ -307,8 +322,13 @@ impl Clients {
         }
     }
 
-    pub(crate) fn caller_of(&self, call: u64) -> Option<ConnectionId> {
-        self.calls.get(&call).copied()
+    pub(crate) fn callers_of(&self, request: u64) -> impl Iterator<Item = ConnectionId> {
+        self.sharing.calls_in(request).filter_map(|call| self.calls.get(&call).copied())
+    }
+
+    /// Whether a connection has made this request, or has shared in it.
+    pub(crate) fn has_made(&self, request: u64) -> bool {
+        self.calls.contains_key(&request) || self.sharing.has_sent(request)
     }
 
     pub(super) fn with_caller(&mut self, call: u64, work: impl FnOnce(&mut Self, &mut Connection)) {
@@ -373,8 +393,5 @@ const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
 const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.
 const DOUBT_HOLD: Nanos = Nanos::from_secs(10);
-const LOADING: &str = "LOADING Redis is loading the dataset in memory";
 const HELD: &str = "TRYAGAIN A transaction across groups holds a key of this command";
 const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";
-/// A larger command travels alone.
-pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;

@@ -11,14 +11,14 @@ use triune_transport::Nanos;
 use super::Clients;
 use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
-use super::calls::BATCH_BYTES_MAX;
 use super::commands::{flush_all, run_here, run_spanning};
 use super::connection::{Connection, ReplyMode};
-use super::prefetch::prefetch;
 use super::progress::{Blocking, Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
+use super::sharing::{BATCH_BYTES_MAX, Sharing};
 use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::partition::SlotMap;
+use crate::prefetch::prefetch;
 use crate::router::Node;
 use crate::waiters::lines_of;
 use crate::{Call, Class, Command, Flags, Parser, encode_request};
@@ -207,7 +207,7 @@ impl Clients {
             return Ok(());
         }
         let mut pipeline = Pipeline::default();
-        pipeline.push(command, args, input.0.len());
+        pipeline.push(command, args, input.0);
         if command.may_block(args) {
             conn.pending.blocking.get_or_insert_default();
         }
@@ -230,6 +230,12 @@ impl Clients {
             return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
         }
         let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
+        conn.pending.may_share = class == Class::Durable
+            && !(pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking())
+            && !(writes && pipeline.reads_fields)
+            && conn.tracker.is_none()
+            && pipeline.commands.len() <= BATCH_BYTES_MAX
+            && (!writes || self.router.shards[group].leader == Some(self.router.settings.node));
         self.ask(conn, class, conn.batch(pipeline.commands), writes).map(drop)
     }
 
@@ -289,16 +295,25 @@ struct Pipeline {
     sizes: Vec<usize>,
     slow_commands: usize,
     writes: bool,
+    reads_fields: bool,
+    needs_own_request: bool,
     /// Then it has nothing else.
     has_scripts: bool,
 }
 
 impl Pipeline {
-    fn push(&mut self, command: &Command, args: &[&[u8]], size: usize) {
-        encode_request(args, &mut self.commands);
-        self.sizes.push(size);
+    fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
+        // The log has no inline commands.
+        if input.starts_with(b"*") {
+            self.commands.extend_from_slice(input);
+        } else {
+            encode_request(args, &mut self.commands);
+        }
+        self.sizes.push(input.len());
         self.slow_commands += usize::from(!command.is_quick());
         self.writes |= has_effect(command);
+        self.reads_fields |= !Sharing::admits_beside_writes(command);
+        self.needs_own_request |= !Sharing::admits(command);
         self.has_scripts = command.is_scripting();
     }
 
@@ -312,8 +327,9 @@ impl Pipeline {
             && command.is_scripting() == self.has_scripts
             && (conn.pending.group == FIRST || !command.changes_functions())
         {
-            self.push(command, &request, request.consumed);
-            rest = rest.get(request.consumed..).unwrap_or_default();
+            let own;
+            (own, rest) = rest.split_at(request.consumed);
+            self.push(command, &request, own);
         }
     }
 }

@@ -38,7 +38,12 @@ impl Clients {
         }
     }
 
-    pub(crate) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+    pub(crate) fn on_durable_result(&mut self, request: u64, result: DurableResult) {
+        let results = self.sharing.split(&mut self.router, (request, result), |call| self.calls.contains_key(&call));
+        results.into_iter().for_each(|(call, result)| self.complete_durable_call(call, result));
+    }
+
+    fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, end }) => match end {

@@ -4,7 +4,7 @@
 //!                    ┌─ connection and server commands: answered here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
 //!                    │                └─ job ─ link ─▶ the owner on another member
-//!                    ├─ durable class ── Effect::Durable ─▶ the log
+//!                    ├─ durable class ─ `sharing` ─ Effect::Durable ─▶ the log
 //!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
 //! ```
 //!
@@ -21,11 +21,11 @@ mod durable;
 mod login;
 mod memory;
 mod near;
-mod prefetch;
 mod progress;
 mod pubsub;
 mod route;
 mod scripts;
+mod sharing;
 mod tracking;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -40,6 +40,7 @@ use self::login::Login;
 use self::near::Copies;
 use self::progress::Progress;
 use self::scripts::KnownScripts;
+use self::sharing::Sharing;
 use self::tracking::Tracking;
 use crate::acl::Users;
 use crate::messages::{
@@ -62,6 +63,7 @@ pub(crate) struct Clients {
     client_bytes: u64,
     runnable: VecDeque<ConnectionId>,
     calls: BTreeMap<u64, ConnectionId>,
+    sharing: Sharing,
     durable_waiters: Waiters<ConnectionId>,
     pause: Option<Pause>,
 
@@ -93,6 +95,7 @@ impl Clients {
             client_bytes: 0,
             runnable: VecDeque::new(),
             calls: BTreeMap::new(),
+            sharing: Sharing::default(),
             durable_waiters: Waiters::default(),
             pause: None,
             subscribers: BTreeMap::new(),
@@ -222,11 +225,16 @@ impl Clients {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
-        self.durable_waiters.next_deadline()
+        self.durable_waiters.next_deadline().min(self.sharing.next_deadline())
+    }
+
+    pub(crate) fn send_shared(&mut self) {
+        self.sharing.send_due(&mut self.router);
     }
 
     /// Ends the waits whose time has passed.
     pub(crate) fn wake(&mut self) {
+        self.send_shared();
         self.expire_durable_waiters();
         if self.pause.is_some_and(|pause| pause.until <= self.router.time.now) {
             self.end_pause();

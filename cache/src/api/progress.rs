@@ -80,6 +80,8 @@ pub(crate) struct PendingCommand {
     pub(super) optional: bool,
     /// The command must not share a batch with the following ones.
     pub(super) travels_alone: bool,
+    /// The next request to the log may be joined with those of other connections.
+    pub(super) may_share: bool,
     pub(super) withholds_output: bool,
     /// It has gone to the embedder. It keeps that plan even if slots move.
     pub(super) is_commit: bool,

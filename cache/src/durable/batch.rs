@@ -8,7 +8,7 @@ use crate::keyspace::{Keyspace, Watch};
 use crate::number::parse_int;
 use crate::resp::Parser;
 
-/// Commands of one connection that run without anything in between: a pipeline or a transaction.
+/// Commands that run without anything in between: a transaction, or the pipelines of one or more connections.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Batch {
     /// The database selected at the start.

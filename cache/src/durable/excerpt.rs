@@ -7,6 +7,7 @@
 //! therefore linearizable, and sees only what the log has expired.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::{Batch, Budget, Durable, HeldKeys, Loader, Replies, Run, Stamp};
 use crate::classes::{TABLES, stored_number};
@@ -21,8 +22,8 @@ pub struct Checkpoint {
     held: HeldKeys,
 }
 
-/// Calls its second argument with each row from the key in its first on, until that returns false.
-pub type Scan<'a> = dyn FnMut(&[u8], &mut dyn FnMut(&[u8], &[u8]) -> bool) + 'a;
+/// Calls its second argument with each row in the range of keys, until that returns false.
+pub type Scan<'a> = dyn FnMut(Range<&[u8]>, &mut dyn FnMut(&[u8], &[u8]) -> bool) + 'a;
 
 /// The rows that a batch needs. An outline is a key without its value.
 #[derive(Default)]
@@ -87,27 +88,27 @@ impl Needs {
 
     fn load(&self, scan: &mut Scan<'_>) -> Result<Durable, FormatError> {
         let (mut loader, first_key) = (Loader::default(), key_row(stored_number(0), b""));
-        let mut load = |from: &[u8], is_wanted: &dyn Fn(&[u8]) -> bool, loader: &mut Loader| {
+        let mut load = |from: &[u8], to: &[u8], loader: &mut Loader| {
             let mut result = Ok(());
-            scan(from, &mut |key, value| {
-                is_wanted(key) && {
-                    result = self.add(loader, key, value);
-                    result.is_ok()
-                }
+            scan(from..to, &mut |key, value| {
+                result = self.add(loader, key, value);
+                result.is_ok()
             });
             result
         };
-        load(&[], &|key| key < first_key.as_slice(), &mut loader)?;
-        load(&[super::steps::STATE], &|key| key == [super::steps::STATE], &mut loader)?;
+        load(&[], &first_key, &mut loader)?;
+        load(&[super::steps::STATE], &[super::steps::STATE, 0], &mut loader)?;
         for prefix in self.all_outlines.iter().map(|db| key_row(*db, b"")) {
-            load(&prefix, &|key| key.starts_with(&prefix), &mut loader)?;
+            let mut end = prefix.clone();
+            end.last_mut().into_iter().for_each(|db| *db += 1);
+            load(&prefix, &end, &mut loader)?;
         }
         let is_listed = |row: &[u8]| row.get(1).is_some_and(|db| self.all_outlines.contains(&stored_number(*db)));
         for row in self.values.union(&self.outlines).filter(|row| !is_listed(row)) {
-            load(row, &|key| key == row, &mut loader)?;
+            load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
         }
-        for prefix in loader.0.collection_ids().into_iter().map(|id| element_row(id, b"")) {
-            load(&prefix, &|key| key.starts_with(&prefix), &mut loader)?;
+        for id in loader.0.collection_ids() {
+            load(&element_row(id, b""), &element_row(id.saturating_add(1), b""), &mut loader)?;
         }
         loader.finish()
     }

@@ -228,11 +228,18 @@ impl Durable {
     }
 
     /// Passes each row that has changed since the last call to `put`. `None` deletes the row.
-    pub fn take_rows(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
+    ///
+    /// The rows are not sorted. If a key repeats, its last row counts.
+    pub fn take_rows(&mut self, mut put: impl FnMut(Bytes, Option<Bytes>)) {
         if std::mem::take(&mut self.has_new_rows) {
             self.keyspace.take_rows(self.clock_ms(), &mut put);
-            self.take_slot_rows(put);
+            self.take_slot_rows(|key, value| put(key.into(), value.map(Bytes::from)));
         }
+    }
+
+    /// Whether so many rows wait that [`Self::take_rows`] should follow soon.
+    pub fn has_many_rows(&self) -> bool {
+        self.keyspace.has_many_rows()
     }
 
     /// Equal on replicas that have applied the same entries, and 0 before the first change.

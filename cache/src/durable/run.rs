@@ -20,6 +20,7 @@ use crate::families::Outcome;
 use crate::hash::{Hasher, Rng};
 use crate::keyspace::{Keyspace, Policy};
 use crate::number::parse_int;
+use crate::prefetch::prefetch;
 use crate::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
 /// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
@@ -174,11 +175,16 @@ impl Run {
     /// Returns false if the budget does not cover the next command.
     pub(super) fn proceed(&mut self, keyspace: &mut Keyspace, budget: &mut Budget) -> bool {
         let (mut parser, commands) = (Parser::default(), self.batch.commands.clone());
+        let mut unfetched = commands.len();
         while self.replies.end == End::Complete
             && self.kind != Kind::LongRead
             && !(self.may_end_early() && self.write_reply_bytes > PIPELINE_REPLY_BYTES)
             && let Ok(Some(args)) = parser.parse(commands.split_at(commands.len() - self.batch.commands.len()).1)
         {
+            let rest = &self.batch.commands;
+            if rest.len() <= unfetched && args.consumed < rest.len() {
+                unfetched = rest.len() - self.selected.map_or(0, |db| prefetch(keyspace, db, rest));
+            }
             let command = Command::resolve(&args);
             let call = command.as_ref().ok().and_then(|command| self.call(command, &args));
             let is_skipped = call.is_none_or(|call| !self.replies_wanted && !self.runs_everywhere(call.command));

@@ -2,7 +2,8 @@
 
 use prost::Message;
 
-use super::saved::{Record, load_element};
+use super::record::Record;
+use super::saved::load_element;
 use super::{Entry, Keyspace};
 use crate::error::FormatError;
 use crate::table::Item;
@@ -64,7 +65,7 @@ impl Keyspace {
     }
 
     pub(crate) fn attach_copy(&mut self, db: u8, copy: &KeyCopy) -> Result<(), FormatError> {
-        let mut entry = copy.record.to_entry(self, &copy.key)?;
+        let mut entry = copy.record.to_entry(self.hasher, &copy.key)?;
         copy.rows.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value))?;
         self.attach(db, entry);
         Ok(())

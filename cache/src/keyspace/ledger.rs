@@ -102,7 +102,7 @@ impl Ledger {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            journal.key_changed(db, entry);
+            journal.key_changed(db, entry, true);
         }
     }
 
@@ -118,7 +118,7 @@ impl Ledger {
             outflow.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
-            journal.key_changed(db, entry);
+            journal.key_changed(db, entry, false);
             journal.buckets.insert(bucket);
         }
     }

@@ -17,6 +17,7 @@ mod loading;
 mod notices;
 mod outflow;
 mod ready;
+mod record;
 mod saved;
 mod share;
 mod time;

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::mem;
 
+use bytes::Bytes;
 use prost::Message;
 
 use super::entry::Entry;
 use super::garbage::DeadRows;
 use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
 use super::ledger::Footprint;
+use super::record::Record;
 use super::{Keyspace, PerDatabase};
 use crate::classes::{TABLES, stored_number};
 use crate::error::FormatError;
 use crate::table::Item;
-use crate::value::{Row, Value};
+use crate::value::Row;
 
 #[derive(Clone, PartialEq, Message)]
 struct Header {
@@ -44,22 +46,6 @@ pub(crate) struct Figures {
     day_offset_ms: Option<i64>,
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Record {
-    #[prost(string, tag = "1")]
-    pub(super) type_name: String,
-    #[prost(uint64, tag = "2")]
-    version: u64,
-    #[prost(uint64, optional, tag = "3")]
-    deadline: Option<u64>,
-    #[prost(bytes = "vec", tag = "4")]
-    pub(super) string: Vec<u8>,
-    #[prost(uint64, tag = "5")]
-    pub(super) id: u64,
-    #[prost(uint64, tag = "6")]
-    sequence: u64,
-}
-
 /// Rebuilds a durable keyspace from its rows in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct RowLoader {
@@ -72,7 +58,7 @@ pub(crate) struct RowLoader {
 impl Keyspace {
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
-        keyspace.ledger.journal = Some(Journal { digest, ..Journal::default() });
+        keyspace.ledger.journal = Some(Journal::new(digest, 0));
         keyspace.track_ready(true);
         keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
@@ -82,7 +68,11 @@ impl Keyspace {
         self.ledger.journal.as_ref().map_or(0, |journal| journal.digest)
     }
 
-    pub(crate) fn take_rows(&mut self, clock_ms: u64, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
+    pub(crate) fn has_many_rows(&self) -> bool {
+        self.ledger.journal.as_ref().is_some_and(Journal::is_filling)
+    }
+
+    pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
         let digest = self.digest();
         let Some(journal) = &mut self.ledger.journal else { return };
         let garbage = self.ledger.garbage.is_small().then(|| mem::take(&mut self.ledger.garbage));
@@ -95,7 +85,7 @@ impl Keyspace {
                 }
             }
         }
-        let journal = mem::replace(journal, Journal { digest, taken_id: self.ledger.counter, ..Journal::default() });
+        let journal = mem::replace(journal, Journal::new(digest, self.ledger.counter));
         let header = Header {
             seed: self.hasher.0,
             counter: self.ledger.counter,
@@ -105,6 +95,8 @@ impl Keyspace {
             cleared_at: if self.ledger.frees_lazily { self.ledger.cleared_at.0.into() } else { Vec::new() },
             policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
         };
+        journal.rows.into_iter().for_each(|(key, value)| take(key, value));
+        let mut put = |key: Vec<u8>, value: Option<Vec<u8>>| take(key.into(), value.map(Bytes::from));
         put(vec![HEADER], Some(header.encode_to_vec()));
         for bucket in journal.buckets {
             let [high, low] = bucket.to_be_bytes();
@@ -169,7 +161,8 @@ impl RowLoader {
                 keyspace.ledger.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
             }
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
-                let entry = Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace, name)?;
+                let entry =
+                    Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
                 if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version) {
                     keyspace.ledger.garbage.add_row(key);
                 } else if entry.collection().is_none() {
@@ -200,7 +193,7 @@ impl RowLoader {
         };
         let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
         if record.version > keyspace.ledger.cleared_at[stored_number(*db)] {
-            keyspace.restore(stored_number(*db), record.to_entry(keyspace, name)?)?;
+            keyspace.restore(stored_number(*db), record.to_entry(keyspace.hasher, name)?)?;
         }
         Ok(true)
     }
@@ -218,32 +211,6 @@ impl RowLoader {
                 .try_for_each(|(db, entry)| keyspace.restore(validate(db, &entry)?, entry))?;
         }
         Ok(self.state)
-    }
-}
-
-impl Record {
-    pub(super) fn of(entry: &Entry) -> Self {
-        Self {
-            type_name: entry.type_name().to_owned(),
-            version: entry.version,
-            deadline: entry.deadline(),
-            string: entry.string().unwrap_or_default().to_vec(),
-            id: entry.id(),
-            sequence: if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 },
-        }
-    }
-
-    pub(super) fn to_entry(&self, keyspace: &Keyspace, key: &[u8]) -> Result<Entry, FormatError> {
-        let mut entry = match Value::empty_collection(&self.type_name, keyspace.hasher) {
-            Some(value) => Entry::with_value(keyspace.key(key), value, self.id, self.deadline),
-            None if self.type_name == "string" => Entry::with_string(keyspace.key(key), &self.string, self.deadline),
-            None => return Err(FormatError("value type")),
-        };
-        if let Some(Value::Hash(hash)) = entry.value_mut() {
-            hash.sequence = self.sequence;
-        }
-        entry.version = self.version;
-        Ok(entry)
     }
 }
 

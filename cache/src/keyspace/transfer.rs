@@ -10,7 +10,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::outflow::Outflow;
-use super::saved::{Record, load_element, validate};
+use super::record::Record;
+use super::saved::{load_element, validate};
 use super::share::Intake;
 use super::{Entry, Keyspace};
 use crate::classes::DATABASES;
@@ -178,7 +179,7 @@ impl Keyspace {
                 continue;
             };
             record.id = self.ledger.next_number();
-            let mut entry = record.to_entry(self, &key).ok()?;
+            let mut entry = record.to_entry(self.hasher, &key).ok()?;
             elements.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value)).ok()?;
             validate(db, &entry).ok()?;
             self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));

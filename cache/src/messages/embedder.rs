@@ -140,6 +140,8 @@ pub enum DurableRequest {
     Write(Batch),
     /// Run the batch as a linearizable read.
     Read(Batch),
+    /// Like `Read`, but if that needs the log, the answer may be one without replies.
+    TryRead(Batch),
     /// Run the batch as a read of this member's replica, which may be behind.
     Peek(Batch),
     /// Read the versions of these keys of one database, linearizably.
@@ -155,7 +157,7 @@ pub enum DurableRequest {
 /// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// Answers `Write`, `Read` and `Peek`. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
+    /// Answers `Write` and the reads of a batch. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
     Replies(Replies),
     /// One for each key, in order.
     Versions(Vec<u64>),

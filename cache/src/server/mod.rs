@@ -137,9 +137,10 @@ impl Server {
         self.clients.router.needs_flush || !self.clients.router.effects.is_empty()
     }
 
-    /// Appends the pending effects to `out`. Messages for the same member share a frame, so call it once for many
-    /// steps.
+    /// Appends the pending effects to `out`. Messages for the same member share a frame, and durable commands share a
+    /// request, so call it once for many steps.
     pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
+        self.clients.send_shared();
         let router = &mut self.clients.router;
         router.needs_flush = false;
         router.groups().for_each(|group| router.flush_links(group));
@@ -152,9 +153,11 @@ impl Server {
         self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.clients.next_deadline())
     }
 
-    /// Returns the connection that waits for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`], if one does.
-    pub fn caller_of(&self, call: u64) -> Option<ConnectionId> {
-        self.clients.caller_of(call)
+    /// Returns the connections that wait for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`].
+    ///
+    /// Once one of them has closed, a write must not be proposed again. With several, no [`Effect::Cancel`] says so.
+    pub fn callers_of(&self, call: u64) -> impl Iterator<Item = ConnectionId> {
+        self.clients.callers_of(call)
     }
 
     /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's rights.

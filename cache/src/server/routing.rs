@@ -123,7 +123,7 @@ impl Server {
             |group: &GroupId| router.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
         if let Some(group) = router.groups().find(commits) {
             self.clients.router.with_owner(group, |owner, time| owner.end_commit(time, result));
-        } else if self.clients.caller_of(call).is_some() {
+        } else if self.clients.has_made(call) {
             self.clients.on_durable_result(call, result);
         } else {
             self.transfers.on_result(&mut self.clients.router, call, result);

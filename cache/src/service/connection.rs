@@ -64,8 +64,8 @@ impl Redis {
     }
 
     pub(super) fn presence_of(&self, call: u64) -> Presence {
-        let (caller, wakers) = (self.server.borrow().caller_of(call), self.wakers.borrow());
-        caller.and_then(|id| wakers.get(&id)).map(|(_, presence)| presence.clone()).unwrap_or_default()
+        let (server, wakers) = (self.server.borrow(), self.wakers.borrow());
+        Presence::of_all(server.callers_of(call).filter_map(|id| wakers.get(&id)).map(|(_, presence)| presence))
     }
 
     /// Drops the clients that hung up while the thread did not run, and with them their commands. Returns whether a

@@ -46,6 +46,9 @@ impl Background {
     }
 
     pub(super) fn turn(&mut self, cx: &mut Context<CacheStore>, durable: &mut Durable) {
+        if durable.has_many_rows() {
+            cx.request_flush(true);
+        }
         if !self.is_freeing
             && let Some(garbage) = durable.take_garbage()
         {

@@ -7,7 +7,6 @@
 //! paused meanwhile: no store is read or changed, but heartbeats and votes go on. The replicated limit on work keeps
 //! that short. The jobs of `background.rs` pause nothing.
 
-use bytes::Bytes;
 use triune_member::store::{Context, Ticket};
 use triune_storage::StoreBatch;
 
@@ -115,5 +114,5 @@ pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &m
 }
 
 pub(super) fn take_rows(durable: &mut Durable, batch: &mut StoreBatch) {
-    durable.take_rows(|key, value| batch.ops.push((TABLE, key.into(), value.map(Bytes::from))));
+    durable.take_rows(|key, value| batch.ops.push((TABLE, key, value)));
 }

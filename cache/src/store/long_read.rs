@@ -1,6 +1,7 @@
 //! A read that is too long for the member's turn. It runs on another thread, on a view of the state file.
 
-use std::ops::Bound::{Included, Unbounded};
+use std::ops::Bound::{Excluded, Included};
+use std::ops::Range;
 
 use triune_member::store::Ticket;
 use triune_storage::StoreView;
@@ -28,9 +29,9 @@ impl Reading {
         let Self { view, checkpoint, read: LongRead { ticket, batch, seed } } = self;
         let mut failure = None;
         let first_error = &mut failure;
-        let scan = move |from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
+        let scan = move |keys: Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
             if first_error.is_none() {
-                *first_error = view.scan(TABLE, (Included(from), Unbounded), false, visit).err();
+                *first_error = view.scan(TABLE, (Included(keys.start), Excluded(keys.end)), false, visit).err();
             }
         };
         let replies = checkpoint.read(*batch, seed, Box::new(scan)).map_err(|error| error.to_string());

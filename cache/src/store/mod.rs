@@ -105,6 +105,7 @@ impl Engine for CacheStore {
     type Stored = (Box<Durable>, Holds, Arc<dyn OrderedStore>);
 
     const TABLES: &'static [Table] = &[TABLE, holds::TABLE];
+    const SCATTERED_TABLES: &'static [Table] = &[TABLE];
     const DEFERS_ONLY_READS: bool = true;
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
 

@@ -25,11 +25,19 @@ impl Replica {
     pub(crate) fn flush(&mut self) -> usize {
         let mut count = 0;
         self.state.take_rows(|key, value| {
-            self.rows.remove(&key);
-            self.rows.extend(value.map(|value| (key, value)));
+            self.rows.remove(&*key);
+            self.rows.extend(value.map(|value| (key.into(), value.into())));
             count += 1;
         });
         count
+    }
+
+    /// Afterwards, rows are encoded only when they are taken.
+    pub(crate) fn fill_journal(&mut self) {
+        let commands = request(&[b"RPUSH".to_vec(), b"filler".to_vec(), vec![0; 48 << 20]]).into();
+        self.state.apply(&Batch { commands, ..batch("") }, STAMP, false);
+        assert!(self.state.has_many_rows());
+        self.state.apply(&batch("LTRIM filler 1 0"), STAMP, false);
     }
 
     pub(crate) fn restart(&mut self) {
@@ -56,6 +64,9 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
     for seed in seeds(3) {
         let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
         let (mut steady, mut busy) = (Replica::default(), Replica::default());
+        if seed % 3 == 0 {
+            [&mut steady, &mut busy].into_iter().for_each(Replica::fill_journal);
+        }
         let mut draw =
             |count| Batch { commands: (0..count).flat_map(|_| request(&grammar.command())).collect(), ..batch("") };
         for step in 0..600 {

@@ -1,6 +1,6 @@
 //! A short request must not multiply the work or the memory that one value takes.
 
-use triune_cache::{Batch, Budget, Durable, Run, Stamp};
+use triune_cache::{Batch, Budget, Run};
 
 use super::Client;
 use crate::durable::{Replica, STAMP, batch};
@@ -15,13 +15,12 @@ fn many_repeated_keys_and_long_sort_patterns_are_refused() {
 }
 
 #[test]
-fn overwritten_collections_leave_no_rows_and_are_ready_once() {
+fn overwritten_collections_add_no_rows_to_a_full_journal_and_are_ready_once() {
     let leftovers = |copies| {
-        let commands = format!("RPUSH a x\n{}", "COPY a b REPLACE\n".repeat(copies)).into();
-        let (mut durable, mut rows) = (Durable::default(), 0);
-        durable.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, true);
-        durable.take_rows(|_, _| rows += 1);
-        (rows, durable.take_ready())
+        let mut replica = Replica::default();
+        replica.fill_journal();
+        replica.run(&format!("RPUSH a x{}", ";COPY a b REPLACE".repeat(copies)));
+        (replica.flush(), replica.state.take_ready())
     };
     assert_eq!(leftovers(2), leftovers(20));
 }

@@ -4,6 +4,7 @@
 
 mod acl;
 mod commands;
+mod costs;
 mod differential;
 mod durable;
 mod grammar;

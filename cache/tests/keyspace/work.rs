@@ -53,8 +53,8 @@ fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, b
         Err(read) => read,
     };
     replica.flush();
-    let scan = |from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
-        _ = replica.rows.range(from.to_vec()..).all(|(key, value)| visit(key, value));
+    let scan = |keys: std::ops::Range<&[u8]>, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool| {
+        _ = replica.rows.range(keys.start.to_vec()..keys.end.to_vec()).all(|(key, value)| visit(key, value));
     };
     (replica.state.checkpoint().read(*read, 1, Box::new(scan)).unwrap(), true)
 }

@@ -16,6 +16,7 @@ mod read_through;
 #[cfg(feature = "lua")]
 mod scripts;
 mod seeds;
+mod sharing;
 mod slots;
 mod streams;
 mod tracking;

@@ -1,20 +1,19 @@
 //! The payload of `RESTORE`. The target adds the version and the checksum.
 
-use triune_cache::{Batch, Durable, Loader, Stamp, encode_request};
+use triune_cache::{Batch, Durable, Stamp, encode_request};
 
 use super::cap::Cap;
-use super::resp::FILL;
+use super::resp::{FILL, reloaded};
 
 /// A value that is accepted must survive a restart, and its own payload must give the same value.
 pub(super) fn value(input: &[u8]) -> bool {
-    let (mut replica, mut loader) = (Durable::default(), Loader::default());
+    let mut replica = Durable::default();
     // Compression makes one byte into 44 elements. Beyond that, the decoder's own limit applies.
     if !Cap::BUFFERED.check(4096 * (input.len() + 16), || restore(&mut replica, b"a", input)) {
         return false;
     }
     let body = dump(&mut replica, b"a");
-    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
-    replica = loader.finish().unwrap();
+    replica = reloaded(&mut replica);
     assert!(restore(&mut replica, b"b", &body));
     assert!(dump(&mut replica, b"a") == body && dump(&mut replica, b"b") == body);
     run(

@@ -1,5 +1,8 @@
 //! Bytes from a Redis client, and the cache's saved forms.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use triune_cache::acl::Rules;
 use triune_cache::{Batch, Command, Durable, Loader, Parser, ProtocolError, Stamp, encode_request};
 
@@ -11,11 +14,10 @@ pub(super) fn stream(input: &[u8]) -> bool {
     assert_eq!(normalize(input, 1), (commands.clone(), error));
     assert_eq!(normalize(&commands, 7), (commands.clone(), None));
 
-    let (mut replica, mut loader) = (Durable::default(), Loader::default());
+    let mut replica = Durable::default();
     let batch = Batch { db: 8, commands: commands.into(), bytes_max: 1 << 16, ..Batch::default() };
     replica.apply(&batch, Stamp { now_ms: 1_000, seed: 1 }, true);
-    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
-    let (before, after) = (replica.keyspace().stats(), loader.finish().unwrap().keyspace().stats());
+    let (before, after) = (replica.keyspace().stats(), reloaded(&mut replica).keyspace().stats());
     assert_eq!((after.used_bytes, after.databases), (before.used_bytes, before.databases));
     error.is_none()
 }
@@ -77,10 +79,22 @@ pub(super) fn rows(input: &[u8]) -> bool {
 }
 
 pub(super) fn rows_seeds() -> Vec<Vec<u8>> {
-    let (mut replica, mut parts) = (Durable::default(), Vec::new());
+    let mut replica = Durable::default();
     replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, false);
-    replica.take_rows(|key, value| parts.extend([key, value.unwrap()]));
-    vec![super::join(&parts)]
+    vec![super::join(&rows_of(&mut replica).flat_map(<[_; 2]>::from).collect::<Vec<_>>())]
+}
+
+/// Loads a new replica from the rows of one whose rows have never been taken.
+pub(super) fn reloaded(replica: &mut Durable) -> Durable {
+    let mut loader = Loader::default();
+    rows_of(replica).for_each(|(key, value)| loader.add(&key, &value).unwrap());
+    loader.finish().unwrap()
+}
+
+fn rows_of(replica: &mut Durable) -> impl Iterator<Item = (Bytes, Bytes)> + use<> {
+    let mut rows = BTreeMap::new();
+    replica.take_rows(|key, value| _ = rows.insert(key, value));
+    rows.into_iter().filter_map(|(key, value)| Some((key, value?)))
 }
 
 pub(super) const FILL: &str = "SET s \"\\x31\" EX 9\nHSET h f 1.5\nRPUSH l 1 2\nSADD t 1 a\nZADD z 1 a inf b\nPFADD p a\n\

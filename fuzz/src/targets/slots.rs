@@ -5,11 +5,11 @@ use triune_cache::partition::{GROUPS_MAX, Step};
 use triune_cache::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
-use triune_cache::{Batch, Classes, Durable, Loader, Stamp};
+use triune_cache::{Batch, Classes, Durable, Stamp};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::cap::Cap;
-use super::resp::FILL;
+use super::resp::{FILL, reloaded};
 
 /// Whatever steps a replica applies, its rows must load again.
 pub(super) fn records(input: &[u8]) -> bool {
@@ -20,9 +20,7 @@ pub(super) fn records(input: &[u8]) -> bool {
     let is_valid = Cap::BUFFERED.check(4 * input.len() + (16 << 10), || {
         if selector == 0 { parts.all(|part| server.load(part)) } else { parts.all(apply) }
     });
-    let mut loader = Loader::default();
-    replica.take_rows(|key, value| value.into_iter().for_each(|value| loader.add(&key, &value).unwrap()));
-    assert_eq!(loader.finish().unwrap().ownership(), replica.ownership());
+    assert_eq!(reloaded(&mut replica).ownership(), replica.ownership());
     is_valid
 }
 

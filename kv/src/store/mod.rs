@@ -189,7 +189,7 @@ impl Engine for KvStore {
                 store.apply_lease_checkpoint(index, &op)?;
                 return Ok(Step::Done(KvReply::LeaseCheckpoint));
             }
-            Op::Compact(op) => return self.compact(origin, op),
+            Op::Compact(op) => return self.compact(cx, origin, op),
         };
         self.write_slice(cx, sliced)
     }
@@ -326,13 +326,14 @@ impl KvStore {
         }
     }
 
-    fn compact(&mut self, origin: &Origin, op: mvcc::CompactOp) -> Outcome<KvReply> {
+    fn compact(&mut self, cx: &mut Context<Self>, origin: &Origin, op: mvcc::CompactOp) -> Outcome<KvReply> {
         self.reads.before_compaction(&self.store, op.revision);
         self.store.apply_compact(origin.index, &op)?;
         if !op.physical || self.store.compaction_done() {
             return Ok(Step::Done(KvReply::Compact));
         }
         self.removals.extend(origin.ticket);
+        cx.request_flush(true);
         Ok(Step::Deferred)
     }
 }

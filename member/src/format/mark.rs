@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use triune_consensus::{Configuration, Quorums, SnapshotMark};
-use triune_storage::{Index, Position, StoreView, Table};
+use triune_storage::{Index, OrderedStore, Position, StoreBatch, StoreView, Table};
 use triune_transport::NodeId;
 
 use crate::error::StateError;
@@ -25,6 +25,18 @@ pub const SESSION_TABLE: Table = Table(5);
 /// If the mark cannot be read.
 pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateError> {
     Ok(Mark::read(view)?.as_ref().map(Mark::snapshot_mark))
+}
+
+/// Makes older versions refuse `file`. Call it before converting any rows, which they would take for missing.
+pub(crate) fn raise_format(file: &dyn OrderedStore) -> Result<(), StateError> {
+    let Some(row) = file.get(MARK_TABLE, MARK_KEY)? else { return Ok(()) };
+    let row = MarkRow::decode(row).map_err(|_| corrupt())?;
+    let is_older = row.format < FORMAT;
+    let mark = Mark::try_from(row)?;
+    if is_older {
+        file.commit(StoreBatch { ops: vec![mark.row()] })?;
+    }
+    Ok(())
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -185,12 +197,12 @@ fn corrupt() -> StateError {
 
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
-/// 5 spread the queue and the cache over the groups. 6 added replicated limits.
-const FORMAT: u32 = 6;
+/// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
+const FORMAT: u32 = 7;
 
 #[cfg(test)]
 mod tests {
-    use triune_storage::{MemStore, OrderedStore, StoreBatch};
+    use triune_storage::MemStore;
 
     use super::*;
 
@@ -215,6 +227,19 @@ mod tests {
         };
         assert_eq!(read(mark.row().2), Ok(Some(mark)));
         assert_eq!(read(None), Ok(None));
+    }
+
+    #[test]
+    fn only_an_older_format_is_raised() {
+        for (format, expected) in [(FORMAT - 1, FORMAT), (FORMAT + 1, FORMAT + 1)] {
+            let (store, row) = (MemStore::new(), MarkRow { format, index: 9, ..MarkRow::default() });
+            store
+                .commit(StoreBatch { ops: vec![(MARK_TABLE, MARK_KEY.into(), Some(row.encode_to_vec().into()))] })
+                .unwrap();
+            assert_eq!(raise_format(&store).is_ok(), format < FORMAT);
+            let row = MarkRow::decode(store.get(MARK_TABLE, MARK_KEY).unwrap().unwrap()).unwrap();
+            assert_eq!((row.format, row.index), (expected, 9));
+        }
     }
 
     #[test]

@@ -62,20 +62,26 @@ impl GroupRows {
 
     /// Removes all rows of this generation.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
-        loop {
-            let (view, mut ops) = (self.view()?, Vec::new());
-            for &table in &self.tables {
-                view.scan(table, (Unbounded, Unbounded), false, &mut |key, _| {
-                    ops.push((table, Bytes::copy_from_slice(key), None));
-                    ops.len() < CLEAR_ROWS_MAX
-                })?;
+        for &table in &self.tables {
+            // A scan from the start would pass over all the deletions that sorted runs still hold.
+            let mut last: Option<Bytes> = None;
+            loop {
+                let mut ops = Vec::new();
+                self.view()?.scan(
+                    table,
+                    (last.as_deref().map_or(Unbounded, Excluded), Unbounded),
+                    false,
+                    &mut |key, _| {
+                        ops.push((table, Bytes::copy_from_slice(key), None));
+                        ops.len() < CLEAR_ROWS_MAX
+                    },
+                )?;
+                let Some((_, key, _)) = ops.last() else { break };
+                last = Some(key.clone());
+                self.commit(StoreBatch { ops })?;
             }
-            if ops.is_empty() {
-                return Ok(());
-            }
-            drop(view);
-            self.commit(StoreBatch { ops })?;
         }
+        Ok(())
     }
 }
 

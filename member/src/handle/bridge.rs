@@ -200,7 +200,10 @@ impl Bridge {
     }
 
     /// Asks for the flushed rows of the first groups. The channel closes if the member is not running.
+    ///
+    /// It also hastens the next flush, for a caller that finds the rows too old and asks again.
     pub fn view(&self, groups: usize) -> oneshot::Receiver<Result<View, StoreError>> {
+        let _only_later_if_lost = self.request(Request::Flush);
         let (sender, receiver) = oneshot::channel();
         self.files.get().inspect(|jobs| jobs(FileJob::View(groups, sender)));
         receiver

@@ -21,7 +21,7 @@ pub struct ClientStream(Arc<Mutex<Stream>>);
 /// A view of a [`ClientStream`] that does not keep it open. The default is that of work without a client.
 #[derive(Clone, Debug, Default)]
 pub struct Presence {
-    stream: Option<Weak<Mutex<Stream>>>,
+    streams: Option<Arc<[Weak<Mutex<Stream>>]>>,
     /// The protocol can cancel a call without closing the connection.
     cancels_in_band: bool,
 }
@@ -34,7 +34,7 @@ impl ClientStream {
     /// Takes over a connection, and returns the view of it for its calls.
     pub fn new(stream: Stream) -> (Self, Presence) {
         let stream = Arc::new(Mutex::new(stream));
-        let presence = Presence { stream: Some(Arc::downgrade(&stream)), cancels_in_band: false };
+        let presence = Presence { streams: Some([Arc::downgrade(&stream)].into()), cancels_in_band: false };
         (Self(stream), presence)
     }
 }
@@ -43,6 +43,12 @@ impl Presence {
     /// Returns the client of the running task.
     pub fn current() -> Self {
         CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    /// Stands for several clients that share a call. It has hung up as soon as one of them has.
+    pub fn of_all<'a>(clients: impl Iterator<Item = &'a Self>) -> Self {
+        let streams = clients.flat_map(|client| client.streams.as_deref().unwrap_or_default()).cloned();
+        Self { streams: Some(streams.collect()), cancels_in_band: false }
     }
 
     /// Makes the calls of `work` belong to this client.
@@ -58,8 +64,9 @@ impl Presence {
 
     /// Looks at the socket without reading from it.
     pub fn unread(&self) -> Unread {
-        let Some(stream) = &self.stream else { return Unread::Nothing };
-        stream.upgrade().map_or(Unread::End, |stream| stream.lock().unread())
+        let streams = self.streams.as_deref().unwrap_or_default().iter();
+        let unread = streams.map(|stream| stream.upgrade().map_or(Unread::End, |stream| stream.lock().unread()));
+        unread.max_by_key(|unread| *unread == Unread::End).unwrap_or(Unread::Nothing)
     }
 
     /// Whether the client has closed the connection.

@@ -43,12 +43,16 @@ impl Defragmenter {
         self.run.is_some()
     }
 
-    pub(super) fn request(&mut self, caller: Caller, store: &Arc<RedbStore>, disk: &Arc<dyn Disk>) {
+    pub(super) fn request(&mut self, caller: Caller) {
         if self.callers.len() >= DEFRAGMENT_CALLS_MAX {
             return caller.answer(Err(Refusal::Busy));
         }
         self.callers.push(caller);
-        if self.run.is_none() {
+    }
+
+    /// Begins a run if somebody waits for one.
+    pub(super) fn begin(&mut self, store: &Arc<RedbStore>, disk: &Arc<dyn Disk>) {
+        if self.run.is_none() && !self.callers.is_empty() {
             tracing::info!(bytes = store.bytes().ok(), "defragmentation started");
             match Defragmentation::begin(Arc::clone(store), Arc::clone(disk)) {
                 Ok(work) => self.run = Some(Run { work, store: Arc::clone(store), began: Instant::now() }),

@@ -315,7 +315,8 @@ mod tests {
         let disk = survivor_with::<Raft>(&[FIRST_GROUP, GroupId(1), GroupId(2)]);
         let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
         let shared: Arc<dyn triune_storage::OrderedStore> =
-            super::super::state_files::open_rows(&dyn_disk(&disk), layout::SHARED_STATE).unwrap();
+            super::super::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE)
+                .unwrap();
         let row = Mark { position: mark.position, config: mark.config.into(), ..Mark::default() }.row();
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);

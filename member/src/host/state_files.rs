@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use triune_storage::{Disk, DiskError, RedbConfig, RedbStore, StateFile, StoreError, layout};
+use triune_storage::{Disk, DiskError, LsmConfig, LsmStore, RedbConfig, RedbStore, StateFile, StoreError, layout};
 use triune_transport::GroupId;
 
 use super::group_stores::{GroupStore, GroupStores};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
-use crate::format::shared;
 use crate::format::transfer::StorePair;
+use crate::format::{mark, shared};
 use crate::list::StoreList;
 
 /// The open state files of a member, and the disk they are on.
@@ -19,10 +19,14 @@ pub struct StateFiles {
     pub(super) stores: StoreList,
     /// The state file of group 0, and the store file that has its rows.
     first: Arc<dyn StateFile>,
-    pub(super) first_rows: Arc<RedbStore>,
+    pub(super) first_rows: Arc<Rows>,
     /// A cluster of one group has no such file.
     shared: Option<GroupStores>,
+    shared_rows: Option<Arc<Rows>>,
 }
+
+/// The rows of one store file.
+pub(super) type Rows = LsmStore<Arc<RedbStore>>;
 
 /// A state file that is being filled to replace a group's. A group has at most one.
 pub(super) enum Successor {
@@ -37,13 +41,17 @@ impl StateFiles {
     /// If the disk fails, or a file is damaged.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
-        let first_rows = open_rows(disk, &layout::group_state(FIRST_GROUP.0))?;
+        let first_file = open_file(disk, &layout::group_state(FIRST_GROUP.0))?;
+        mark::raise_format(&*first_file)?;
+        let first_rows = rows_of(first_file, stores)?;
         let first = stores.open_file(FIRST_GROUP, first_rows.clone(), disk)?;
-        let mut files = Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None };
+        let mut files =
+            Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None, shared_rows: None };
         if groups > 1 {
-            let rows = open_rows(disk, layout::SHARED_STATE)?;
+            let rows = open_rows(disk, stores, layout::SHARED_STATE)?;
             shared::upgrade(&rows)?;
-            files.shared = Some(GroupStores::open(disk, stores, rows, groups)?);
+            files.shared = Some(GroupStores::open(disk, stores, rows.clone(), groups)?);
+            files.shared_rows = Some(rows);
         }
         Ok(files)
     }
@@ -57,9 +65,10 @@ impl StateFiles {
         if group == FIRST_GROUP { &self.first } else { &self.shared().get(group).file }
     }
 
-    /// Takes one step in the first group that has unused space, and returns whether there was one.
+    /// Takes one step in the first file or group that has unused space, and returns whether there was one.
     pub(super) fn reclaim(&self) -> Result<bool, StoreError> {
-        self.iter().try_fold(false, |stepped, file| Ok(stepped || file.reclaim()?))
+        let merged = [&self.first_rows].into_iter().chain(&self.shared_rows).any(|rows| rows.merge_step());
+        self.iter().try_fold(merged, |stepped, file| Ok(stepped || file.reclaim()?))
     }
 
     pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
@@ -75,7 +84,11 @@ impl StateFiles {
             return Ok(Successor::Shared(group, self.shared().successor(group)?));
         }
         self.remove_successor_file()?;
-        Ok(Successor::First(self.first.successor(open_rows(&self.disk, &layout::group_successor(group.0))?)?))
+        Ok(Successor::First(self.first.successor(open_rows(
+            &self.disk,
+            &self.stores,
+            &layout::group_successor(group.0),
+        )?)?))
     }
 
     pub(super) fn pair<'a>(&'a self, successor: &'a Successor) -> StorePair<'a> {
@@ -98,7 +111,7 @@ impl StateFiles {
         let path = layout::group_state(FIRST_GROUP.0);
         self.disk.rename(&layout::group_successor(FIRST_GROUP.0), &path)?;
         self.disk.sync_dir(&layout::group_dir(FIRST_GROUP.0))?;
-        let rows = open_rows(&self.disk, &path)?;
+        let rows = open_rows(&self.disk, &self.stores, &path)?;
         self.first = self.stores.open_file(FIRST_GROUP, rows.clone(), &self.disk)?;
         self.first_rows = rows;
         Ok(())
@@ -130,6 +143,17 @@ impl StateFiles {
     }
 }
 
-pub(super) fn open_rows(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
-    Ok(Arc::new(RedbStore::open(&**disk, path, RedbConfig::default())?))
+pub(super) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) -> Result<Arc<Rows>, StoreError> {
+    rows_of(open_file(disk, path)?, stores)
 }
+
+fn open_file(disk: &Arc<dyn Disk>, path: &str) -> Result<Arc<RedbStore>, StoreError> {
+    RedbStore::open(&**disk, path, RedbConfig { cache_bytes: CACHE_BYTES }).map(Arc::new)
+}
+
+fn rows_of(file: Arc<RedbStore>, stores: &StoreList) -> Result<Arc<Rows>, StoreError> {
+    Ok(Arc::new(LsmStore::open(file, stores.scattered_tables(), LsmConfig::default())?))
+}
+
+/// For the inner pages of the trees. The operating system caches the others, and the stores keep what is hot.
+const CACHE_BYTES: usize = 16 << 20;

@@ -103,7 +103,7 @@ impl StoreThread {
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
-        metrics.store_bytes.store(files.first_rows.bytes()?, Ordering::Relaxed);
+        metrics.store_bytes.store(files.first_rows.inner().bytes()?, Ordering::Relaxed);
         files.remove_successor_file()?;
         // Earlier versions received snapshots there.
         files.disk.remove_dir_all(&format!("{}/snap", layout::group_dir(FIRST_GROUP.0)))?;
@@ -221,6 +221,10 @@ impl Worker {
             reclaiming = reclaimed
                 .inspect_err(|error| tracing::warn!(%error, "cannot return unused space to the disk"))
                 == Ok(true);
+            // The copy is to have no dead rows, so the merges go first.
+            if !reclaiming {
+                self.defragmenter.begin(self.files.first_rows.inner(), &self.files.disk);
+            }
             if self.defragmenter.is_running() {
                 self.defragmenter.step(&self.metrics.defragmentation);
                 self.publish_size();
@@ -256,7 +260,8 @@ impl Worker {
                 None
             }
             Job::Defragment(caller) => {
-                self.defragmenter.request(caller, &self.files.first_rows, &self.files.disk);
+                self.files.first_rows.request_full_merge();
+                self.defragmenter.request(caller);
                 None
             }
         }
@@ -327,7 +332,7 @@ impl Worker {
     }
 
     fn publish_size(&self) {
-        if let Ok(bytes) = self.files.first_rows.bytes() {
+        if let Ok(bytes) = self.files.first_rows.inner().bytes() {
             self.metrics.store_bytes.store(bytes, Ordering::Relaxed);
         }
     }

@@ -73,6 +73,11 @@ impl StoreList {
         self.facts().flat_map(|facts| facts.file_tables).copied().chain(self.state_tables()).collect()
     }
 
+    /// Returns the stores' [`Engine::SCATTERED_TABLES`](crate::store::Engine::SCATTERED_TABLES).
+    pub fn scattered_tables(&self) -> BTreeSet<Table> {
+        self.facts().flat_map(|facts| facts.scattered_tables).copied().collect()
+    }
+
     /// Wraps a group's rows in the state file that the stores need, and cleans that up after a crash.
     pub(crate) fn open_file(
         &self,

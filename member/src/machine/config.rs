@@ -78,7 +78,7 @@ pub struct MemberLimits {
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 64 MiB.
     pub waiting_bytes_max: usize,
-    /// The longest that a change waits for a flush. Default 100 ms.
+    /// The longest that a change waits for a flush. Until then the log has it. Default 1 s.
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
@@ -96,7 +96,7 @@ impl Default for MemberLimits {
             free_bytes_min: 4 << 30,
             waiting_max: LimitValues::default().len(limits::WAITING_REQUESTS),
             waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),
-            flush_every: Nanos::from_millis(100),
+            flush_every: Nanos::from_secs(1),
             flush_bytes: 16 << 20,
             member_stable_for: Nanos::ZERO,
             shared: LimitValues::default(),

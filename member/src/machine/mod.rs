@@ -418,6 +418,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
         Request::Resume { group, input } => state.step_group(turn, group, ToGroup::Input(input)),
+        Request::Flush => turn.queues.state.push_back(ToState::Flush),
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRefused(flush) => turn.queues.state.push_back(ToState::FlushRefused(flush)),
         Request::DiskSpace(space) => turn.queues.order.push_back(ToOrder::DiskSpace(space)),

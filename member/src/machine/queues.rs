@@ -177,6 +177,7 @@ pub(super) enum ToReplica {
 #[derive(Debug)]
 pub(super) enum ToState {
     Group(GroupId, ToGroup),
+    Flush,
     Flushed(StoreFile),
     FlushRefused(Flush),
     LogSpace {

@@ -49,6 +49,9 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 
     /// The tables that hold this store's rows. No two stores share one. Tables from 200 on are free for your own.
     const TABLES: &'static [Table];
+    /// Those of [`Self::TABLES`] whose writes are scattered over their keys, and which are seldom read after `load`.
+    /// The member keeps them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
+    const SCATTERED_TABLES: &'static [Table] = &[];
     /// If false, only group 0 has this store.
     const IN_EVERY_GROUP: bool = true;
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
@@ -435,7 +438,7 @@ impl<E: Engine> Context<E> {
         self.effects.push(Effect::Offload(Job(Box::new(work))));
     }
 
-    /// Asks for a flush even if no entry is applied. An `urgent` one waits a tenth of the usual time.
+    /// Asks for a flush within a tenth of the usual time, even if no entry is applied. An `urgent` one waits a hundredth.
     pub fn request_flush(&mut self, urgent: bool) {
         self.effects.push(Effect::Flush { urgent });
     }

@@ -33,7 +33,7 @@ pub(super) enum Action {
         #[command(flatten)]
         options: Options,
     },
-    /// Give all groups the same number of slots. One command, script or MULTI can then use only keys of one group.
+    /// Give all groups the same number of slots. Outside MULTI, a command or script can then use only keys of one group.
     /// This may undo earlier moves
     Rebalance(Options),
 }
@@ -107,6 +107,7 @@ const SPREAD_NOTICE: &str = "\
 The slots are being spread over several groups. For Redis clients this means:
   - A command or script with keys of several groups fails with CROSSSLOT, also on the plain Redis port. Give keys
     that are used together the same {tag}. Most job queues and session stores do not, unless they are set up for Redis Cluster.
+    Inside MULTI, such a command works in the durable databases.
   - KEYS, SCAN, DBSIZE and FLUSHDB are no longer atomic, and SWAPDB fails.
   - A MULTI with keys of several groups is slower, and allows only GET, SET, DEL and UNLINK in memory databases.
 To undo it, run `triune slots move 0-16383 --to 0`.";

@@ -10,7 +10,7 @@ use triune_member::format::shared::GroupRows;
 use triune_member::format::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
 use triune_member::{StoreList, StoredState};
 use triune_mq::SegmentStore;
-use triune_storage::{DiskError, Fate, MemDisk, MemStore, OrderedStore, StoreError};
+use triune_storage::{DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StoreError};
 use triune_transport::GroupId;
 
 /// A group's rows and segment files.
@@ -38,7 +38,7 @@ pub(crate) struct Receiving {
 
 impl Default for Files {
     fn default() -> Self {
-        let (first, shared) = (open(Arc::new(MemStore::new()), MemDisk::new()), Arc::new(MemStore::new()));
+        let (first, shared) = (open(store_file(), MemDisk::new()), store_file());
         let stores = RefCell::new([(FIRST_GROUP, first.clone())].into());
         Self {
             list: crate::typed::StoreLimits::default().list(),
@@ -127,7 +127,7 @@ impl Files {
             let generation = generation.transpose()?;
             let successor = old.successor(match generation.clone() {
                 Some(rows) => Arc::new(rows),
-                None => Arc::new(MemStore::new()),
+                None => store_file(),
             })?;
             let incoming = Incoming::new(meta.clone(), &*old, self.list.state_tables(), 1 << 10);
             self.receiving.insert(group, Receiving { incoming, successor, generation });
@@ -173,6 +173,12 @@ impl Files {
             self.store(group).0.clean_up().unwrap();
         }
     }
+}
+
+/// With blocks this small, every flush of cache keys pays for a part of a merge.
+fn store_file() -> Arc<dyn OrderedStore> {
+    let tables = crate::typed::StoreLimits::default().list().scattered_tables();
+    Arc::new(LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 8 }).unwrap())
 }
 
 fn open(rows: Arc<dyn OrderedStore>, disk: MemDisk) -> (Arc<Store>, MemDisk) {

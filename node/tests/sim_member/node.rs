@@ -173,7 +173,8 @@ impl Node {
         if boot.is_multiple_of(4) {
             replica.election_min = Nanos::from_millis(600);
         }
-        let limits = MemberLimits { waiting_max: 64, flush_bytes: 4 << 10, ..MemberLimits::default() };
+        let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
+        let limits = MemberLimits { waiting_max: 64, flush_every, flush_bytes: 4 << 10, ..MemberLimits::default() };
         let mut list = StoreLimits::default();
         (list.mq.unwritten_bytes_max, list.mq.recent_bytes_max) = (400, 2_000);
         if boot % 5 < 2 {

@@ -1,7 +1,7 @@
 //! Redis clients of the memory class and the durable class, and the checker of what they saw.
 //!
-//! A write appends a unique token to a string and reads it back, in one transaction. A read is a plain `GET`, which a
-//! member may answer from a near copy. The memory class may lose the string, and its first token tells which
+//! A write appends a unique token to a string and reads it back, in a transaction or a pipeline. A read is a plain `GET`,
+//! which a member may answer from a near copy. The memory class may lose the string, and its first token tells which
 //! *generation* a client has seen. The checker requires:
 //!
 //! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no refused one at
@@ -17,10 +17,11 @@ use triune_sim::{Counters, Rng};
 use triune_transport::Nanos;
 
 /// Events that must occur over many seeds.
-pub const SOMETIMES: [&str; 7] = [
+pub const SOMETIMES: [&str; 8] = [
     "Redis write in memory",
     "Redis write through the log",
     "Redis command forwarded",
+    "Redis request shared",
     "Redis command refused",
     "Redis outcome unknown",
     "memory class lost",
@@ -86,15 +87,18 @@ impl RedisClients {
     }
 
     /// Returns the bytes to send. The `PING` marks the end of the replies.
-    pub fn call(&mut self, socket: Socket, now: Nanos, rng: &mut Rng) -> String {
+    ///
+    /// A call `in_burst` is durable and has no transaction, so that it can share a request with the others.
+    pub fn call(&mut self, socket: Socket, in_burst: bool, now: Nanos, rng: &mut Rng) -> String {
         self.last_token += 1;
-        let (in_memory, token) = (rng.below(4) > 0, rng.coin().then_some(self.last_token));
+        let (in_memory, token) = (!in_burst && rng.below(4) > 0, rng.coin().then_some(self.last_token));
         let generations = &self.keys[usize::from(in_memory)].generations;
         let lengths_min = generations.iter().map(|(first, it)| (*first, it.tokens.len())).collect();
         self.open.insert(socket, Call { in_memory, token, sent_at: now, lengths_min, received: String::new() });
         let db = if in_memory { 1 } else { 9 };
         let get = format!("GET tokens{db}\r\n");
-        let commands = token.map_or(get.clone(), |it| format!("MULTI\r\nAPPEND tokens{db} {it},\r\n{get}EXEC\r\n"));
+        let [begin, end] = if in_burst { ["", ""] } else { ["MULTI\r\n", "EXEC\r\n"] };
+        let commands = token.map_or(get.clone(), |it| format!("{begin}APPEND tokens{db} {it},\r\n{get}{end}"));
         format!("SELECT {db}\r\n{commands}PING\r\n")
     }
 
@@ -109,13 +113,18 @@ impl RedisClients {
         self.last_token += 1;
         let (history, lines) = (&mut self.keys[usize::from(call.in_memory)], Vec::from_iter(call.received.lines()));
         let checked = match lines[..] {
-            ["+OK", .., error, _] if error.starts_with('-') => {
+            // Only the read after the write was refused.
+            ["+OK", length, error, _] if length.starts_with(':') && error.starts_with('-') => Ok(()),
+            ["+OK", error, .., _] | ["+OK", .., error, _] if error.starts_with('-') => {
                 counters.hit("Redis command refused");
                 history.refused.extend(call.token);
                 history.check_refused()
             }
             ["+OK", "$-1", _] => history.saw(&call, (self.last_token, Vec::new()), now, counters),
             ["+OK", .., value, _] if value.ends_with(',') => {
+                // Other writes may come between the two commands of a pipeline.
+                let written = lines[1].strip_prefix(':').and_then(|length| value.get(..length.parse().ok()?));
+                let value = written.unwrap_or(value);
                 let tokens: Vec<u64> = value.split_terminator(',').map(|token| token.parse().unwrap()).collect();
                 history.saw(&call, (tokens[0], tokens), now, counters)
             }

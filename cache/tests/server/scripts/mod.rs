@@ -122,7 +122,7 @@ impl Log {
         let now_ms = now.as_millis().max(self.replica.clock_ms());
         let (replies, batch) = match request {
             DurableRequest::Write(batch) => (None, batch),
-            DurableRequest::Read(batch) | DurableRequest::Peek(batch) => {
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) | DurableRequest::Peek(batch) => {
                 (self.replica.read(&batch, now_ms, &mut { Budget::UNLIMITED }), batch)
             }
             DurableRequest::Versions(db, keys) => {

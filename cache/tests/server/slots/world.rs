@@ -451,8 +451,8 @@ impl World {
 impl Replica {
     fn flush(&mut self) {
         self.durable.take_rows(|key, value| match value {
-            Some(value) => _ = self.rows.insert(key, value),
-            None => _ = self.rows.remove(&key),
+            Some(value) => _ = self.rows.insert(key.into(), value.into()),
+            None => _ = self.rows.remove(&*key),
         });
     }
 }
@@ -460,7 +460,7 @@ impl Replica {
 fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own: bool) -> DurableResult {
     let moved = DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() });
     match request {
-        DurableRequest::Write(batch) | DurableRequest::Read(batch) => {
+        DurableRequest::Write(batch) | DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
             DurableResult::Replies(durable.apply(batch, stamp, is_own))
         }
         DurableRequest::Versions(db, keys) => durable.versions(*db, keys).map_or(moved, DurableResult::Versions),

@@ -247,7 +247,7 @@ fn a_snapshot_that_does_not_fit_stops_at_its_list_and_fails_after_a_pause() {
 #[test]
 fn another_group_has_its_own_segments_through_imports_and_restarts() {
     let (StateFiles { disk, .. }, _) = stores(1, 5);
-    let file = open_rows(&disk, layout::SHARED_STATE).unwrap();
+    let file = open_rows(&disk, &list(), layout::SHARED_STATE).unwrap();
     let mut groups = GroupStores::open(&disk, &list(), file.clone(), 3).unwrap();
     let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
     groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();

@@ -41,12 +41,19 @@ impl Flusher {
         let Some(urgency) = group.rows.requested.take() else { return };
         self.dirty.insert(group.id);
         self.bytes += std::mem::take(&mut group.rows.applied_bytes);
-        let due = match urgency {
-            Urgency::Normal if self.bytes < self.bytes_max => now.after(self.every),
-            Urgency::Soon if self.bytes < self.bytes_max => now.after(Nanos(self.every.0 / 10)),
-            _ => now,
+        self.due.get_or_insert(Nanos::MAX);
+        self.hasten(now, if self.bytes < self.bytes_max { urgency } else { Urgency::Now });
+    }
+
+    /// Brings the next flush forward, if one is planned.
+    pub(super) fn hasten(&mut self, now: Nanos, urgency: Urgency) {
+        let wait = match urgency {
+            Urgency::Idle => self.every,
+            Urgency::Normal => Nanos(self.every.0 / 10),
+            Urgency::Soon => Nanos(self.every.0 / 100),
+            Urgency::Now => Nanos::ZERO,
         };
-        self.due = Some(self.due.map_or(due, |planned| planned.min(due)));
+        self.due = self.due.map(|planned| planned.min(now.after(wait)));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {

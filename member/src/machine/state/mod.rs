@@ -23,8 +23,8 @@ use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
 use crate::system::SystemStore;
 use flusher::Flusher;
-use group::Group;
 pub(super) use group::Local;
+use group::{Group, Urgency};
 use maintenance::Maintenance;
 use roster::Roster;
 
@@ -95,6 +95,9 @@ impl State {
         }
         match message {
             ToState::Group(id, message) => self.step_group(turn, id, message),
+            ToState::Flush => [&mut self.first_file, &mut self.shared_file]
+                .iter_mut()
+                .for_each(|it| it.hasten(turn.now, Urgency::Soon)),
             ToState::Flushed(file) => self.on_flushed(turn, file),
             ToState::FlushRefused(flush) => self.on_flush_refused(turn, flush),
             ToState::LogSpace { full } => {
@@ -133,6 +136,10 @@ impl State {
         }
         self.touched.clear();
         for flusher in [&mut self.first_file, &mut self.shared_file] {
+            // Only a flush lets the log give up its space.
+            if self.disk_full {
+                flusher.hasten(turn.now, Urgency::Normal);
+            }
             if let Some(flush) = flusher.poll(turn.now, &mut self.groups) {
                 turn.output(Output::Flush(flush));
             }

@@ -32,7 +32,7 @@ pub(crate) async fn applied_indexes(bridge: &Bridge) -> Result<Vec<u64>, Status>
     Ok(groups.iter().take(triune_mq::SHARDS_MAX as usize).map(|group| group.applied).collect())
 }
 
-/// Waits until the regular flushes have reached these indexes of the first groups.
+/// Waits until the flushes have reached these indexes of the first groups.
 pub(crate) async fn flushed(bridge: &Bridge, indexes: &[u64]) -> Result<View, Status> {
     loop {
         let view = bridge.view(indexes.len()).await.map_err(|_| status_of(&Refusal::Stopped))?.map_err(failed)?;

@@ -116,8 +116,13 @@ impl World {
         }) else {
             return;
         };
-        let bytes = self.redis.call((n, id), self.now, &mut self.rng);
-        self.post(n, Message::Bytes(id, bytes));
+        let in_burst = self.rng.below(6) == 0;
+        let others = if in_burst { RedisClients::CALLS_MAX - self.redis.calls() - 1 } else { 0 };
+        let server = &mut self.servers.get_mut(&n).expect("the member has a connection").server;
+        for id in Vec::from_iter((0..others).map(|_| server.connect(Client::default())).chain([id])) {
+            let bytes = self.redis.call((n, id), in_burst, self.now, &mut self.rng);
+            self.post(n, Message::Bytes(id, bytes));
+        }
     }
 
     pub(super) fn send_on_new_connection(&mut self, n: usize, request: fn(&mut SpanningClients, Socket) -> String) {
@@ -172,6 +177,9 @@ impl World {
                 return self.execute(n, vec![MachineEffect::Send { to, channel, frame }]);
             }
             Effect::Durable(number, group, request) => {
+                if self.servers[&n].server.callers_of(number).count() > 1 {
+                    self.counters.hit("Redis request shared");
+                }
                 let (durable, call) = self.durable_call(n, group, request);
                 let id = self.call_member(n, call);
                 self.server_calls.insert(id, (n, number, durable));

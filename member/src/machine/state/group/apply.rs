@@ -84,7 +84,7 @@ impl Group {
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
         self.mark.position = position;
-        self.rows.request(Urgency::Normal);
+        self.rows.request(Urgency::Idle);
         self.try_establish();
     }
 

@@ -30,6 +30,8 @@ pub(crate) struct Rows {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
+    /// Only the log would get shorter.
+    Idle,
     Normal,
     Soon,
     Now,

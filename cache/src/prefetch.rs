@@ -3,10 +3,12 @@
 //! In a large keyspace a lookup misses the processor's caches twice, at the slot and at the string. One after the
 //! other, those misses take more time than all the rest of a `GET`.
 
-use crate::{Command, Keyspace, Parser};
+use crate::command::Command;
+use crate::keyspace::Keyspace;
+use crate::resp::Parser;
 
 /// Reads the first keys of the next commands. Returns the size of those commands. It has no other effect.
-pub(super) fn prefetch(keyspace: &Keyspace, db: u8, input: &[u8]) -> usize {
+pub(crate) fn prefetch(keyspace: &Keyspace, db: u8, input: &[u8]) -> usize {
     if !keyspace.is_large(db) {
         return input.len();
     }

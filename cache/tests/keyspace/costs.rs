@@ -1,0 +1,61 @@
+//! What a durable `SET` costs each member, in counts that do not depend on the machine.
+#![allow(unsafe_code, reason = "a counting allocator is one")]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+use triune_cache::{Batch, Durable};
+
+use crate::durable::{STAMP, batch};
+use crate::request;
+
+struct Counting;
+
+thread_local! {
+    /// Tests run beside each other, so each thread counts its own.
+    static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
+}
+
+// SAFETY: every call goes to the system allocator unchanged.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller keeps `alloc`'s contract.
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn realloc(&self, at: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        // SAFETY: the caller keeps `realloc`'s contract.
+        unsafe { System.realloc(at, layout, size) }
+    }
+
+    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        // SAFETY: the caller keeps `dealloc`'s contract.
+        unsafe { System.dealloc(at, layout) }
+    }
+}
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+#[test]
+fn a_set_of_64_bytes_takes_few_allocations_and_one_short_row() {
+    const KEYS: usize = 10_000;
+    let set = |n| request(&[b"SET".to_vec(), format!("key:{n:012}").into_bytes(), vec![b'x'; 64]]);
+    let pipeline = |first| Batch { commands: (first..first + 100).flat_map(set).collect(), ..batch("") };
+    let (mut state, batches) = (Durable::default(), (0..KEYS).step_by(100).map(pipeline).collect::<Vec<_>>());
+    // An overwrite copies the key's name for tracking clients and for a notification. A new key also needs its entry,
+    // and has a second notification.
+    for allocations_per_key in [4, 2] {
+        let (before, mut bytes) = (ALLOCATIONS.get(), 0);
+        for batch in &batches {
+            state.apply(batch, STAMP, true);
+            state.take_changes(None);
+        }
+        state.take_rows(|key, value| bytes += key.len() + value.unwrap().len());
+        let allocations = ALLOCATIONS.get() - before;
+        assert!(allocations <= KEYS * allocations_per_key + KEYS / 2, "{allocations} allocations");
+        assert!(bytes <= KEYS * 100, "{bytes} bytes");
+    }
+}

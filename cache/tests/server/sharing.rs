@@ -1,0 +1,167 @@
+//! Durable pipelines of several connections in one request.
+
+use triune_cache::server::{DurableRequest, DurableResult, Effect, Input};
+use triune_cache::{Batch, Durable, End, Replies, Stamp};
+
+use crate::cluster::{Cluster, Conn};
+
+/// A leader with one request in flight, behind which the next ones gather.
+struct Busy {
+    cluster: Cluster,
+    state: Durable,
+    ahead: (u64, Batch),
+}
+
+impl Busy {
+    fn new(first: &str) -> Self {
+        let mut busy = Self { cluster: Cluster::new(), state: Durable::default(), ahead: Default::default() };
+        busy.send(first);
+        [busy.ahead] = busy.requests();
+        busy
+    }
+
+    fn send(&mut self, commands: &str) -> Conn {
+        let conn = self.cluster.connect(0);
+        self.cluster.check(conn, "SELECT 8", "+OK");
+        self.cluster.send(conn, commands);
+        conn
+    }
+
+    #[track_caller]
+    fn requests<const N: usize>(&mut self) -> [(u64, Batch); N] {
+        use DurableRequest::{Read, TryRead, Write};
+        let requests = self.cluster.effects.drain(..).filter_map(|(_, effect)| match effect {
+            Effect::Durable(call, _, Write(batch) | Read(batch) | TryRead(batch)) => Some((call, batch)),
+            _ => None,
+        });
+        requests.collect::<Vec<_>>().try_into().unwrap()
+    }
+
+    /// Ends the request ahead, and returns the one that has gathered.
+    fn release(&mut self) -> (u64, Batch) {
+        let [] = self.requests();
+        self.run(self.ahead.clone());
+        let [shared] = self.requests();
+        shared
+    }
+
+    fn run(&mut self, (call, batch): (u64, Batch)) {
+        let replies = self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, true);
+        self.answer(call, DurableResult::Replies(replies));
+    }
+
+    fn answer(&mut self, call: u64, result: DurableResult) {
+        self.cluster.step(0, Input::Durable(call, result));
+    }
+
+    fn outputs<const N: usize>(&mut self, conns: [Conn; N]) -> [String; N] {
+        conns.map(|conn| self.cluster.output(conn))
+    }
+}
+
+#[test]
+fn waiting_pipelines_share_one_request_and_each_gets_its_own_replies() {
+    let mut busy = Busy::new("SET n 10");
+    let conns = ["INCR n;GET n", "LPUSH n x", "INCR n;INCR n;INCR n"].map(|commands| busy.send(commands));
+    let shared = busy.release();
+    busy.run(shared);
+    let [first, second, third] = busy.outputs(conns);
+    assert_eq!([first, third], [":11 $2 11", ":12 :13 :14"]);
+    assert!(second.starts_with("-WRONGTYPE"));
+
+    let mut busy = Busy::new("GET n");
+    let conns = ["GET a;EXISTS a", "TTL a"].map(|commands| busy.send(commands));
+    let shared = busy.release();
+    busy.run(shared);
+    assert_eq!(busy.outputs(conns), ["$-1 :0", ":-2"]);
+}
+
+#[test]
+fn a_batch_that_ends_early_runs_each_remaining_command_once() {
+    let mut busy = Busy::new(&format!("RPUSH long {}", "x".repeat(60_000)));
+    let pops = "LMOVE long long LEFT LEFT;".repeat(20);
+    let [early, cut, late] = ["INCR n", &format!("{pops}INCR n"), "INCR n"].map(|commands| busy.send(commands));
+    let shared = busy.release();
+    busy.run(shared);
+    let [alone] = busy.requests();
+    busy.run(alone);
+    assert_eq!(busy.outputs([early, late]), [":1", ":2"]);
+    assert_eq!(busy.cluster.output(cut).matches("$60000").count(), 18);
+    let [rest] = busy.requests();
+    busy.run(rest);
+    let output = busy.cluster.output(cut);
+    assert!(output.matches("$60000").count() == 2 && output.ends_with(":3"));
+}
+
+#[test]
+fn what_one_part_may_have_caused_is_not_the_result_of_the_others() {
+    let moved = DurableResult::Replies(Replies { end: End::Moved, ..Replies::default() });
+    for result in [moved, DurableResult::Refused("MISCONF full".into())] {
+        let mut busy = Busy::new("SET a 1");
+        let conns @ [_, _, gone] = ["SET b 1", "DEL a", "DEL a"].map(|commands| busy.send(commands));
+        let (shared, _) = busy.release();
+        busy.cluster.step(0, Input::Closed(gone.1));
+        busy.answer(shared, result);
+        let [(refused, _), deletion] = busy.requests();
+        busy.answer(refused, DurableResult::Refused("MISCONF full".into()));
+        busy.run(deletion);
+        assert_eq!(busy.outputs(conns), ["-MISCONF full", ":1", "CLOSED"]);
+    }
+}
+
+#[test]
+fn an_unknown_outcome_closes_every_connection_of_the_request() {
+    let mut busy = Busy::new("SET a 1");
+    let conns = ["INCR n", "INCR n"].map(|commands| busy.send(commands));
+    let (shared, _) = busy.release();
+    assert!(busy.cluster.nodes[0].server.callers_of(shared).eq(conns.map(|conn| conn.1)));
+    busy.answer(shared, DurableResult::Unknown);
+    assert_eq!(busy.outputs(conns), ["CLOSED", "CLOSED"]);
+    let [] = busy.requests();
+}
+
+#[test]
+fn the_write_of_a_client_that_has_left_is_not_sent() {
+    let mut busy = Busy::new("SET a 1");
+    let [gone, stays] = ["INCR n", "INCR n"].map(|commands| busy.send(commands));
+    busy.cluster.step(0, Input::Closed(gone.1));
+    let shared = busy.release();
+    busy.run(shared);
+    assert_eq!(busy.cluster.output(stays), ":1");
+}
+
+#[test]
+fn a_write_waits_neither_for_a_slow_request_nor_behind_a_later_transaction() {
+    let mut busy = Busy::new("SET a 1");
+    busy.send("INCR n");
+    busy.cluster.advance(10);
+    let [_] = busy.requests();
+
+    let conns = ["INCR n", "MULTI;INCR n;EXEC"].map(|commands| busy.send(commands));
+    busy.requests::<2>().into_iter().for_each(|request| busy.run(request));
+    assert_eq!(busy.outputs(conns), [":1", "+OK +QUEUED *1 :2"]);
+}
+
+#[test]
+fn other_protocols_other_databases_long_reads_and_a_followers_writes_are_not_joined() {
+    let mut busy = Busy::new("GET a");
+    for commands in ["GET a", "SELECT 9;GET a", "HELLO 3;GET a", "KEYS *", "KEYS *"] {
+        busy.send(commands);
+    }
+    busy.cluster.advance(10);
+    busy.requests::<5>();
+    for _ in 0..3 {
+        let conn = busy.cluster.connect(1);
+        busy.cluster.send(conn, "SELECT 8;INCR n");
+    }
+    busy.requests::<3>();
+}
+
+#[test]
+fn a_pipeline_that_writes_and_reads_fields_has_its_own_entry() {
+    let mut busy = Busy::new("SET a 1");
+    for commands in ["SET a 2;HMGET h f", "HGET h f;SET a 3"] {
+        busy.send(commands);
+        let [_] = busy.requests();
+    }
+}

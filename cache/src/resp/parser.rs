@@ -100,13 +100,9 @@ impl Parser {
             self.parsed = line.len() + 2;
         }
         while self.spans.len() < self.announced {
-            let Some(line) = self.line(input, b"\r\n", "bulk count string")? else { return Ok(false) };
-            let [b'$', digits @ ..] = line else {
-                return Err(ProtocolError::NotBulk(line.first().map_or(' ', |&byte| byte.into())));
-            };
-            let len = parse_int(digits).filter(|len| (0..=BULK_BYTES_MAX as i64).contains(len));
-            let start = self.parsed + line.len() + 2;
-            let end = len.and_then(|len| u32::try_from(start + len as usize).ok()).ok_or(ProtocolError::BulkLength)?;
+            let Some((line_len, len)) = self.bulk_header(input)? else { return Ok(false) };
+            let start = self.parsed + line_len + 2;
+            let end = u32::try_from(start + len).map_err(|_| ProtocolError::BulkLength)?;
             if self.before_login && end as usize - start > LOGIN_BULK_BYTES_MAX {
                 return Err(ProtocolError::BeforeLogin("bulk"));
             }
@@ -117,6 +113,29 @@ impl Parser {
             self.parsed = end as usize + 2;
         }
         Ok(true)
+    }
+
+    /// Returns the length of the line at `parsed`, and the length that it announces.
+    #[inline]
+    fn bulk_header(&mut self, input: &[u8]) -> Result<Option<(usize, usize)>, ProtocolError> {
+        let digit = |byte: u8| usize::from(byte - b'0');
+        // Nearly all arguments are short, and a durable command is parsed on every member.
+        let short = match *input.get(self.parsed..).unwrap_or_default() {
+            [b'$', a @ b'0'..=b'9', b'\r', _, ..] => (2, digit(a)),
+            [b'$', a @ b'1'..=b'9', b @ b'0'..=b'9', b'\r', _, ..] => (3, 10 * digit(a) + digit(b)),
+            _ => return self.any_bulk_header(input),
+        };
+        self.searched = 0;
+        Ok(Some(short))
+    }
+
+    fn any_bulk_header(&mut self, input: &[u8]) -> Result<Option<(usize, usize)>, ProtocolError> {
+        let Some(line) = self.line(input, b"\r\n", "bulk count string")? else { return Ok(None) };
+        let [b'$', digits @ ..] = line else {
+            return Err(ProtocolError::NotBulk(line.first().map_or(' ', |&byte| byte.into())));
+        };
+        let len = parse_int(digits).filter(|len| (0..=BULK_BYTES_MAX as i64).contains(len));
+        Ok(Some((line.len(), len.ok_or(ProtocolError::BulkLength)? as usize)))
     }
 
     fn inline(&mut self, input: &[u8]) -> Result<bool, ProtocolError> {

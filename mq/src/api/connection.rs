@@ -1,7 +1,8 @@
 //! One client's connection: reads requests, runs them and writes the responses.
 //!
 //! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
-//! run of Produce requests: all that have arrived share one log entry and one write to the socket.
+//! run of Produce requests: all that have arrived share one log entry and one write to the socket. The next run is
+//! read while that entry is synced.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -256,7 +257,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         if client.has_hung_up() {
             return Err(Closed::ByClient);
         }
-        let outcome = client.scope(self.kafka.produce(&rights, run, throttle_time_ms, &mut self.output.writer)).await;
+        let outcome = tokio::select! {
+            biased;
+            outcome = client.scope(self.kafka.produce(&rights, run, throttle_time_ms, &mut self.output.writer)) => outcome,
+            never = self.frames.read_ahead() => match never {},
+        };
         self.kafka.metrics.served(ApiKey::Produce, count, began);
         outcome.and(decoded.map_err(Closed::from))
     }
@@ -497,11 +502,24 @@ mod tests {
     use triune_listener::login::AuthSettings;
 
     use triune_listener::User;
+    use triune_member::{Port, PortError};
 
     use super::*;
     use crate::api::frames::FRAME_BYTES_MAX;
     use crate::api::throttle::tests::limited;
     use crate::wire::{PartitionProduceData, TopicProduceData};
+
+    struct NeverAnswers;
+
+    impl Port for NeverAnswers {
+        fn request(&self, _: triune_member::api::Request) -> Result<(), PortError> {
+            Ok(())
+        }
+
+        fn request_wait(&self, _: triune_member::api::Request) -> Result<(), PortError> {
+            Ok(())
+        }
+    }
 
     fn kafka_and_client(auth: AuthSettings) -> (Arc<KafkaApi>, Client) {
         let logins = triune_listener::login::Logins::new(Arc::default(), auth);
@@ -524,6 +542,25 @@ mod tests {
         let early = timeout(WAIT_MAX / 2, &mut serving).await;
         assert!(early.is_err() && kafka.large_frames.available_permits() == 256 << 20);
         assert!(matches!(serving.await, Err(Closed::OverQuota)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_requests_are_read_while_a_produce_waits() {
+        let ((kafka, client), mut writer) = (kafka_and_client(AuthSettings::default()), Writer::default());
+        kafka.bridge.connect(Box::new(NeverAnswers));
+        let batch = crate::Batch::build(&[crate::Record::new(vec![0; 200_000])], None);
+        let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
+        let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
+        writer.request(9, 0, "0", &ProduceRequest { topic_data, acks: -1, ..Default::default() });
+        let (requests, (_running, stop)) = (writer.to_bytes().repeat(5), watch::channel(false));
+        let (mut sender, stream) = tokio::io::duplex(64 << 10);
+        let mut connection = Connection::new(&kafka, stream, &client, stop);
+        let serving = fence::scope(&kafka, connection.serve_next(FRAME_BYTES_MAX));
+        tokio::select! {
+            biased;
+            sent = timeout(WAIT_MAX, sender.write_all(&requests)) => sent.expect("they are read").unwrap(),
+            outcome = serving => panic!("the first request has ended before the others were read: {outcome:?}"),
+        }
     }
 
     #[tokio::test(start_paused = true)]

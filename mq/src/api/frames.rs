@@ -3,7 +3,11 @@
 //! 1. The buffer grows with the bytes that have arrived, never with the size that a frame announces.
 //! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs room in a budget that all connections share.
 //! 3. A client that does not read its responses stops being read.
+//! 4. While a request runs, at most [`READ_AHEAD_BYTES`] of the next ones are read. An end of the stream that is found
+//!    then is reported after them.
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::time::Duration;
 
@@ -57,7 +61,11 @@ impl Closed {
 
 pub(super) struct Frames<'a, S> {
     stream: S,
+    /// Whole frames that were read ahead. They precede the buffer, and are not copied when it grows.
+    ahead: VecDeque<Bytes>,
     buffer: BytesMut,
+    /// What has ended the stream behind the buffer.
+    ended: Option<Closed>,
     /// The room to offer the next read. It follows the traffic, so that quiet connections stay small.
     read_bytes: usize,
     /// The size of the last frame, as a guess at the next one.
@@ -68,7 +76,16 @@ pub(super) struct Frames<'a, S> {
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     pub(super) fn new(stream: S, budget: &'a Semaphore) -> Self {
-        Self { stream, buffer: BytesMut::new(), read_bytes: READ_BYTES_MIN, frame_bytes: 0, budget, reserved: None }
+        Self {
+            stream,
+            ahead: VecDeque::new(),
+            buffer: BytesMut::new(),
+            ended: None,
+            read_bytes: READ_BYTES_MIN,
+            frame_bytes: 0,
+            budget,
+            reserved: None,
+        }
     }
 
     /// Waits for the next frame and returns it without its size.
@@ -88,10 +105,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
             self.buffer = BytesMut::from(self.buffer.as_ref());
         }
         loop {
-            let size = self.announced().unwrap_or(0);
+            let size = self.ahead.front().map(Bytes::len).or(self.announced()).unwrap_or(0);
             if size > bytes_max {
                 return Err(Closed::Oversized(size, bytes_max));
-            } else if self.buffer.len() >= SIZE_BYTES + size {
+            } else if !self.ahead.is_empty() || self.buffer.len() >= SIZE_BYTES + size {
                 return Ok(None);
             } else if self.buffer.len() >= READ_AHEAD_BYTES {
                 return Ok(self.buffer.get(SIZE_BYTES..));
@@ -102,29 +119,46 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
 
     /// Returns the next frame if it has arrived completely and `wanted` accepts it.
     pub(super) fn next_buffered(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
-        let size = self.announced()?;
-        wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
-            self.frame_bytes = SIZE_BYTES + size;
-            self.buffer.advance(SIZE_BYTES);
-            self.buffer.split_to(size).freeze()
-        })
+        match self.ahead.front() {
+            Some(frame) => wanted(frame).then(|| self.ahead.pop_front())?,
+            None => self.split_frame(wanted),
+        }
+    }
+
+    /// Reads the next frames while the caller waits for something else. Cancel safe.
+    pub(super) async fn read_ahead(&mut self) -> Infallible {
+        let mut ahead_bytes = self.ahead_bytes();
+        // After a large frame, the next ones would keep its allocation alive outside the budget.
+        while self.reserved.is_none() && self.ended.is_none() && self.ahead.len() < AHEAD_FRAMES_MAX {
+            if let Some(frame) = self.split_frame(|_| true) {
+                ahead_bytes += frame.len();
+                self.ahead.push_back(frame);
+            } else if ahead_bytes + self.buffer.len() < READ_AHEAD_BYTES {
+                self.ended = self.read().await.err();
+            } else {
+                break;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Whether all bytes that have arrived belong to frames that were returned.
     pub(super) fn is_quiet(&mut self) -> bool {
         // TLS may hold decrypted bytes, which only a read shows.
-        self.buffer.is_empty()
+        self.ahead.is_empty()
+            && self.buffer.is_empty()
+            && self.ended.is_none()
             && Presence::current().unread() == Unread::Nothing
             && unconstrained(self.stream.read_buf(&mut self.buffer)).now_or_never().is_none()
     }
 
     /// Reads ahead and returns if the client disconnects. Cancel safe.
     pub(super) async fn disconnected(&mut self) -> Closed {
-        if let Err(closed) = self.fill(READ_AHEAD_BYTES).await {
+        if let Err(closed) = self.fill(READ_AHEAD_BYTES.saturating_sub(self.ahead_bytes())).await {
             return closed;
         }
         // A disconnect cannot be seen behind unread requests, so only a time limit frees the connection.
-        let Err(elapsed) = timeout(IDLE_MAX, std::future::pending::<std::convert::Infallible>()).await;
+        let Err(elapsed) = timeout(IDLE_MAX, std::future::pending::<Infallible>()).await;
         elapsed.into()
     }
 
@@ -150,6 +184,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         let _best_effort = timeout(Duration::ZERO, self.stream.shutdown()).await;
     }
 
+    fn split_frame(&mut self, wanted: impl FnOnce(&[u8]) -> bool) -> Option<Bytes> {
+        let size = self.announced()?;
+        wanted(self.buffer.get(SIZE_BYTES..)?.get(..size)?).then(|| {
+            self.frame_bytes = SIZE_BYTES + size;
+            self.buffer.advance(SIZE_BYTES);
+            self.buffer.split_to(size).freeze()
+        })
+    }
+
+    fn ahead_bytes(&self) -> usize {
+        self.ahead.iter().map(Bytes::len).sum()
+    }
+
     /// A negative size reads as a huge one.
     fn announced(&self) -> Option<usize> {
         self.buffer.first_chunk().map(|size| u32::from_be_bytes(*size) as usize)
@@ -163,6 +210,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
     }
 
     async fn read(&mut self) -> Result<(), Closed> {
+        if let Some(closed) = self.ended.take() {
+            return Err(closed);
+        }
         if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
             self.buffer.reserve(self.read_bytes);
         }
@@ -190,6 +240,8 @@ const SIZE_BYTES: usize = 4;
 pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
 /// Most clients limit their requests to 1 MiB, so they never wait for the shared budget.
 const READ_AHEAD_BYTES: usize = 2 << 20;
+/// A tiny frame takes more memory in the list than on the wire.
+const AHEAD_FRAMES_MAX: usize = 1024;
 const READ_BYTES_MIN: usize = 4 << 10;
 const CHEAP_COPY_BYTES_MAX: usize = 16 << 10;
 /// Kafka's default for `connections.max.idle.ms`.
@@ -238,6 +290,27 @@ mod tests {
             client.write_all(end).await.unwrap();
             logged.push(frames.next(FRAME_BYTES_MAX).await.unwrap());
             assert!(round == 0 || logged[round].as_ptr() == first_address, "frame {round} was copied");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reading_ahead_is_bounded_and_keeps_the_order_of_frames_and_of_the_end() {
+        for (size, count) in [(300_000, 20), (2, 5_000), (100, 3)] {
+            let (budget, (mut client, server)) = (Semaphore::new(0), duplex(64 << 10));
+            let body = move |number: usize| vec![number as u8; size];
+            let wire: Vec<_> = (0..count).map(|n| [&(size as u32).to_be_bytes()[..], &body(n)].concat()).collect();
+            tokio::spawn(async move { client.write_all(&wire.concat()).await });
+            let mut frames = Frames::new(server, &budget);
+            for number in 0..count {
+                if number % 7 == 0 {
+                    let Err(_) = timeout(STALL_MAX, frames.read_ahead()).await;
+                    let fitting = (count - number).min(READ_AHEAD_BYTES / size).min(AHEAD_FRAMES_MAX);
+                    assert!((fitting..=fitting + 1).contains(&frames.ahead.len()), "frames of {size} bytes");
+                    assert!(!frames.is_quiet() && frames.next_buffered(|_| false).is_none());
+                }
+                assert!(frames.next(FRAME_BYTES_MAX).await.unwrap() == body(number));
+            }
+            assert!(matches!(frames.next(FRAME_BYTES_MAX).await, Err(Closed::ByClient)));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Produce and InitProducerId.
 //!
 //! Whatever `acks` says, a request ends when a quorum has synced its batches. Only one entry per connection and
-//! group is in flight, because two could change places when they are sent again after an election.
+//! group is in flight, because two could change places when they are sent again after an election. Meanwhile the
+//! connection reads the requests for the next entry.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;

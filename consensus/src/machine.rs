@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, IoSeq, StreamBatch};
-use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, FrameParts, GroupId, Lane, LinkSession, Nanos, NodeId};
 
 use crate::FetchId;
 
@@ -61,7 +61,7 @@ pub enum MachineEffect<O> {
     /// Append and sync in request order, then report [`MachineInput::Persisted`].
     Persist(StreamBatch),
     /// Send immediately. A rejected frame is treated as lost.
-    Send { to: NodeId, channel: Channel, frame: Bytes },
+    Send { to: NodeId, channel: Channel, frame: FrameParts },
     /// Read entries from the log; answer [`MachineInput::Fetched`].
     Fetch {
         group: GroupId,

@@ -23,7 +23,7 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
-use triune_transport::{GroupId, Lane, Nanos};
+use triune_transport::{FrameParts, GroupId, Lane, Nanos};
 
 use self::ascending::Ascending;
 use self::snapshots::decode_saved;
@@ -189,8 +189,8 @@ pub struct Replica<P: Protocol, A: App> {
     /// The last applied position and its configuration.
     mark: SnapshotMark,
     /// Empty between steps, as is `scratch`.
-    effects: Vec<Effect<Bytes>>,
-    scratch: Vec<Effect<Bytes>>,
+    effects: Vec<Effect<FrameParts>>,
+    scratch: Vec<Effect<FrameParts>>,
     next_id: u64,
     full: bool,
     failed: bool,
@@ -321,7 +321,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     /// Carries out one effect; what it returns goes back into the protocol.
     fn execute(
         &mut self,
-        effect: Effect<Bytes>,
+        effect: Effect<FrameParts>,
         out: &mut Vec<MachineEffect<OutputOf<P, A>>>,
     ) -> Option<Input<P::Msg>> {
         let group = self.group;

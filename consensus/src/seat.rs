@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::IoSeq;
-use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use crate::{
     Config, Effect, Effects, Entry, Gate, Input, Proposal, Protocol, RecoverError, Recovered, View, Wire, WireError,
@@ -63,7 +63,7 @@ impl<P: Protocol> Seat<P> {
     }
 
     /// Steps the replica; appends to `out` what may be executed *now*, in order. Sends carry whole frames.
-    pub fn step(&mut self, now: Nanos, input: Input<P::Msg>, out: &mut Vec<Effect<Bytes>>) {
+    pub fn step(&mut self, now: Nanos, input: Input<P::Msg>, out: &mut Vec<Effect<FrameParts>>) {
         let _entered = self.span.enter();
         if let Input::Persisted(seq) = input {
             self.gate.persisted(seq, &mut self.released);
@@ -95,7 +95,7 @@ impl<P: Protocol> Seat<P> {
         from: NodeId,
         link: LinkSession,
         mut frame: Bytes,
-        out: &mut Vec<Effect<Bytes>>,
+        out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError> {
         if frame_group(&frame)? != self.group {
             return Err(WireError::Malformed { field: "group" });
@@ -139,23 +139,36 @@ impl<P: Protocol> Seat<P> {
 
 /// Frames are cut from blocks of this size, so that a small one costs no allocation. A larger frame gets its own.
 const BLOCK_BYTES: usize = 32 << 10;
+/// A section of this size is sent from where it is. For a smaller one, a copy costs less than a further slice.
+const SHARED_BYTES_MIN: usize = 16 << 10;
 
 /// The same effect with its message as a frame.
-fn encode<M: Wire>(group: GroupId, effect: Effect<M>, buf: &mut BytesMut, spare: &mut Effects<M>) -> Effect<Bytes> {
+fn encode<M: Wire>(
+    group: GroupId,
+    effect: Effect<M>,
+    buf: &mut BytesMut,
+    spare: &mut Effects<M>,
+) -> Effect<FrameParts> {
     match effect {
         Effect::Send { to, channel, msg, after } => {
-            let room = FRAME_HEADER_BYTES + msg.encoded_len();
+            let sections = msg.entries().iter().flat_map(|entry| &entry.sections).map(Bytes::len);
+            let shared_bytes: usize = sections.filter(|len| *len >= SHARED_BYTES_MIN).sum();
+            let room = FRAME_HEADER_BYTES + msg.encoded_len().saturating_sub(shared_bytes);
             if buf.capacity() < room {
                 buf.reserve(room.max(BLOCK_BYTES));
             }
             buf.put_u16_le(FRAME_VERSION);
             buf.put_u16_le(0);
             buf.put_u32_le(group.0);
-            msg.encode(buf);
+            let mut shared = Vec::new();
+            msg.encode_with(buf, &mut |buf, section| match section.len() {
+                SHARED_BYTES_MIN.. => shared.push((buf.len(), section.clone())),
+                _ => buf.put_slice(section),
+            });
             if let Some(entries) = msg.into_entries() {
                 spare.recycle(entries);
             }
-            Effect::Send { to, channel, msg: buf.split().freeze(), after }
+            Effect::Send { to, channel, msg: FrameParts::new(buf.split().freeze(), shared), after }
         }
         Effect::Persist(batch) => Effect::Persist(batch),
         Effect::Apply { entries, after } => Effect::Apply { entries, after },

@@ -8,7 +8,15 @@ use triune_storage::Entry;
 /// A message between replicas of one protocol, as bytes.
 pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
     /// Appends the encoding to `buf`.
-    fn encode(&self, buf: &mut BytesMut);
+    fn encode(&self, buf: &mut BytesMut) {
+        self.encode_with(buf, &mut |buf, section| buf.extend_from_slice(section));
+    }
+
+    /// Like [`Wire::encode`], but leaves the sections of [`Wire::entries`] to `put_section`, which need not copy them.
+    fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes));
+
+    /// The log entries that the message carries. Most have none.
+    fn entries(&self) -> &[Entry];
 
     /// Estimates how many bytes [`Wire::encode`] appends, so that the buffer is allocated once.
     fn encoded_len(&self) -> usize;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use triune_consensus::{
     Config, Configuration, Effect, Effects, Entry, Input, Proposal, ProposalId, Protocol, Recovered, Role, Seat, Wire,
 };
-use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 struct Counting;
 
@@ -160,9 +160,11 @@ impl<P: Protocol> Trio for Cores<P> {
 struct Seats<P: Protocol> {
     seats: [Seat<P>; 3],
     inputs: VecDeque<(usize, Turn<P::Msg>)>,
-    out: Vec<Effect<Bytes>>,
+    out: Vec<Effect<FrameParts>>,
     applied: u64,
     frame_bytes: usize,
+    /// The part of `frame_bytes` that was `payload` itself, and not a copy.
+    shared_bytes: usize,
     payload: Bytes,
 }
 
@@ -180,6 +182,7 @@ impl<P: Protocol<Msg: Wire>> Seats<P> {
             out: Vec::new(),
             applied: 0,
             frame_bytes: 0,
+            shared_bytes: 0,
             payload: Bytes::copy_from_slice(&[7; PAYLOAD]),
         };
         seats.run();
@@ -201,7 +204,9 @@ impl<P: Protocol<Msg: Wire>> Seats<P> {
                     }
                     Effect::Send { to, msg, .. } => {
                         self.frame_bytes += msg.len();
-                        self.inputs.push_back((to.0 as usize - 1, Turn::Frame(NODES[at], msg)));
+                        let is_shared = |slice: &&[u8]| slice.as_ptr() == self.payload.as_ptr();
+                        self.shared_bytes += msg.slices().filter(is_shared).map(<[u8]>::len).sum::<usize>();
+                        self.inputs.push_back((to.0 as usize - 1, Turn::Frame(NODES[at], msg.into_bytes())));
                     }
                     Effect::Apply { entries, .. } => {
                         let upto = entries.last().unwrap().position.index;
@@ -248,6 +253,17 @@ fn frames_cost_their_blocks_and_nothing_else<P: Protocol<Msg: Wire>>(stand: impl
     }
 }
 
+fn a_large_section_is_sent_without_a_copy<P: Protocol<Msg: Wire>>(stand: Input<P::Msg>) {
+    let mut seats = Seats::<P>::led(stand);
+    seats.payload = vec![7; 100_000].into();
+    let sections = vec!["small".into(), seats.payload.clone(), seats.payload.clone(), "small".into()];
+    let (proposal, applied) = (Proposal { id: ProposalId(1), head: "head".into(), sections }, seats.applied);
+    seats.inputs.push_back((0, Turn::Input(Input::Propose(vec![proposal]))));
+    seats.run();
+    assert!(seats.applied > applied, "{}: the entry is committed", P::NAME);
+    assert_eq!(seats.shared_bytes, 4 * seats.payload.len(), "{}: two sections for two followers", P::NAME);
+}
+
 #[cfg(feature = "raft")]
 mod raft {
     use triune_consensus::Input;
@@ -261,6 +277,11 @@ mod raft {
     #[test]
     fn frames_cost_their_blocks_and_nothing_else() {
         super::frames_cost_their_blocks_and_nothing_else::<Raft>(|| Input::Timeout);
+    }
+
+    #[test]
+    fn a_large_section_is_sent_without_a_copy() {
+        super::a_large_section_is_sent_without_a_copy::<Raft>(Input::Timeout);
     }
 }
 
@@ -285,6 +306,11 @@ mod paxos {
     fn frames_cost_their_blocks_and_nothing_else() {
         super::frames_cost_their_blocks_and_nothing_else::<Paxos>(lead);
     }
+
+    #[test]
+    fn a_large_section_is_sent_without_a_copy() {
+        super::a_large_section_is_sent_without_a_copy::<Paxos>(lead());
+    }
 }
 
 #[cfg(feature = "zab")]
@@ -300,5 +326,10 @@ mod zab {
     #[test]
     fn frames_cost_their_blocks_and_nothing_else() {
         super::frames_cost_their_blocks_and_nothing_else::<Zab>(|| Input::Timeout);
+    }
+
+    #[test]
+    fn a_large_section_is_sent_without_a_copy() {
+        super::a_large_section_is_sent_without_a_copy::<Zab>(Input::Timeout);
     }
 }

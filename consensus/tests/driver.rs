@@ -76,7 +76,7 @@ impl Machine for ScriptedMachine {
                 });
             }
             MachineInput::Request(Ask::Send { to, text }) => {
-                let frame = Bytes::from_static(text.as_bytes());
+                let frame = Bytes::from_static(text.as_bytes()).into();
                 return out.push(MachineEffect::Send { to, channel: Channel::Log, frame });
             }
             MachineInput::Request(Ask::Wake { after }) => return self.deadline = Some(now.after(after)),

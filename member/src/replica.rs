@@ -4,12 +4,12 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use triune_consensus::{Effect, Input, Protocol, Seat, View, WireError};
-use triune_transport::{LinkSession, Nanos, NodeId};
+use triune_transport::{FrameParts, LinkSession, Nanos, NodeId};
 
 /// The methods of [`Seat`] that a member uses, without the protocol's type.
 pub trait Replica: Send {
     /// As [`Seat::step`]; messages come through [`Replica::receive`] alone.
-    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<Bytes>>);
+    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<FrameParts>>);
 
     /// As [`Seat::receive`].
     ///
@@ -20,7 +20,7 @@ pub trait Replica: Send {
         now: Nanos,
         from: (NodeId, LinkSession),
         frame: Bytes,
-        out: &mut Vec<Effect<Bytes>>,
+        out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError>;
 
     /// As [`Seat::next_deadline`].
@@ -41,7 +41,7 @@ where
     P: Protocol + Send,
     P::Msg: Send,
 {
-    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<Bytes>>) {
+    fn step(&mut self, now: Nanos, input: Input<Infallible>, out: &mut Vec<Effect<FrameParts>>) {
         Self::step(self, now, lift(input), out);
     }
 
@@ -50,7 +50,7 @@ where
         now: Nanos,
         (from, link): (NodeId, LinkSession),
         frame: Bytes,
-        out: &mut Vec<Effect<Bytes>>,
+        out: &mut Vec<Effect<FrameParts>>,
     ) -> Result<(), WireError> {
         Self::receive(self, now, from, link, frame, out)
     }

@@ -59,6 +59,7 @@ mod ids;
 #[cfg(feature = "mem")]
 pub mod mem;
 mod network;
+mod parts;
 mod services;
 mod status;
 #[cfg(feature = "tcp")]
@@ -69,6 +70,7 @@ pub use channel::{Channel, Lane, LinkSession};
 pub use exchange::{EXCHANGE_BYTES_MAX, Exchange, ExchangeError};
 pub use ids::{ClusterId, GroupId, Nanos, NodeId};
 pub use network::{Binding, Network};
+pub use parts::FrameParts;
 pub use services::{Service, ServiceId, Services};
 pub use status::{PeerStatus, TransportStats};
 pub use transport::{Event, EventSink, SendError, Transport};

@@ -62,7 +62,8 @@ use self::outbound::{LaneControl, LaneTask, Peer, Stop, watch_for_death};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{
-    Channel, ClusterId, Event, Exchange, ExchangeError, Lane, NodeId, PeerStatus, SendError, Transport, TransportStats,
+    Channel, ClusterId, Event, Exchange, ExchangeError, FrameParts, Lane, NodeId, PeerStatus, SendError, Transport,
+    TransportStats,
 };
 
 pub(crate) mod carrier;
@@ -258,20 +259,24 @@ impl Transport for TcpTransport {
     }
 
     fn send(&self, to: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError> {
+        self.send_parts(to, channel, frame.into())
+    }
+
+    fn send_parts(&self, to: NodeId, channel: Channel, frame: FrameParts) -> Result<(), SendError> {
         let shared = &self.shared;
         if frame.len() > shared.config.frame_bytes_max {
             shared.report_too_large(to, channel, frame.len());
-            return Err(SendError::TooLarge(frame));
+            return Err(SendError::TooLarge(frame.into_bytes()));
         }
         if shared.closing.load(Ordering::Acquire) {
-            return Err(SendError::Closed(frame));
+            return Err(SendError::Closed(frame.into_bytes()));
         }
         let peers = shared.peers.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(peer) = peers.get(&to) else { return Err(SendError::Unknown(frame)) };
+        let Some(peer) = peers.get(&to) else { return Err(SendError::Unknown(frame.into_bytes())) };
         // The bulk lane dials when it is wanted; whether that has a chance the main lane tells.
         if channel.lane() == Lane::Bulk && !peer.main.is_open() {
             peer.sends_failed.fetch_add(1, Ordering::Relaxed);
-            return Err(SendError::NotConnected(frame));
+            return Err(SendError::NotConnected(frame.into_bytes()));
         }
         match peer.queue(channel.lane()).push(channel, frame) {
             Ok(at_once) => {

@@ -18,7 +18,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::{Channel, ClusterId, Exchange, ExchangeError, Lane, LinkSession, NodeId, PeerStatus, TransportStats};
+use crate::{
+    Channel, ClusterId, Exchange, ExchangeError, FrameParts, Lane, LinkSession, NodeId, PeerStatus, TransportStats,
+};
 
 /// What a transport delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +110,14 @@ pub trait Transport: Send + Sync + 'static {
     /// # Errors
     /// See [`SendError`]; each variant returns the frame.
     fn send(&self, to: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError>;
+
+    /// Like [`Transport::send`]. The provided form joins the parts, which an implementation can avoid.
+    ///
+    /// # Errors
+    /// As [`Transport::send`].
+    fn send_parts(&self, to: NodeId, channel: Channel, frame: FrameParts) -> Result<(), SendError> {
+        self.send(to, channel, frame.into_bytes())
+    }
 
     /// The next event; `None` after [`Transport::shutdown`], once everything delivered before it was taken.
     ///

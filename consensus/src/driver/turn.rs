@@ -184,7 +184,7 @@ impl<M: Machine> Runner<M> {
             match effect {
                 MachineEffect::Persist(_) | MachineEffect::Release { .. } => {}
                 MachineEffect::Send { to, channel, frame } => {
-                    if let Err(refusal) = self.transport.send(to, channel, frame) {
+                    if let Err(refusal) = self.transport.send_parts(to, channel, frame) {
                         self.stats.send_refused();
                         tracing::trace!(?to, ?channel, %refusal, "frame not sent");
                     }

@@ -39,7 +39,7 @@ pub(crate) fn put_round(buf: &mut BytesMut, round: RoundId) {
 }
 
 /// Lengths first, so that one check covers all of an entry's payload.
-pub(crate) fn put_entries(buf: &mut BytesMut, entries: &[Entry]) {
+pub(crate) fn put_entries(buf: &mut BytesMut, entries: &[Entry], put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
     buf.put_u32_le(length(entries.len()));
     for entry in entries {
         buf.put_u64_le(entry.position.epoch.0);
@@ -51,7 +51,7 @@ pub(crate) fn put_entries(buf: &mut BytesMut, entries: &[Entry]) {
         }
         buf.put_slice(&entry.head);
         for section in &entry.sections {
-            buf.put_slice(section);
+            put_section(buf, section);
         }
     }
 }

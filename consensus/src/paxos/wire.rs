@@ -229,7 +229,7 @@ const MISSING: u8 = 18;
 const DECIDED: u8 = 19;
 
 impl Wire for PaxosMsg {
-    fn encode(&self, buf: &mut BytesMut) {
+    fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
         match self {
             Self::BeatRequest { round } => {
                 buf.put_u8(BEAT_REQUEST);
@@ -264,7 +264,7 @@ impl Wire for PaxosMsg {
                 buf.put_u8(DECIDED);
                 put_position(buf, *prev);
                 buf.put_u64_le(decided.0);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Pull { ballot, after } => {
                 put_head(buf, PULL, *ballot);
@@ -274,7 +274,7 @@ impl Wire for PaxosMsg {
                 put_head(buf, SUFFIX, *ballot);
                 put_position(buf, *prev);
                 put_position(buf, *last);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Accept(Accept { ballot, synced, prev, decided, matched, probe, entries }) => {
                 put_head(buf, ACCEPT, *ballot);
@@ -283,7 +283,7 @@ impl Wire for PaxosMsg {
                 buf.put_u64_le(decided.0);
                 buf.put_u64_le(matched.0);
                 buf.put_u8(u8::from(*probe));
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Accepted { ballot, outcome } => {
                 put_head(buf, ACCEPTED, *ballot);
@@ -328,12 +328,19 @@ impl Wire for PaxosMsg {
         }
     }
 
+    fn entries(&self) -> &[Entry] {
+        match self {
+            Self::Accept(Accept { entries, .. }) | Self::Suffix { entries, .. } | Self::Decided { entries, .. } => {
+                entries
+            }
+            _ => &[],
+        }
+    }
+
     fn encoded_len(&self) -> usize {
         SMALL_BYTES_MAX
+            + entries_len(self.entries())
             + match self {
-                Self::Accept(Accept { entries, .. }) | Self::Suffix { entries, .. } | Self::Decided { entries, .. } => {
-                    entries_len(entries)
-                }
                 Self::Chunk { data, .. } => data.len(),
                 _ => 0,
             }

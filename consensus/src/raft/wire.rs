@@ -200,7 +200,7 @@ const SUFFIX: u8 = 16;
 const SUFFIX_ASK: u8 = 17;
 
 impl Wire for RaftMsg {
-    fn encode(&self, buf: &mut BytesMut) {
+    fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
         match self {
             Self::PreVote { term, last } => {
                 put_head(buf, PRE_VOTE, *term);
@@ -224,7 +224,7 @@ impl Wire for RaftMsg {
                 put_position(buf, *prev);
                 buf.put_u64_le(commit.0);
                 buf.put_u64_le(matched.0);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::AppendReply { term, outcome } => {
                 put_head(buf, APPEND_REPLY, *term);
@@ -270,7 +270,7 @@ impl Wire for RaftMsg {
                 put_position(buf, *last);
                 buf.put_u64_le(*ctx);
                 put_position(buf, *prev);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::SuffixAsk { term, at, ctx } => {
                 put_head(buf, SUFFIX_ASK, *term);
@@ -285,10 +285,17 @@ impl Wire for RaftMsg {
         }
     }
 
+    fn entries(&self) -> &[Entry] {
+        match self {
+            Self::Append { entries, .. } | Self::Suffix { entries, .. } => entries,
+            _ => &[],
+        }
+    }
+
     fn encoded_len(&self) -> usize {
         SMALL_BYTES_MAX
+            + entries_len(self.entries())
             + match self {
-                Self::Append { entries, .. } | Self::Suffix { entries, .. } => entries_len(entries),
                 Self::Chunk { data, .. } => data.len(),
                 _ => 0,
             }

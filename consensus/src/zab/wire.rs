@@ -319,7 +319,7 @@ const CHUNK_REPLY: u8 = 24;
 const RUN_BYTES: usize = 3 * 8;
 
 impl Wire for ZabMsg {
-    fn encode(&self, buf: &mut BytesMut) {
+    fn encode_with(&self, buf: &mut BytesMut, put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
         match self {
             Self::Look { round, transfer } => {
                 buf.put_u8(LOOK);
@@ -354,7 +354,7 @@ impl Wire for ZabMsg {
             Self::History { epoch, prev, entries } => {
                 put_head(buf, HISTORY, *epoch);
                 put_position(buf, *prev);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Trunc { epoch, sync, to } => {
                 put_sync(buf, TRUNC, *epoch, *sync);
@@ -363,7 +363,7 @@ impl Wire for ZabMsg {
             Self::Diff { epoch, sync, prev, entries } => {
                 put_sync(buf, DIFF, *epoch, *sync);
                 put_position(buf, *prev);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::NewLeader { epoch, sync, last, round } => {
                 put_sync(buf, NEW_LEADER, *epoch, *sync);
@@ -375,12 +375,12 @@ impl Wire for ZabMsg {
             Self::Propose { epoch, sync, prev, commit, entries } => {
                 put_indexed(buf, PROPOSE, *epoch, *sync, *commit);
                 put_position(buf, *prev);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Inform { epoch, sync, prev, entries } => {
                 put_sync(buf, INFORM, *epoch, *sync);
                 put_position(buf, *prev);
-                put_entries(buf, entries);
+                put_entries(buf, entries, put_section);
             }
             Self::Ack { epoch, sync, index } => put_indexed(buf, ACK, *epoch, *sync, *index),
             Self::Commit { epoch, sync, commit: index } => put_indexed(buf, COMMIT, *epoch, *sync, *index),
@@ -423,13 +423,20 @@ impl Wire for ZabMsg {
         }
     }
 
+    fn entries(&self) -> &[Entry] {
+        match self {
+            Self::Propose { entries, .. }
+            | Self::Inform { entries, .. }
+            | Self::Diff { entries, .. }
+            | Self::History { entries, .. } => entries,
+            _ => &[],
+        }
+    }
+
     fn encoded_len(&self) -> usize {
         SMALL_BYTES_MAX
+            + entries_len(self.entries())
             + match self {
-                Self::Propose { entries, .. }
-                | Self::Inform { entries, .. }
-                | Self::Diff { entries, .. }
-                | Self::History { entries, .. } => entries_len(entries),
                 Self::Chunk { data, .. } => data.len(),
                 Self::AckEpoch { claim, .. } => claim.runs.len() * RUN_BYTES,
                 _ => 0,

@@ -76,7 +76,7 @@ impl Follower {
                         inputs.push(MachineInput::Persisted { group: GROUP, seq: batch.seq });
                     }
                     MachineEffect::Send { frame, .. } => {
-                        self.sent.push(RaftMsg::decode(frame.slice(FRAME_HEADER_BYTES..)).unwrap());
+                        self.sent.push(RaftMsg::decode(frame.into_bytes().slice(FRAME_HEADER_BYTES..)).unwrap());
                     }
                     MachineEffect::Output(ReplicaOutput::Role(_)) => {}
                     MachineEffect::Output(output) => self.outputs.push(output),

@@ -68,7 +68,8 @@ impl Turn<'_> {
     }
 
     pub(super) fn send(&mut self, to: NodeId, group: GroupId, message: &Forward) {
-        self.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: forward::encode(group, message) });
+        let frame = forward::encode(group, message).into();
+        self.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame });
     }
 }
 

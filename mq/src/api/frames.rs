@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -216,17 +216,27 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         if self.buffer.capacity() - self.buffer.len() < self.room_needed().min(self.read_bytes) {
             self.buffer.reserve(self.read_bytes);
         }
-        let count = self.stream.read_buf(&mut self.buffer).await?;
+        // If the next large frame began far into the buffer, it would not fit, and its beginning would be copied.
+        let is_large = self.frame_bytes.max(self.announced().unwrap_or(0)) >= LARGE_FRAME_BYTES_MIN;
+        let limit = if is_large && self.missing() > 0 { self.missing() + READ_BYTES_MIN } else { usize::MAX };
+        let count = self.stream.read_buf(&mut (&mut self.buffer).limit(limit)).await?;
         self.read_bytes = (4 * count).max(self.read_bytes / 8 * 7).clamp(READ_BYTES_MIN, READ_AHEAD_BYTES / 2);
         if count == 0 { Err(Closed::ByClient) } else { Ok(()) }
     }
 
     /// Growing the buffer copies it. So it grows before a large frame begins, and afterwards only if that does not fit.
     fn room_needed(&self) -> usize {
-        match (SIZE_BYTES + self.announced().unwrap_or(0)).checked_sub(self.buffer.len()) {
-            Some(missing @ 1..) if self.buffer.len() > CHEAP_COPY_BYTES_MAX => missing,
+        match self.missing() {
+            missing @ 1.. if self.buffer.len() > CHEAP_COPY_BYTES_MAX => missing,
+            // Only an earlier large frame makes the announced size credible.
+            missing if self.frame_bytes >= LARGE_FRAME_BYTES_MIN => missing.max(self.frame_bytes),
             _ => self.frame_bytes.max(self.read_bytes / 2),
         }
+    }
+
+    /// The bytes up to the end of the buffer's first frame, or of its size.
+    fn missing(&self) -> usize {
+        (SIZE_BYTES + self.announced().unwrap_or(0)).saturating_sub(self.buffer.len())
     }
 }
 
@@ -243,6 +253,8 @@ const READ_AHEAD_BYTES: usize = 2 << 20;
 /// A tiny frame takes more memory in the list than on the wire.
 const AHEAD_FRAMES_MAX: usize = 1024;
 const READ_BYTES_MIN: usize = 4 << 10;
+/// From this size on, a system call for each frame costs less than copying.
+const LARGE_FRAME_BYTES_MIN: usize = 64 << 10;
 const CHEAP_COPY_BYTES_MAX: usize = 16 << 10;
 /// Kafka's default for `connections.max.idle.ms`.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -290,6 +302,23 @@ mod tests {
             client.write_all(end).await.unwrap();
             logged.push(frames.next(FRAME_BYTES_MAX).await.unwrap());
             assert!(round == 0 || logged[round].as_ptr() == first_address, "frame {round} was copied");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn little_of_a_stream_of_large_frames_is_copied() {
+        for size in [20_000, 150_000, 600_000, 1_000_000] {
+            let wire = [&(size as u32).to_be_bytes()[..], &vec![0; size]].concat().repeat(20_000_000 / size);
+            let (budget, (mut client, server)) = (Semaphore::new(0), duplex(wire.len()));
+            client.write_all(&wire).await.unwrap();
+            let (mut frames, mut logged, mut copied) = (Frames::new(server, &budget), Vec::new(), 0);
+            while logged.len() < wire.len() / (SIZE_BYTES + size) {
+                let (address, len) = (frames.buffer.as_ptr(), frames.buffer.len());
+                frames.read().await.unwrap();
+                copied += if frames.buffer.as_ptr() == address { 0 } else { len };
+                logged.extend(std::iter::from_fn(|| frames.next_buffered(|_| true)));
+            }
+            assert!(copied < wire.len() / 10, "{copied} bytes of frames of {size}");
         }
     }
 

@@ -316,7 +316,7 @@ impl Cluster {
                     *self.nodes[n].sent.entry(channel).or_default() += 1;
                     if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
                         let at = self.now.after(Nanos::from_millis(1));
-                        self.net.push_back((at, from, to, channel, frame));
+                        self.net.push_back((at, from, to, channel, frame.into_bytes()));
                     }
                 }
                 MachineEffect::Fetch { group, req, first, last, .. } => {

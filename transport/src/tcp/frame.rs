@@ -8,7 +8,7 @@
 //!
 //! 1. The checksum covers bytes 0–8 and the payload: no field is trusted on its own.
 //! 2. A length above `frame_bytes_max` is refused from the header alone, before a byte is allocated for it.
-//! 3. The decoder never holds more than twice what it was given plus [`READ_BYTES`], whatever a header claims.
+//! 3. The decoder never holds more than twice what it was given plus about [`READ_BYTES`], whatever a header claims.
 //! 4. The first error is final: the stream has lost its framing and the connection must end.
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -24,6 +24,8 @@ pub const READ_BYTES: usize = 64 << 10;
 
 /// Below this much free space the buffer grows, so that no read is for a handful of bytes.
 const SPACE_BYTES_MIN: usize = 4 << 10;
+/// The room behind a large frame. The next one begins there, so only this much of it is copied when it gets its own.
+const SPARE_BYTES: usize = 2 * SPACE_BYTES_MIN;
 
 /// Why a frame cannot be decoded. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,8 +51,17 @@ pub enum FrameError {
 
 /// The header of a frame with this payload on this channel.
 pub fn encode_header(channel: Channel, payload: &[u8]) -> [u8; FRAME_HEADER_BYTES] {
+    header_of(channel, payload.len(), [payload])
+}
+
+/// The same for a payload of `len` bytes in several slices.
+pub(super) fn header_of<'a>(
+    channel: Channel,
+    len: usize,
+    payload: impl IntoIterator<Item = &'a [u8]>,
+) -> [u8; FRAME_HEADER_BYTES] {
     // A payload is at most `frame_bytes_max`, which `TcpConfig::validate` keeps below 4 GiB.
-    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+    let length = u32::try_from(len).unwrap_or(u32::MAX);
     let [a, b, c, d] = length.to_le_bytes();
     let head = [a, b, c, d, FRAME_VERSION, channel as u8, 0, 0];
     let [w, x, y, z] = checksum(&head, payload).to_le_bytes();
@@ -82,9 +93,11 @@ impl FrameDecoder {
     pub fn space(&mut self) -> &mut BytesMut {
         let missing = self.missing();
         let free = self.buffer.capacity() - self.buffer.len();
-        if free < SPACE_BYTES_MIN.min(missing) || (self.buffer.is_empty() && free < SPACE_BYTES_MIN) {
-            let earned = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
-            self.buffer.reserve(missing.clamp(READ_BYTES, earned));
+        let earned = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
+        // A frame that must move anyway does so before more of it has arrived.
+        let moves_now = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= earned;
+        if moves_now || free < SPACE_BYTES_MIN.min(missing) {
+            self.buffer.reserve((missing.min(earned) + SPARE_BYTES).max(READ_BYTES));
         }
         &mut self.buffer
     }
@@ -103,7 +116,7 @@ impl FrameDecoder {
         self.buffer.advance(FRAME_HEADER_BYTES);
         let payload = self.buffer.split_to(length).freeze();
         let [a, b, c, d, e, f, g, h, ..] = header;
-        if checksum(&[a, b, c, d, e, f, g, h], &payload) != sum {
+        if checksum(&[a, b, c, d, e, f, g, h], [&payload[..]]) != sum {
             return Err(FrameError::Checksum);
         }
         self.largest_bytes = self.largest_bytes.max(length);
@@ -144,8 +157,8 @@ impl FrameDecoder {
     }
 }
 
-fn checksum(head: &[u8; 8], payload: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(head), payload)
+fn checksum<'a>(head: &[u8; 8], payload: impl IntoIterator<Item = &'a [u8]>) -> u32 {
+    payload.into_iter().fold(crc32c::crc32c(head), crc32c::crc32c_append)
 }
 
 #[cfg(test)]
@@ -192,6 +205,24 @@ mod tests {
             assert_eq!(decoder.space().capacity() >= wire.len(), is_earned);
             decoder.space().extend_from_slice(rest);
             assert!(decoder.next_frame().unwrap().is_some());
+        }
+    }
+
+    #[test]
+    fn little_of_a_stream_of_large_frames_is_copied() {
+        for size in [100_000, 300_000, 1_000_000] {
+            let wire = [wire(Channel::Log, &vec![7; size]), wire(Channel::Heartbeat, b"small")].concat().repeat(20);
+            let (mut decoder, mut rest) = (FrameDecoder::new(Lane::Main, 1 << 20), wire.as_slice());
+            let (mut frames, mut copied) = (Vec::new(), 0);
+            while !rest.is_empty() {
+                let (before, space) = (decoder.buffer.as_ptr(), decoder.space());
+                // The first frame has to earn its room.
+                copied += if frames.is_empty() || space.as_ptr() == before { 0 } else { space.len() };
+                let count = rest.len().min(space.capacity() - space.len());
+                space.extend_from_slice(rest.split_off(..count).unwrap());
+                frames.extend(std::iter::from_fn(|| decoder.next_frame().unwrap()));
+            }
+            assert!(frames.len() == 40 && copied < wire.len() / 8, "{copied} bytes of frames of {size}");
         }
     }
 

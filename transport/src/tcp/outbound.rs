@@ -22,13 +22,13 @@ use tracing::{debug, info, warn};
 use super::Shared;
 use super::carrier::Pipe;
 use super::dial::{DialError, introduce};
-use super::frame::{FRAME_HEADER_BYTES, encode_header};
+use super::frame::{FRAME_HEADER_BYTES, header_of};
 use super::hello::{Hello, Open};
 use super::queue::{LaneQueue, Phase};
 use super::socket::SharedSocket;
-use crate::{Channel, Lane, NodeId};
+use crate::{Channel, FrameParts, Lane, NodeId};
 
-/// Frames below this are copied beside their headers; larger ones are written from where they lie.
+/// Frames and parts of frames below this are copied beside their headers; larger ones are written from where they lie.
 const COPY_BYTES_MAX: usize = 4 << 10;
 /// Failures in a row that a peer which is just starting may cause before it is worth a warning.
 const FORMING_FAILURES: u32 = 8;
@@ -343,19 +343,22 @@ struct Batch {
 
 impl Batch {
     /// Takes in the `rest` of a frame, then whole frames.
-    fn load(&mut self, rest: Option<Bytes>, frames: &mut Vec<(Channel, Bytes)>) {
+    fn load(&mut self, rest: Option<Bytes>, frames: &mut Vec<(Channel, FrameParts)>) {
         debug_assert!(self.pieces.is_empty());
         self.pieces.extend(rest.filter(|rest| !rest.is_empty()));
-        let copy = |frame: &Bytes| if frame.len() < COPY_BYTES_MAX { frame.len() } else { 0 };
+        let copy =
+            |frame: &FrameParts| frame.slices().map(<[u8]>::len).filter(|len| *len < COPY_BYTES_MAX).sum::<usize>();
         self.copied.reserve(frames.iter().map(|(_, f)| FRAME_HEADER_BYTES + copy(f)).sum());
         for (channel, frame) in frames.drain(..) {
-            self.copied.extend_from_slice(&encode_header(channel, &frame));
-            if frame.len() < COPY_BYTES_MAX {
-                self.copied.extend_from_slice(&frame);
-            } else {
-                self.pieces.push_back(self.copied.split().freeze());
-                self.pieces.push_back(frame);
-            }
+            self.copied.extend_from_slice(&header_of(channel, frame.len(), frame.slices()));
+            frame.split(|slice| {
+                if slice.len() < COPY_BYTES_MAX {
+                    return self.copied.extend_from_slice(&slice);
+                }
+                // Nothing lies between two sections of an entry. An empty piece could look like a closed socket.
+                self.pieces.extend((!self.copied.is_empty()).then(|| self.copied.split().freeze()));
+                self.pieces.push_back(slice);
+            });
         }
         if !self.copied.is_empty() {
             self.pieces.push_back(self.copied.split().freeze());
@@ -412,6 +415,17 @@ impl Jitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tcp::frame::encode_header;
+
+    #[test]
+    fn the_large_parts_of_a_frame_are_written_from_where_they_are() {
+        let large = Bytes::from(vec![7; COPY_BYTES_MAX]);
+        let frame = FrameParts::new("head, tail".into(), vec![(5, large.clone()), (5, large.clone())]);
+        let (whole, mut batch) = (frame.clone().into_bytes(), Batch::default());
+        batch.load(None, &mut vec![(Channel::Log, frame)]);
+        assert!(batch.pieces.iter().map(|piece| piece.as_ptr() == large.as_ptr()).eq([false, true, true, false]));
+        assert!(batch.copy_to_bytes(batch.remaining()) == [&encode_header(Channel::Log, &whole)[..], &whole].concat());
+    }
 
     #[test]
     fn a_batch_reads_the_same_however_it_is_advanced() {
@@ -423,7 +437,7 @@ mod tests {
         }
         for step in [1, 13, 4096, expected.len()] {
             let mut batch = Batch::default();
-            batch.load(None, &mut frames.iter().map(|f| (Channel::Log, f.clone())).collect());
+            batch.load(None, &mut frames.iter().map(|f| (Channel::Log, f.clone().into())).collect());
             assert_eq!(batch.remaining(), expected.len());
             let mut got = Vec::new();
             while batch.has_remaining() {

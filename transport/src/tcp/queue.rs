@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use super::frame::{FRAME_HEADER_BYTES, encode_header};
 use super::socket::SharedSocket;
-use crate::{Channel, Lane, SendError};
+use crate::{Channel, FrameParts, Lane, SendError};
 
 /// Bytes one channel may put into one batch; one frame at least.
 const SHARE_BYTES: usize = 128 << 10;
@@ -58,7 +58,7 @@ struct State {
 
 #[derive(Default)]
 struct Waiting {
-    frames: VecDeque<Bytes>,
+    frames: VecDeque<FrameParts>,
     bytes: usize,
 }
 
@@ -89,21 +89,22 @@ impl LaneQueue {
     }
 
     /// Takes a frame in, or gives it back. Says how many bytes it wrote at once, if it did.
-    pub(super) fn push(&self, channel: Channel, frame: Bytes) -> Result<Option<usize>, SendError> {
-        let mut state = self.state();
+    pub(super) fn push(&self, channel: Channel, frame: impl Into<FrameParts>) -> Result<Option<usize>, SendError> {
+        let (mut frame, mut state) = (frame.into(), self.state());
         let takes = match state.phase {
             Phase::Open => true,
             Phase::Parked | Phase::Dialing => self.lane == Lane::Bulk,
             Phase::Down => false,
         };
         if !takes {
-            return Err(SendError::NotConnected(frame));
+            return Err(SendError::NotConnected(frame.into_bytes()));
         }
         if state.idle
             && frame.len() <= DIRECT_BYTES_MAX
             && let Some(socket) = &state.socket
         {
-            match write_now(socket, channel, &frame) {
+            let whole = frame.into_bytes();
+            match write_now(socket, channel, &whole) {
                 Written::Whole(bytes) => return Ok(Some(bytes)),
                 Written::Part(rest) => {
                     state.rest = Some(rest);
@@ -112,15 +113,15 @@ impl LaneQueue {
                     self.ready.notify_one();
                     return Ok(None);
                 }
-                Written::Nothing => {}
+                Written::Nothing => frame = whole.into(),
             }
         }
         let Some(waiting) = state.waiting.get_mut(channel as usize) else {
-            return Err(SendError::NotConnected(frame));
+            return Err(SendError::NotConnected(frame.into_bytes()));
         };
         let crowded = !waiting.frames.is_empty() && waiting.bytes + frame.len() > self.bytes_max;
         if crowded || waiting.frames.len() >= self.frames_max {
-            return Err(SendError::Full(frame));
+            return Err(SendError::Full(frame.into_bytes()));
         }
         waiting.bytes += frame.len();
         waiting.frames.push_back(frame);
@@ -135,7 +136,7 @@ impl LaneQueue {
     /// Moves the next batch into `batch` and gives out the rest of a frame that must be written before it; when there
     /// is neither, marks the writer idle: it must await `ready`.
     #[must_use]
-    pub(super) fn fill(&self, batch: &mut Vec<(Channel, Bytes)>) -> Option<Bytes> {
+    pub(super) fn fill(&self, batch: &mut Vec<(Channel, FrameParts)>) -> Option<Bytes> {
         let mut state = self.state();
         let rest = state.rest.take();
         for (channel, waiting) in Channel::ALL.into_iter().zip(&mut state.waiting) {
@@ -218,7 +219,7 @@ mod tests {
         queue
     }
 
-    fn fill(queue: &LaneQueue) -> Vec<(Channel, Bytes)> {
+    fn fill(queue: &LaneQueue) -> Vec<(Channel, FrameParts)> {
         let mut batch = Vec::new();
         assert_eq!(queue.fill(&mut batch), None, "nothing was half written");
         batch

@@ -334,7 +334,7 @@ impl Lane {
         }
         let Some(to) = self.role.leader else { return };
         let mut send = |buf: &mut BytesMut| {
-            turn.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: buf.split().freeze() });
+            turn.out.push(MachineEffect::Send { to, channel: Channel::Forward, frame: buf.split().freeze().into() });
         };
         for command in &commands {
             if !self.buf.is_empty() && self.buf.len() + command.bytes() > FRAME_BYTES {

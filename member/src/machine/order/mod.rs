@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
 use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
 use triune_storage::IoSeq;
-use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use super::forward::Rejection;
 use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
@@ -55,7 +55,7 @@ pub(super) struct Order {
     disagrees: bool,
     rng: Rng,
     arena: BytesMut,
-    effects: Vec<Effect<Bytes>>,
+    effects: Vec<Effect<FrameParts>>,
     /// Why the member must stop: a replica cannot be rebuilt, or its disk has lost confirmed entries.
     pub(super) fatal: Option<Fatal>,
 }
@@ -284,7 +284,7 @@ impl Order {
                     turn.out.push(MachineEffect::Send {
                         to,
                         channel: Channel::Heartbeat,
-                        frame: self.heartbeat_frame.clone(),
+                        frame: self.heartbeat_frame.clone().into(),
                     });
                 }
                 HeartbeatEffect::Wake(group, wake) => self.input(turn, group, Input::Wake(wake)),

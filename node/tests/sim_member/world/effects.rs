@@ -41,7 +41,7 @@ impl World {
                     let mut out = Vec::new();
                     let from = self.nodes[n].id;
                     self.trace.event(self.now, from, "send", &(to, channel, frame.len()));
-                    if self.net.send(self.now, from, to, channel, frame, &mut out).is_err() {
+                    if self.net.send(self.now, from, to, channel, frame.into_bytes(), &mut out).is_err() {
                         self.counters.hit("frame refused");
                         self.trace.event(self.now, from, "refused", &to);
                     }

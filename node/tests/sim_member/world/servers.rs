@@ -173,7 +173,7 @@ impl World {
     fn serve(&mut self, n: usize, effect: Effect) -> Result<(), String> {
         match effect {
             Effect::Send(to, body) => {
-                let (channel, frame) = (SERVICE.channel, SERVICE.frame(&body));
+                let (channel, frame) = (SERVICE.channel, SERVICE.frame(&body).into());
                 return self.execute(n, vec![MachineEffect::Send { to, channel, frame }]);
             }
             Effect::Durable(number, group, request) => {

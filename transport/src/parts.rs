@@ -1,0 +1,78 @@
+//! A frame on its way out, whose large payloads stay where they are.
+
+use bytes::Bytes;
+
+/// The bytes of one frame, as a list of slices. The receiver gets them in one piece.
+///
+/// A leader sends the same records to each follower. With this type it copies only the headers between them.
+#[derive(Clone, Debug, Default)]
+pub struct FrameParts {
+    own: Bytes,
+    /// Each payload with the position in `own` before which it belongs. Most frames have none, and allocate nothing.
+    shared: Vec<(usize, Bytes)>,
+}
+
+impl FrameParts {
+    /// Returns `own` with each of `shared` inserted before the byte at its position.
+    ///
+    /// # Panics
+    /// If the positions descend, or lie beyond the end of `own`.
+    pub fn new(own: Bytes, shared: Vec<(usize, Bytes)>) -> Self {
+        assert!(shared.iter().map(|(at, _)| *at).chain([own.len()]).is_sorted(), "a payload is out of place");
+        Self { own, shared }
+    }
+
+    /// The length of the whole frame in bytes.
+    pub fn len(&self) -> usize {
+        self.own.len() + self.shared.iter().map(|(_, payload)| payload.len()).sum::<usize>()
+    }
+
+    /// Whether the frame has no bytes.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Lists the slices in order. Some may be empty.
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
+        let starts = std::iter::once(0).chain(self.shared.iter().map(|(at, _)| *at));
+        let between = starts.zip(&self.shared).map(|(start, (end, payload))| (start..*end, payload));
+        let rest = self.own.split_at(self.shared.last().map_or(0, |(at, _)| *at)).1;
+        between.flat_map(|(own, payload)| [self.own.get(own).unwrap_or_default(), payload]).chain([rest])
+    }
+
+    /// Passes the same slices as [`Self::slices`] to `take`, which may keep them.
+    pub fn split(self, mut take: impl FnMut(Bytes)) {
+        let (Self { mut own, shared }, mut taken) = (self, 0);
+        for (at, payload) in shared {
+            take(own.split_to(at - taken));
+            take(payload);
+            taken = at;
+        }
+        take(own);
+    }
+
+    /// Joins the slices. This copies the frame, unless it consists of one.
+    pub fn into_bytes(self) -> Bytes {
+        if self.shared.is_empty() { self.own } else { self.slices().collect::<Vec<_>>().concat().into() }
+    }
+}
+
+impl From<Bytes> for FrameParts {
+    fn from(own: Bytes) -> Self {
+        Self { own, shared: Vec::new() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn payloads_appear_at_their_positions() {
+        let shared = [(0, "0"), (1, "11"), (1, "2"), (3, "3")].map(|(at, payload)| (at, payload.into()));
+        let (frame, mut split) = (FrameParts::new("abc".into(), shared.into()), Vec::new());
+        frame.clone().split(|slice| split.push(slice));
+        assert!(frame.slices().eq(split.iter().map(Bytes::as_ref)));
+        assert_eq!((frame.len(), frame.into_bytes()), (8, "0a112bc3".into()));
+    }
+}

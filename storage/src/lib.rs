@@ -80,7 +80,7 @@ pub use lsm::{LsmConfig, LsmStore};
 pub use mem::{Fate, MemDisk, SECTOR};
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
-pub use state_file::{ChunkSummary, KeptChunks, PlainFile, StateFile, StateView};
+pub use state_file::{ChunkSummary, Finish, KeptChunks, PlainFile, Staged, StateFile, StateView};
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{

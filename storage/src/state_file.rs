@@ -41,10 +41,11 @@ pub trait StateFile: OrderedStore + Any {
         None
     }
 
-    /// Whether committing `batch` changes more than the rows. If not, the caller may commit it to them directly.
-    fn changes_chunks(&self, _batch: &StoreBatch) -> bool {
-        false
-    }
+    /// Makes the chunks of `batch` durable, and leaves the rows to the caller, who can commit them with other files'.
+    ///
+    /// # Errors
+    /// Those of [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
+    fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError>;
 
     /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
     ///
@@ -60,6 +61,23 @@ pub trait StateFile: OrderedStore + Any {
     /// If the disk fails.
     fn reclaim(&self) -> Result<bool, StoreError> {
         Ok(false)
+    }
+}
+
+/// A commit of which only the rows are missing. Finish it before the file's next commit.
+pub struct Staged<'a> {
+    /// For the store that the state file wraps.
+    pub rows: StoreBatch,
+    /// Takes the result of committing the rows, and frees the chunks that are now unused.
+    pub finish: Finish<'a>,
+}
+
+/// See [`Staged::finish`].
+pub type Finish<'a> = Box<dyn FnOnce(&Result<(), StoreError>) + 'a>;
+
+impl std::fmt::Debug for Staged<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Staged").field("rows", &self.rows).finish_non_exhaustive()
     }
 }
 
@@ -153,6 +171,10 @@ impl StateFile for PlainFile {
 
     fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
+    }
+
+    fn stage(&self, rows: StoreBatch) -> Result<Staged<'_>, StoreError> {
+        self.check().map(|()| Staged { rows, finish: Box::new(|_| {}) })
     }
 }
 

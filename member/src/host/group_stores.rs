@@ -55,24 +55,35 @@ impl GroupStores {
         self.by_group.values().map(|store| &store.file)
     }
 
-    /// The groups that change no chunk share one sync.
+    /// All groups share one commit of the file, unless the disk is full.
     pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
-        let (mut plain, mut outcome) = (Vec::new(), Ok(()));
-        for (group, batch) in batches.iter().cloned() {
-            if !self.get(group).file.changes_chunks(&batch) {
-                plain.push((group, batch));
-                continue;
-            }
-            match self.get(group).file.commit(batch) {
+        let is_full = |result: &Result<(), _>| matches!(result, Err(StoreError::Disk(DiskError::NoSpace { .. })));
+        let together = self.commit_together(batches);
+        if !is_full(&together) {
+            return together;
+        }
+        let mut outcome = Ok(());
+        for (group, batch) in batches {
+            match self.get(*group).file.commit(batch.clone()) {
                 // The deletions of a later group may make room for the next attempt.
-                full @ Err(StoreError::Disk(DiskError::NoSpace { .. })) => outcome = full,
+                result if is_full(&result) => outcome = result,
                 result => result?,
             }
         }
-        if !plain.is_empty() {
-            shared::commit(&*self.file, &plain)?;
-        }
         outcome
+    }
+
+    fn commit_together(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
+        let (mut rows, mut finishes) = (Vec::new(), Vec::new());
+        let staged = batches.iter().try_for_each(|(group, batch)| {
+            let staged = self.get(*group).file.stage(batch.clone())?;
+            rows.push((*group, staged.rows));
+            finishes.push(staged.finish);
+            Ok(())
+        });
+        let result = staged.and_then(|()| shared::commit(&*self.file, &rows));
+        finishes.into_iter().for_each(|finish| finish(&result));
+        result
     }
 
     /// Returns a blank store beside the group's.

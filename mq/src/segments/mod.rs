@@ -184,6 +184,23 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         lock(&self.files.read_ahead).free_if_idle(now);
     }
 
+    /// Passes `commit` the batch's plain rows, its chunks and the topics that it deletes.
+    fn with_parts<T>(
+        &self,
+        mut batch: StoreBatch,
+        commit: impl FnOnce(StoreBatch, &Chunks, &Topics) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(StoreError::Poisoned);
+        }
+        let mut chunks = Chunks::new();
+        chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
+        let deleted =
+            batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
+        let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
+        commit(batch, &chunks, &deleted).inspect_err(|error| self.poisoned.store(!is_full(error), Ordering::Release))
+    }
+
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
             Err(error) if is_full(&error) => error,
@@ -205,19 +222,35 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     }
 
     fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
-        let changes = self.place(chunks, deleted, &mut rows)?;
+        let changes = self.write_chunks(chunks, deleted, &mut rows)?;
+        let result = self.inner.commit(rows);
+        self.finish(&changes, &result);
+        result
+    }
+
+    fn write_chunks(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
+        let changes = self.place(chunks, deleted, rows)?;
         let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
         let appends: Vec<_> = grown.map(|(id, change)| (*id, change.len_before, change.appended.as_slice())).collect();
-        let result = self.files.append_all(&appends).map_err(Into::into).and_then(|()| self.inner.commit(rows));
-        match &result {
+        let result = self.files.append_all(&appends).map_err(StoreError::from);
+        if result.is_err() {
+            self.finish(&changes, &result);
+        }
+        result.map(|()| changes)
+    }
+
+    /// Frees what the `result` of a commit leaves unused.
+    fn finish(&self, changes: &Changes, result: &Result<(), StoreError>) {
+        match result {
             Ok(()) => {
                 let unused = changes.iter().filter(|(_, change)| change.len_before > 0 && change.after.chunks == 0);
                 unused.for_each(|(id, _)| self.pins.remove_when_unpinned(&self.files, *id));
             }
-            Err(error) if is_full(error) => self.release(appends.iter().map(|(id, ..)| *id)),
-            Err(_) => {}
+            Err(error) if is_full(error) => {
+                self.release(changes.iter().filter(|(_, change)| !change.appended.is_empty()).map(|(id, _)| *id));
+            }
+            Err(_) => self.poisoned.store(true, Ordering::Release),
         }
-        result
     }
 
     /// Gives each new chunk a location, and adds the rows that describe the result.
@@ -276,21 +309,14 @@ impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
         Ok(Box::new(self.locations()?))
     }
 
-    fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {
-        if self.poisoned.load(Ordering::Acquire) {
-            return Err(StoreError::Poisoned);
-        }
-        let mut chunks = Chunks::new();
-        chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
-        let deleted =
-            batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
-        let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
-        let result = if chunks.is_empty() && deleted.is_empty() && self.pins.is_empty() {
-            self.inner.commit(batch)
-        } else {
-            self.commit_making_room(batch, &chunks, &deleted)
-        };
-        result.inspect_err(|error| self.poisoned.store(!is_full(error), Ordering::Release))
+    fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+        self.with_parts(batch, |rows, chunks, deleted| {
+            if chunks.is_empty() && deleted.is_empty() && self.pins.is_empty() {
+                self.inner.commit(rows)
+            } else {
+                self.commit_making_room(rows, chunks, deleted)
+            }
+        })
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {

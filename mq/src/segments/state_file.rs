@@ -5,12 +5,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{ChunkSummary, OrderedStore, StateFile, StateView, StoreBatch, StoreError, Table};
+use triune_storage::{ChunkSummary, OrderedStore, Staged, StateFile, StateView, StoreBatch, StoreError, Table};
 
 use super::SegmentStore;
 use super::kept::KeptChunks;
 use super::view::PinnedView;
-use crate::tables::{RECORDS, TOPICS};
+use crate::tables::RECORDS;
 
 type Segments = SegmentStore<Arc<dyn OrderedStore>>;
 
@@ -38,9 +38,11 @@ impl StateFile for Segments {
         Some(Box::new(KeptChunks::default()))
     }
 
-    fn changes_chunks(&self, batch: &StoreBatch) -> bool {
-        // Deleting a topic removes its files.
-        batch.ops.iter().any(|(table, ..)| [RECORDS, TOPICS].contains(table))
+    fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError> {
+        self.with_parts(batch, |mut rows, chunks, deleted| {
+            let changes = self.write_chunks(chunks, deleted, &mut rows)?;
+            Ok(Staged { rows, finish: Box::new(move |result| self.finish(&changes, result)) })
+        })
     }
 
     fn clean_up(&self) -> Result<(), StoreError> {

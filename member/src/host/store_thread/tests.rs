@@ -4,7 +4,7 @@ use bytes::Bytes;
 use triune_consensus::{FetchId, Index};
 use triune_mq::SegmentStore;
 use triune_mq::tables::{RECORDS, SEGMENTS, TOPICS};
-use triune_storage::{Disk, MemDisk, OrderedStore, StateFile, StoreBatch, Table};
+use triune_storage::{Disk, MemDisk, MemStore, OrderedStore, StateFile, StoreBatch, StoreView, Table};
 
 use super::*;
 use crate::format::mark::Mark;
@@ -262,4 +262,42 @@ fn another_group_has_its_own_segments_through_imports_and_restarts() {
     assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
     let groups = GroupStores::open(&disk, &list(), file, 3).unwrap();
     assert!(groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
+}
+
+#[derive(Debug, Default)]
+struct Counted {
+    rows: MemStore,
+    commits: AtomicUsize,
+}
+
+impl OrderedStore for Counted {
+    fn view(&self) -> Result<Box<dyn StoreView>, StoreError> {
+        self.rows.view()
+    }
+
+    fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
+        self.commits.fetch_add(1, Ordering::Relaxed);
+        self.rows.commit(batch)
+    }
+}
+
+#[test]
+fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
+    let (memory, file) = (MemDisk::new(), Arc::new(Counted::default()));
+    let groups = GroupStores::open(&(Arc::new(memory.clone()) as _), &list(), file.clone(), 4).unwrap();
+    let flush = |sizes: [usize; 3]| {
+        let batches =
+            (1..).zip(sizes).map(|(group, bytes)| (GroupId(group), StoreBatch { ops: vec![chunk(0, bytes)] }));
+        groups.commit(&batches.collect::<Vec<_>>())
+    };
+    let sizes = || groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().map_or(0, |chunk| chunk.len()));
+    flush([10, 20, 100_000]).unwrap();
+    assert_eq!(file.commits.load(Ordering::Relaxed), 1);
+
+    // The first group's chunk fits, and the second's only after the third's deletion.
+    memory.set_capacity(Some(memory.used() + 10_000));
+    assert!(matches!(flush([11, 50_000, 0]), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
+    assert!(sizes().eq([11, 20, 0]));
+    flush([11, 50_000, 0]).unwrap();
+    assert!(sizes().eq([11, 50_000, 0]));
 }

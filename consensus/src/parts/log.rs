@@ -202,6 +202,14 @@ impl Log {
         }
     }
 
+    /// Keeps the cache within its limit, by forgetting entries ≤ `upto` (the caller knows them durable).
+    ///
+    /// Entries ≤ `spent` are applied, and no follower waits for them. Only a change of leader can make them useful again.
+    pub(crate) fn trim(&mut self, cfg: &Config, upto: Index, spent: Index) {
+        self.evict(upto, cfg.cache_bytes_max);
+        self.evict(upto.min(spent), cfg.cache_bytes_max / 8);
+    }
+
     /// Forgets cached entries ≤ `upto` (the caller knows them durable), oldest first, until ≤ `bytes_max` are left.
     pub(crate) fn evict(&mut self, upto: Index, bytes_max: usize) {
         while self.cache_bytes > bytes_max && self.cache.front().is_some_and(|entry| entry.position.index <= upto) {
@@ -385,6 +393,17 @@ mod tests {
         (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) }));
         let target = |held| log.release_target(&cfg, Index(20), [Index(held)].into_iter());
         assert_eq!([11, 12, 19].map(target), [18, 12, 18].map(|index| Some(Index(index))));
+    }
+
+    #[test]
+    fn only_entries_that_someone_waits_for_fill_the_cache() {
+        let cfg = Config { cache_bytes_max: 17 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let mut log = log(&[]);
+        (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) }));
+        for (upto, spent, first) in [(2, 20, 3), (20, 0, 5), (20, 10, 11), (20, 20, 19)] {
+            log.trim(&cfg, Index(upto), Index(spent));
+            assert_eq!(log.cache_first(), Index(first));
+        }
     }
 
     #[test]

@@ -389,7 +389,8 @@ impl Paxos {
         self.flush(out);
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.decided.min(durable) } else { durable };
-        self.log.evict(evictable, self.cfg.cache_bytes_max);
+        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
+        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
         self.report_role(out);
     }
 

@@ -425,7 +425,8 @@ impl Raft {
         self.flush(out);
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
-        self.log.evict(evictable, self.cfg.cache_bytes_max);
+        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
+        self.log.trim(&self.cfg, evictable, matched.fold(self.apply.applied(), Index::min));
         self.report_role(out);
     }
 

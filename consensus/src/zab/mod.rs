@@ -448,7 +448,8 @@ impl Zab {
         self.flush(out);
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
-        self.log.evict(evictable, self.cfg.cache_bytes_max);
+        let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.progress.matched);
+        self.log.trim(&self.cfg, evictable, matched.fold(self.applying.applied(), Index::min));
         self.report_role(out);
     }
 

@@ -107,12 +107,15 @@ impl Manifest {
         merging.map(|(at, run)| at + 1 + run.inputs as usize).max().unwrap_or(0)
     }
 
-    /// Whether half of all bytes may be dead. A deletion is short, but frees a whole row.
+    /// Whether half of all bytes may be dead. Each newer row is taken to replace one of the oldest run.
     fn wastes_space(&self, block_bytes: u64) -> bool {
         let Some((oldest, newer)) = self.runs.split_first() else { return false };
-        let row_bytes = oldest.bytes / oldest.rows.max(1);
-        let replaced = newer.iter().map(|run| run.bytes.saturating_add(run.deletions.saturating_mul(row_bytes)));
-        replaced.fold(0, u64::saturating_add) >= oldest.bytes.max(SLACK_BLOCKS * block_bytes)
+        let sum = |of: fn(&Run) -> u64| newer.iter().map(of).fold(0, u64::saturating_add);
+        // A deletion is short, but frees a whole row.
+        let deleted = sum(|run| run.deletions).saturating_mul(oldest.bytes / oldest.rows.max(1));
+        let newer_bytes = sum(|run| run.bytes);
+        let dead = newer_bytes.saturating_add(deleted);
+        dead >= (oldest.bytes.saturating_add(newer_bytes) / 2).max(SLACK_BLOCKS * block_bytes)
     }
 
     /// The oldest run that a merge with all newer ones would enlarge by [`GROWTH`]. Runs below a block count as equal.

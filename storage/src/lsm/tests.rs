@@ -186,6 +186,16 @@ fn deletions_free_their_space_even_on_a_full_disk() {
 }
 
 #[test]
+fn deleting_most_rows_frees_their_space() {
+    let inner = Arc::new(Metered::default());
+    let store = open(&inner, 200);
+    store.commit(rows(0..1_000, true)).unwrap();
+    store.commit(rows(0..600, false)).unwrap();
+    while store.merge_step() {}
+    assert!(inner.bytes() < 400 * 125, "{}", inner.bytes());
+}
+
+#[test]
 fn a_damaged_block_that_a_merge_meets_fails_the_next_commit() {
     let inner = Arc::new(Metered::default());
     let store = open(&inner, 200);

@@ -200,7 +200,9 @@ struct SpaceReserve {
 impl Guard for SpaceReserve {
     fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
         let growth = len.saturating_sub(file.len()?);
-        if self.disk.space()?.is_some_and(|space| space.free < growth + RESERVE_BYTES_MAX.min(space.total / 8)) {
+        // A small copy is soon done, and is the way out for an emptied store that has filled its disk.
+        let reserve = RESERVE_BYTES_MAX.min(len);
+        if self.disk.space()?.is_some_and(|space| space.free < growth + reserve.min(space.total / 8)) {
             return Err(DiskError::NoSpace { path: self.path.clone() });
         }
         file.allocate(len)
@@ -224,7 +226,7 @@ const SLICE_BYTES: usize = 4 << 20;
 const COPY_CACHE_BYTES: usize = 16 << 20;
 /// Spare space is a multiple of this. redb accepts a file that was extended by whole pages.
 const SPARE_UNIT_BYTES: u64 = 256 << 10;
-/// The copy leaves this much of the disk free, or an eighth of a small disk.
+/// The copy leaves this much of the disk free, but no more than its own size or an eighth of the disk.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
 /// How long a step waits for the views of the old file.
 const RETIRE_PAUSE: Duration = Duration::from_millis(1);
@@ -343,11 +345,12 @@ mod tests {
         let store = fragmented(&disk);
         // The copy would fit, but only by taking the reserve.
         disk.open("other", OpenMode::Create).unwrap().allocate(24 << 20).unwrap();
-        disk.set_capacity(Some(disk.used() + (3 << 20)));
+        disk.set_capacity(Some(disk.used() + (512 << 10)));
         assert!(matches!(defragment(&store, &disk), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
         assert_eq!(disk.list("").unwrap(), ["other", "state"]);
         store.commit(batch([0], None)).unwrap();
-        disk.set_capacity(None);
+        // Less than an eighth of the disk is enough for a small copy.
+        disk.set_capacity(Some(disk.used() + (1 << 20)));
         defragment(&store, &disk).unwrap();
     }
 

@@ -4,7 +4,7 @@
 //! cargo run --manifest-path kv/proto/generate/Cargo.toml
 //! ```
 //!
-//! An argument names another output directory. `.ci/run generated` uses it to check that the committed code is current.
+//! An argument names another output directory. `.ci/long generated` uses it to check that the committed code is current.
 
 mod services;
 mod tables;

@@ -85,6 +85,8 @@ pub(super) struct Cluster {
     pub(super) hold_credit: bool,
     /// Flushes are not answered.
     pub(super) hold_flushes: bool,
+    /// If set, it gets the failed results of the handovers in groups other than 0, for the test to deliver.
+    pub(super) held_handovers: Option<Vec<Request>>,
     /// The log of this node completes no write.
     pub(super) stuck_log: Option<usize>,
     held_writes: Vec<MachineEffect<Output>>,
@@ -150,6 +152,7 @@ impl Cluster {
             mute: None,
             hold_credit: false,
             hold_flushes: false,
+            held_handovers: None,
             stuck_log: None,
             held_writes: Vec::new(),
             log_writes: 0,
@@ -372,6 +375,11 @@ impl Cluster {
             }
             Output::Offload { group, job } => {
                 inputs.push(MachineInput::Request(Request::Resume { group, input: job.run() }))
+            }
+            Output::HandOver { group, epoch, .. } if self.held_handovers.is_some() && group.0 > 0 => {
+                self.held_handovers
+                    .iter_mut()
+                    .for_each(|held| held.push(Request::HandedOver { group, epoch, to: None }));
             }
             Output::HandOver { group, epoch, candidates } => {
                 inputs.push(MachineInput::Request(Request::HandedOver {

@@ -97,6 +97,26 @@ fn a_leader_with_an_outdated_member_table_does_not_change_its_group() {
 }
 
 #[test]
+fn a_change_that_has_waited_for_a_handover_is_dropped_if_it_is_outdated() {
+    let mut c = ready(3, "raft");
+    c.run_for(Nanos::from_secs(5));
+    let leader = c.nodes.iter().position(|node| c.other_leaders(0) == [Some(node.id)]).unwrap();
+    c.held_handovers = Some(Vec::new());
+    c.ask(0, Call::MemberRemove { member: member_id(&c, 0, leader) });
+    c.run_until(|c| c.held_handovers.as_ref().is_some_and(|held| !held.is_empty()));
+    // Meanwhile the leader of group 0 has moved on, and has fenced off the table that asked for the change.
+    let (frame, from) = (fuzz::probe_frame(GroupId(1), c.log_len() + 50), c.nodes[(leader + 1) % 3].id);
+    c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
+    c.run_for(Nanos::from_millis(200));
+    let failed = c.held_handovers.take().unwrap().remove(0);
+    c.step(leader, MachineInput::Request(failed));
+    c.run_for(Nanos::from_secs(5));
+    assert_eq!(voters(&c, 0), [3, 3]);
+    assert!((0..50).all(|_| c.call((leader + 1) % 3, put("k", "v")).is_ok()));
+    c.run_until(|c| voters(c, (leader + 1) % 3) == [2, 2]);
+}
+
+#[test]
 fn a_removal_that_would_stop_the_groups_is_refused_and_does_not_happen_later() {
     for protocol in PROTOCOLS {
         let mut c = ready(3, protocol);

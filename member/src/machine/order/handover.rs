@@ -33,6 +33,10 @@ impl Order {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
+            // The handover may have taken seconds. A member that the old change makes a voter can be gone by now.
+            (None, AdminOp::Change { change, .. }) if group != FIRST_GROUP && !self.is_due(group, &change) => {
+                self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
+            }
             (None, op) => self.input(turn, group, Input::Admin { id, op }),
         }
     }

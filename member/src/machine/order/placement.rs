@@ -135,6 +135,12 @@ impl Order {
         self.admin(turn, group, id, op);
     }
 
+    /// Whether a review would request `change` now.
+    pub(super) fn is_due(&self, group: GroupId, change: &ConfigChange) -> bool {
+        let slot = self.slots.get(&group).filter(|slot| self.may_change(slot));
+        slot.and_then(|slot| step_towards(&slot.replica.view().config, &self.placement.target)).as_ref() == Some(change)
+    }
+
     /// Whether this member has passed the group's fence. Entries of earlier leaders can raise the fence, so they must be
     /// applied first.
     fn may_change(&self, slot: &Slot) -> bool {

@@ -270,7 +270,7 @@ impl Owner {
     }
 
     pub(crate) fn wake(&mut self, time: &Reading) {
-        let may_be_asleep = self.group != FIRST && self.held.is_empty();
+        let may_be_asleep = self.group != FIRST && !self.needs_lease();
         if self.keeps_lease(time) || may_be_asleep {
             self.had_lease_at = time.now;
         }
@@ -317,20 +317,9 @@ impl Owner {
                 }
             }
             self.begin_round(&time, effects);
-            if self.begun
-                && !self.held.is_empty()
-                && !self.keeps_lease(&time)
-                && time.now.since(self.had_lease_at) >= RESIGN_WAIT
-            {
-                self.had_lease_at = time.now;
-                debug!(
-                    node = self.node.0,
-                    group = self.group.0,
-                    epoch = self.epoch,
-                    "the cache owner resigns, because commands wait and it has given up its lease"
-                );
-                effects.push(Effect::Resign(self.group));
-            }
+            self.resign_if_stuck(&time, effects);
+        } else if self.transfer.stage == Stage::Frozen {
+            self.resign_if_stuck(&clock.read(), effects);
         }
         if !self.coherence.borrows.is_empty() {
             self.serve_borrows(&clock.read());
@@ -547,6 +536,28 @@ impl Owner {
 
     fn version(&mut self, time: &Reading, watch: &Watch) -> u64 {
         self.keyspace.version(database(watch.db.into()), &watch.key, time.unix_ms)
+    }
+
+    /// A frozen owner also blocks the slots that move in or out, so it cannot wait for a command.
+    fn needs_lease(&self) -> bool {
+        !self.held.is_empty() || self.transfer.stage == Stage::Frozen
+    }
+
+    fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
+        if self.begun
+            && self.needs_lease()
+            && !self.keeps_lease(time)
+            && time.now.since(self.had_lease_at) >= RESIGN_WAIT
+        {
+            self.had_lease_at = time.now;
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                "the cache owner resigns, because it has given up its lease and still leads"
+            );
+            effects.push(Effect::Resign(self.group));
+        }
     }
 
     /// Even an expired one counts. A frozen owner has given its lease up.

@@ -27,6 +27,16 @@ fn move_all(world: &mut World, group: u32) {
 }
 
 #[test]
+fn slots_move_to_a_group_without_commands_after_its_transfer_of_leadership_has_failed() {
+    let (mut world, conn) = start(0);
+    world.groups[1].loses_transfer = true;
+    world.hand_over(1);
+    world.until(|world| !world.groups[1].loses_transfer);
+    move_all(&mut world, 1);
+    assert_eq!(["a", "b", "c"].map(|key| world.call(conn, &format!("GET {key}"))), ["$1 1", "$1 2", "$1 3"]);
+}
+
+#[test]
 fn the_standalone_port_covers_all_groups_and_refuses_to_mix_them() {
     for db in [0, 8] {
         let (mut world, conn) = start(db);

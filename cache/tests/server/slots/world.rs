@@ -62,6 +62,8 @@ pub(super) struct Group {
     pub(super) epoch: u64,
     heartbeat_at: Nanos,
     is_handing_over: bool,
+    /// The leadership stays where it is after the next handover.
+    pub(super) loses_transfer: bool,
     successor: Option<usize>,
     /// They commit in any order, even after their member has crashed.
     proposals: Vec<Entry>,
@@ -437,7 +439,7 @@ impl World {
                 Effect::HandedOver(GroupId(group), epoch, to) if epoch == self.groups[group as usize].epoch => {
                     let state = &mut self.groups[group as usize];
                     state.is_handing_over = false;
-                    if let Some(to) = to {
+                    if let Some(to) = to.filter(|_| !mem::take(&mut state.loses_transfer)) {
                         self.members[index].clock.0.leases[group as usize] = None;
                         (state.leader, state.successor) = (None, Some(to.0 as usize - 1));
                     }

@@ -222,6 +222,12 @@ fn a_follower_far_behind_catches_up_while_writes_go_on() {
         cluster.kill(2);
         fill(&endpoints[0], "behind", 4_000, 2_048).await;
         let good = GoodClient::start(&endpoints[0]);
+        // Only a flush releases the log. One may be running, the next covers the fill, and a third follows its release.
+        for endpoint in &endpoints[..2] {
+            let flushes = || crate::monitoring::metric(endpoint, "etcd_disk_backend_commit_duration_seconds_count");
+            let enough = flushes().await.unwrap() + 3.0;
+            until("the log is released", || async { flushes().await.filter(|count| *count >= enough) }).await;
+        }
         let began = std::time::Instant::now();
         cluster.launch(2);
         // The first chunk creates this file. The transfer then stays unfinished for as long as the follower is paused.

@@ -9,6 +9,7 @@
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/light          one store for the states of all groups that fit into a row
 //! mq/<topic>-<n>.log    the queue's segment files
+//! mq/<topic>-<n>.ranges beside a segment file that is a hard link to a file of the log
 //! cache/
 //! retired-<disk id>/    data of a disk id that may no longer vote, for a person to look at
 //! ```

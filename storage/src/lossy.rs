@@ -6,8 +6,8 @@
 //! (memory)                              no ─▶ synced pages (memory), until sync_dir makes the name
 //! names  ──▶ pending operations ──sync_dir──▶ real directory + fsync
 //! ```
-//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories are created
-//! immediately. A directory is flushed before it is renamed, and the rename is immediate.
+//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories, hard
+//! links and holes are made immediately. A directory is flushed before it is renamed, and the rename is immediate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -279,6 +279,10 @@ impl Disk for LossyDisk {
         Ok(())
     }
 
+    fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        self.shared.under.link(from, to)
+    }
+
     fn remove(&self, path: &str) -> Result<(), DiskError> {
         if !self.shared.mode.lossy {
             return self.shared.under.remove(path);
@@ -529,6 +533,14 @@ impl DiskFile for LossyFile {
         let mut inode = lock(&self.inode);
         inode.allocate = inode.allocate.max(len);
         if len > inode.len { inode.set_len(len) } else { Ok(()) }
+    }
+
+    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        lock(&self.inode).real.as_ref().map_or(Ok(()), |real| real.punch_hole(offset, len))
+    }
+
+    fn is_linked(&self) -> Result<bool, DiskError> {
+        lock(&self.inode).real.as_ref().map_or(Ok(false), |real| real.is_linked())
     }
 
     fn sync(&self) -> Result<(), DiskError> {

@@ -125,10 +125,9 @@ impl MemDisk {
         self.lock().capacity = bytes;
     }
 
-    /// The total size of all files, in bytes.
+    /// The total size of all files, in bytes. Holes count.
     pub fn used(&self) -> u64 {
-        let state = self.lock();
-        state.names.values().filter_map(|&id| state.files.get(id)).map(|f| f.current.len() as u64).sum()
+        self.lock().used(None) as u64
     }
 
     /// Corrupts one byte of a file in both images. Returns `false` if the byte does not exist.
@@ -165,11 +164,14 @@ impl State {
         Ok(())
     }
 
+    fn used(&self, except: Option<usize>) -> usize {
+        let named: BTreeSet<usize> = self.names.values().copied().filter(|id| Some(*id) != except).collect();
+        named.into_iter().filter_map(|id| self.files.get(id)).map(|image| image.current.len()).sum()
+    }
+
     fn room(&self, id: usize, len: usize, path: &str) -> Result<(), DiskError> {
         let Some(capacity) = self.capacity else { return Ok(()) };
-        let others: usize =
-            self.names.values().filter(|&&i| i != id).filter_map(|&i| self.files.get(i)).map(|f| f.current.len()).sum();
-        if (others + len) as u64 > capacity {
+        if (self.used(Some(id)) + len) as u64 > capacity {
             return Err(DiskError::NoSpace { path: path.to_owned() });
         }
         Ok(())
@@ -339,6 +341,18 @@ impl Disk for MemDisk {
         Ok(())
     }
 
+    fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
+        let mut state = self.lock();
+        state.count(to, "link")?;
+        let id = *state.names.get(from).ok_or_else(|| DiskError::NotFound { path: from.to_owned() })?;
+        if state.names.contains_key(to) {
+            return Err(DiskError::Exists { path: to.to_owned() });
+        }
+        state.names.insert(to.to_owned(), id);
+        state.pending_names.push(NameOp::Link(to.to_owned(), id));
+        Ok(())
+    }
+
     fn remove(&self, path: &str) -> Result<(), DiskError> {
         let mut state = self.lock();
         state.count(path, "remove")?;
@@ -453,6 +467,14 @@ impl DiskFile for MemFile {
             }
         })
         .map(drop)
+    }
+
+    fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+        self.write_at(offset, &vec![0; self.number(len.min(self.len()?.saturating_sub(offset)))?])
+    }
+
+    fn is_linked(&self) -> Result<bool, DiskError> {
+        Ok(self.disk.lock().names.values().filter(|id| **id == self.id).count() > 1)
     }
 
     fn sync(&self) -> Result<(), DiskError> {

@@ -42,10 +42,11 @@ pub trait StateFile: OrderedStore + Any {
     }
 
     /// Makes the chunks of `batch` durable, and leaves the rows to the caller, who can commit them with other files'.
+    /// A chunk that `in_log` finds need not be written again.
     ///
     /// # Errors
     /// Those of [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
-    fn stage(&self, batch: StoreBatch) -> Result<Staged<'_>, StoreError>;
+    fn stage(&self, batch: StoreBatch, in_log: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError>;
 
     /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
     ///
@@ -62,6 +63,24 @@ pub trait StateFile: OrderedStore + Any {
     fn reclaim(&self) -> Result<bool, StoreError> {
         Ok(false)
     }
+}
+
+/// Takes chunks that will be removed at about the same time, and returns for each where the log has it, if anywhere.
+///
+/// The range is durable, never changes, and is given to nobody else. Its first [`CHUNK_HEAD_BYTES`] may differ from the
+/// chunk's. To keep it, [link](crate::Disk::link) the file. Do not change the file while the log's own name exists.
+pub type FindInLog<'a> = dyn FnMut(&[&Bytes]) -> Vec<Option<LogRange>> + 'a;
+
+/// How many bytes at its start a store may change when it makes a chunk of a log entry's section.
+pub const CHUNK_HEAD_BYTES: usize = 16;
+
+/// Where a chunk begins in a file of the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogRange {
+    /// Relative to the data directory. A log never uses a path twice, and its later files sort higher.
+    pub path: String,
+    /// In bytes.
+    pub position: u64,
 }
 
 /// A commit of which only the rows are missing. Finish it before the file's next commit.
@@ -173,7 +192,7 @@ impl StateFile for PlainFile {
         self.poisoned.store(true, Ordering::Release);
     }
 
-    fn stage(&self, rows: StoreBatch) -> Result<Staged<'_>, StoreError> {
+    fn stage(&self, rows: StoreBatch, _: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError> {
         self.check().map(|()| Staged { rows, finish: Box::new(|_| {}) })
     }
 }

@@ -38,6 +38,13 @@ pub enum StoreError {
     Engine(String),
 }
 
+impl StoreError {
+    /// Whether the disk is full. Unlike the other errors, this leaves the store usable.
+    pub const fn is_full(&self) -> bool {
+        matches!(self, Self::Disk(DiskError::NoSpace { .. }))
+    }
+}
+
 /// One atomic write: later operations on a key win.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreBatch {

@@ -198,7 +198,8 @@ fn corrupt() -> StateError {
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
 /// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
-const FORMAT: u32 = 7;
+/// 8 keeps chunks in files of the log, which an older version would shorten.
+const FORMAT: u32 = 8;
 
 #[cfg(test)]
 mod tests {

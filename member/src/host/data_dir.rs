@@ -238,20 +238,28 @@ pub(super) struct LogShare {
     pub(super) keep_bytes: u64,
     /// Freed segments kept for reuse.
     pub(super) spares: usize,
+    /// The size of a segment that keeps large records; 0 means that they are copied.
+    pub(super) lent_segment_bytes: u64,
 }
 
 /// Limits the log on a small disk, where it would otherwise leave too little room for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
     let (keep_bytes, spares) = (settings.consensus.log_bytes_max, spares_within(SPARE_BYTES_MAX));
-    let Ok(Some(space)) = disk.space() else { return LogShare { keep_bytes, spares } };
+    let lent_within = |bytes: u64| bytes.min(LENT_SEGMENT_BYTES).max(settings.storage.segment_bytes);
+    let Ok(Some(space)) = disk.space() else {
+        return LogShare { keep_bytes, spares, lent_segment_bytes: lent_within(u64::MAX) };
+    };
     let is_small = space.total / DISK_SEGMENTS_MIN < settings.storage.segment_bytes;
     let spares = if is_small { 0 } else { spares.min(spares_within(space.total / DISK_SEGMENTS_MIN)) };
-    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares }
+    let lent_segment_bytes = if is_small { 0 } else { lent_within((space.total / DISK_SEGMENTS_MIN) >> 20 << 20) };
+    LogShare { keep_bytes: keep_bytes.min(space.total / 8), spares, lent_segment_bytes }
 }
 
 /// One flush can free this much. Overwriting a freed segment is much cheaper than allocating and syncing a new one.
 const SPARE_BYTES_MAX: u64 = 128 << 20;
+/// Such a file stays as long as its records. With smaller ones, a large disk would have too many.
+const LENT_SEGMENT_BYTES: u64 = 64 << 20;
 /// A disk with room for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 
@@ -278,9 +286,11 @@ pub(super) fn open(
     if is_gone && !is_restored && !settings.storage.disk.nosync {
         return Err(End::Damaged(format!("the log is missing from {}/", layout::WAL)));
     }
+    let share = log_share(&**disk, settings);
     let wal_config = WalConfig {
         segment_bytes: settings.storage.segment_bytes,
-        spare_segments_max: log_share(&**disk, settings).spares,
+        lent_segment_bytes: share.lent_segment_bytes,
+        spare_segments_max: share.spares,
         salt: identity.log_salt(),
         ..WalConfig::default()
     };

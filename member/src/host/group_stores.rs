@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use triune_storage::{Disk, DiskError, OrderedStore, StateFile, StoreBatch, StoreError};
+use triune_storage::{Disk, DiskError, FindInLog, OrderedStore, StateFile, StoreBatch, StoreError};
 use triune_transport::GroupId;
 
 use crate::format::shared::{self, GroupRows};
@@ -55,35 +55,12 @@ impl GroupStores {
         self.by_group.values().map(|store| &store.file)
     }
 
-    /// All groups share one commit of the file, unless the disk is full.
-    pub(super) fn commit(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
-        let is_full = |result: &Result<(), _>| matches!(result, Err(StoreError::Disk(DiskError::NoSpace { .. })));
-        let together = self.commit_together(batches);
-        if !is_full(&together) {
-            return together;
-        }
-        let mut outcome = Ok(());
-        for (group, batch) in batches {
-            match self.get(*group).file.commit(batch.clone()) {
-                // The deletions of a later group may make room for the next attempt.
-                result if is_full(&result) => outcome = result,
-                result => result?,
-            }
-        }
-        outcome
-    }
-
-    fn commit_together(&self, batches: &[(GroupId, StoreBatch)]) -> Result<(), StoreError> {
-        let (mut rows, mut finishes) = (Vec::new(), Vec::new());
-        let staged = batches.iter().try_for_each(|(group, batch)| {
-            let staged = self.get(*group).file.stage(batch.clone())?;
-            rows.push((*group, staged.rows));
-            finishes.push(staged.finish);
-            Ok(())
-        });
-        let result = staged.and_then(|()| shared::commit(&*self.file, &rows));
-        finishes.into_iter().for_each(|finish| finish(&result));
-        result
+    pub(super) fn commit(
+        &self,
+        batches: &[(GroupId, StoreBatch)],
+        in_log: &mut FindInLog<'_>,
+    ) -> Result<(), StoreError> {
+        commit_together(batches, in_log, |group| &*self.get(group).file, |rows| shared::commit(&*self.file, &rows))
     }
 
     /// Returns a blank store beside the group's.
@@ -117,4 +94,34 @@ impl GroupStores {
             }
         }
     }
+}
+
+/// Stores each group's chunks, and then the rows of all with one call of `commit_rows`, unless the disk is full.
+pub(super) fn commit_together<'a>(
+    batches: &[(GroupId, StoreBatch)],
+    in_log: &mut FindInLog<'_>,
+    file_of: impl Fn(GroupId) -> &'a dyn StateFile,
+    commit_rows: impl FnOnce(Vec<(GroupId, StoreBatch)>) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let (mut rows, mut finishes) = (Vec::new(), Vec::new());
+    let staged = batches.iter().try_for_each(|(group, batch)| {
+        let staged = file_of(*group).stage(batch.clone(), in_log)?;
+        rows.push((*group, staged.rows));
+        finishes.push(staged.finish);
+        Ok(())
+    });
+    let together = staged.and_then(|()| commit_rows(rows));
+    finishes.into_iter().for_each(|finish| finish(&together));
+    if !together.as_ref().is_err_and(StoreError::is_full) {
+        return together;
+    }
+    let mut outcome = Ok(());
+    for (group, batch) in batches {
+        match file_of(*group).commit(batch.clone()) {
+            // The deletions of a later group may make room for the next attempt.
+            Err(error) if error.is_full() => outcome = Err(error),
+            result => result?,
+        }
+    }
+    outcome
 }

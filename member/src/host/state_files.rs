@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use triune_storage::{Disk, DiskError, LsmConfig, LsmStore, RedbConfig, RedbStore, StateFile, StoreError, layout};
+use triune_storage::{
+    Disk, DiskError, FindInLog, LsmConfig, LsmStore, OrderedStore, RedbConfig, RedbStore, StateFile, StoreError, layout,
+};
 use triune_transport::GroupId;
 
-use super::group_stores::{GroupStore, GroupStores};
+use super::group_stores::{GroupStore, GroupStores, commit_together};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
 use crate::format::transfer::StorePair;
@@ -71,10 +73,14 @@ impl StateFiles {
         self.iter().try_fold(merged, |stepped, file| Ok(stepped || file.reclaim()?))
     }
 
-    pub(super) fn commit(&self, flush: &Flush) -> Result<(), StoreError> {
+    pub(super) fn commit(&self, flush: &Flush, in_log: &mut FindInLog<'_>) -> Result<(), StoreError> {
         match flush.file {
-            StoreFile::First => flush.batches.iter().try_for_each(|(_, batch)| self.first.commit(batch.clone())),
-            StoreFile::Shared => self.shared().commit(&flush.batches),
+            StoreFile::First => {
+                let commit_rows =
+                    |rows: Vec<_>| rows.into_iter().try_for_each(|(_, rows)| self.first_rows.commit(rows));
+                commit_together(&flush.batches, in_log, |_| &*self.first, commit_rows)
+            }
+            StoreFile::Shared => self.shared().commit(&flush.batches, in_log),
         }
     }
 

@@ -23,7 +23,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use triune_consensus::{SnapshotEvent, SnapshotMeta, SnapshotOp};
-use triune_storage::{DiskError, StoreError, layout};
+use triune_storage::{FindInLog, LoggedSections, StoreError, StreamId, WalReader, layout};
 use triune_transport::GroupId;
 
 use super::defrag::{Caller, Defragmenter};
@@ -100,6 +100,7 @@ impl StoreThread {
     pub(super) fn spawn(
         name: &str,
         files: StateFiles,
+        log: WalReader,
         port: Arc<dyn Port>,
         metrics: Arc<Metrics>,
     ) -> anyhow::Result<Self> {
@@ -116,6 +117,7 @@ impl StoreThread {
         let send = move || snapshots.run(&sender_inbox, |answer| answers.request_wait(answer).is_ok());
         let worker = Worker {
             files,
+            log,
             sender: sender.clone(),
             receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
@@ -174,6 +176,7 @@ fn spawn_thread(
 
 struct Worker {
     files: StateFiles,
+    log: WalReader,
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
@@ -244,7 +247,7 @@ impl Worker {
         match job {
             Job::Flush(flush) => Some(match self.commit(&flush) {
                 Ok(()) => Request::Flushed(flush.file),
-                Err(StoreError::Disk(DiskError::NoSpace { .. })) => Request::FlushRefused(flush),
+                Err(error) if error.is_full() => Request::FlushRefused(flush),
                 Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
@@ -270,18 +273,19 @@ impl Worker {
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
         let (began, [first, shared]) = (Instant::now(), &mut self.flush_errors);
         let last_error = if flush.file == StoreFile::First { first } else { shared };
-        let result = match self.files.commit(flush) {
+        let entries = flush.large_entries.iter().map(|(group, entry)| (StreamId(group.0), entry));
+        let mut sections = LoggedSections::new(&self.log, entries);
+        let in_log: &mut FindInLog<'_> = &mut |chunks| sections.find(chunks);
+        let result = match self.files.commit(flush, in_log) {
             // A refused flush can stop writes, so the copy gives up its space first.
-            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.defragmenter.is_running() => {
+            Err(error) if error.is_full() && self.defragmenter.is_running() => {
                 self.defragmenter.fail("the disk has no room for both the copy and new writes");
-                self.files.commit(flush)
+                self.files.commit(flush, in_log)
             }
             // So do the snapshots that are arriving.
-            Err(StoreError::Disk(DiskError::NoSpace { .. })) if self.receiver.discard_all(&self.files) => {
-                self.files.commit(flush)
-            }
+            Err(error) if error.is_full() && self.receiver.discard_all(&self.files) => self.files.commit(flush, in_log),
             // The failure has ended all views, which frees the pages and files that a backup or a snapshot kept.
-            Err(StoreError::Disk(DiskError::NoSpace { .. })) if last_error.is_none() => self.files.commit(flush),
+            Err(error) if error.is_full() && last_error.is_none() => self.files.commit(flush, in_log),
             result => result,
         };
         *last_error = result.clone().err();

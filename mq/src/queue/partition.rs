@@ -127,7 +127,7 @@ impl Partition {
     }
 
     pub(super) const fn has_room_for(&self, batch: BatchView<'_>) -> bool {
-        self.open.len() + batch.len() <= CHUNK_BYTES
+        self.open.len() + batch.len() <= CHUNK_BYTES && !is_chunk_of_its_own(batch)
     }
 
     pub(super) fn append(&mut self, batch: BatchView<'_>) {
@@ -184,6 +184,11 @@ impl Partition {
         let first = self.sealed.partition_point(|(prefix, _)| prefix.max_timestamp_ms < Some(timestamp_ms));
         self.sealed.range(first..).map(|(_, chunk)| chunk.clone()).collect()
     }
+}
+
+/// The store then finds the chunk in the log, and need not write it again.
+pub(super) const fn is_chunk_of_its_own(batch: BatchView<'_>) -> bool {
+    batch.len() >= triune_storage::LENT_BYTES_MIN
 }
 
 /// Selects whole batches from consecutive chunks, within a byte limit.

@@ -11,7 +11,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView, Table};
 
 use super::cleanup::{Cleanup, Progress};
 use super::delay::Schedule;
-use super::partition::{Partition, Row};
+use super::partition::{Partition, Row, is_chunk_of_its_own};
 use super::rows::{self, PartitionId};
 use crate::batch::BatchView;
 use crate::tables;
@@ -118,6 +118,9 @@ impl Partitions {
             self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
         }
         partition.append(batch);
+        if is_chunk_of_its_own(batch) {
+            self.chunks.seal(id, partition);
+        }
         let after = partition.end();
         if before.bytes / TIME_INDEX_BYTES < after.bytes / TIME_INDEX_BYTES
             && let Some(timestamp_ms) = after.max_timestamp_ms

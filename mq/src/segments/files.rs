@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use bytes::Bytes;
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
+use super::links::Links;
 use super::location::{CORRUPT, Location, SegmentId};
+use super::lock::lock;
 use super::read_ahead::ReadAhead;
 
 /// Chunks to write to a file, from this position on.
@@ -21,15 +23,17 @@ pub(super) struct Files {
     /// The keys of the chunks that have failed a read since the last `take_damaged`.
     damaged: Mutex<BTreeSet<Bytes>>,
     pub(super) read_ahead: Mutex<ReadAhead>,
+    pub(super) links: Links,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default() })
+        let links = Links::new(Arc::clone(&disk), dir);
+        Ok(Self { disk, dir: dir.to_owned(), damaged: Mutex::default(), read_ahead: Mutex::default(), links })
     }
 
-    pub(super) fn list(&self) -> Result<Vec<SegmentId>, DiskError> {
+    pub(super) fn list(&self) -> Result<BTreeSet<SegmentId>, DiskError> {
         Ok(self.disk.list(&self.dir)?.iter().filter_map(|name| SegmentId::from_name(name)).collect())
     }
 
@@ -48,11 +52,7 @@ impl Files {
             [run(own)].into_iter().chain(others).filter_map(Result::err).collect()
         });
         // A full disk is retried, so it must not hide a failed sync.
-        match errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })) {
-            Some(error) => Err(error),
-            None if appends.iter().any(|(_, position, _)| *position == 0) => self.sync_names(),
-            None => Ok(()),
-        }
+        errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })).map_or(Ok(()), Err)
     }
 
     fn append(&self, (id, position, chunks): Append<'_>) -> Result<(), DiskError> {
@@ -62,7 +62,7 @@ impl Files {
     }
 
     /// Makes the names of the files and of the directory itself durable.
-    fn sync_names(&self) -> Result<(), DiskError> {
+    pub(super) fn sync_names(&self) -> Result<(), DiskError> {
         self.disk.sync_dir(self.dir.rsplit_once('/').map_or("", |(parent, _)| parent))?;
         self.disk.sync_dir(&self.dir)
     }
@@ -80,9 +80,12 @@ impl Files {
         Ok(())
     }
 
-    /// Shortens a file to `len`, or removes it if that is 0.
+    /// Shortens a file to `len`, or removes it if that is 0. A link is removed later, and must not be shortened.
     pub(super) fn trim(&self, id: SegmentId, len: u64) -> Result<(), DiskError> {
         if len == 0 {
+            if self.links.give_up(id)? {
+                return Ok(());
+            }
             return match self.disk.remove(&self.path(id)) {
                 Err(DiskError::NotFound { .. }) => Ok(()),
                 removed => removed.and_then(|()| self.disk.sync_dir(&self.dir)),
@@ -116,7 +119,7 @@ impl Files {
     }
 
     pub(super) fn path(&self, id: SegmentId) -> String {
-        format!("{}/{:06}-{:010}.log", self.dir, id.topic, id.number)
+        id.path(&self.dir, "log")
     }
 }
 
@@ -139,7 +142,7 @@ impl Reader<'_> {
         Ok(chunk)
     }
 
-    /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file cannot be opened.
+    /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file is removed or cannot be opened.
     pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&Bytes, bool), DiskError> {
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
@@ -150,8 +153,12 @@ impl Reader<'_> {
         if let Err(error) = file.read_at(location.position, &mut buffer) {
             tracing::error!(%error, "cannot read a segment file");
         }
-        self.buffer = buffer.into();
-        Ok((&self.buffer, location.matches(&self.buffer)))
+        self.buffer = location.with_head(buffer.into());
+        let is_intact = location.matches(&self.buffer);
+        if !is_intact && self.files.links.is_given_up(id) {
+            return Err(DiskError::NotFound { path: self.files.path(id) });
+        }
+        Ok((&self.buffer, is_intact))
     }
 }
 
@@ -163,10 +170,6 @@ pub(super) fn is_compacted(key: &[u8]) -> bool {
 /// Also the most files that a commit has open.
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Further damage is found again by a later read or scrub.
 pub(super) const DAMAGED_MAX: usize = 1 << 16;

@@ -1,8 +1,8 @@
 //! The name of a segment file, and the place of a chunk in it.
 
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use prost::Message;
-use triune_storage::StoreError;
+use triune_storage::{CHUNK_HEAD_BYTES, StoreError};
 
 use crate::tables::RECORDS;
 
@@ -22,8 +22,12 @@ impl SegmentId {
         Some(Self { topic: key.try_get_u64().ok()?, number: key.try_get_u64().ok()? })
     }
 
+    pub(super) fn path(self, dir: &str, extension: &str) -> String {
+        format!("{dir}/{:06}-{:010}.{extension}", self.topic, self.number)
+    }
+
     pub(super) fn from_name(name: &str) -> Option<Self> {
-        let (topic, number) = name.strip_suffix(".log")?.split_once('-')?;
+        let (topic, number) = name.strip_suffix(".log").or(name.strip_suffix(".ranges"))?.split_once('-')?;
         Some(Self { topic: topic.parse().ok()?, number: number.parse().ok()? })
     }
 }
@@ -40,11 +44,36 @@ pub(super) struct Location {
     /// Unlike the batches' own checksums, it covers their offsets and detects another partition's bytes.
     #[prost(fixed32, tag = "4")]
     pub(super) crc: u32,
+    /// Only in a file of the log, which has the batch without its offset.
+    #[prost(message, optional, tag = "5")]
+    head: Option<Head>,
 }
+
+/// The first [`CHUNK_HEAD_BYTES`] of a chunk, big-endian.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Head(#[prost(uint64, tag = "1")] u64, #[prost(uint64, tag = "2")] u64);
+
+const _: () = assert!(size_of::<Head>() == CHUNK_HEAD_BYTES);
 
 impl Location {
     pub(super) fn new(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
-        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk) }
+        Self { segment: id.number, position, len: chunk.len() as u64, crc: crc32c::crc32c(chunk), head: None }
+    }
+
+    /// For a file that has the chunk at `position`, but with another head.
+    pub(super) fn in_log(id: SegmentId, position: u64, chunk: &[u8]) -> Self {
+        let mut head = chunk;
+        Self { head: Some(Head(head.get_u64(), head.get_u64())), ..Self::new(id, position, chunk) }
+    }
+
+    /// Turns the bytes of the file into the chunk. It copies them only if they share their buffer.
+    pub(super) fn with_head(self, stored: Bytes) -> Bytes {
+        let Some(Head(first, second)) = self.head.filter(|_| stored.len() >= CHUNK_HEAD_BYTES) else { return stored };
+        let mut chunk = BytesMut::from(stored);
+        let mut head = chunk.as_mut();
+        head.put_u64(first);
+        head.put_u64(second);
+        chunk.freeze()
     }
 
     pub(super) fn matches(self, chunk: &[u8]) -> bool {

@@ -8,7 +8,8 @@
 //! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
 //! ```
 //! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches.
-//! The syncs of many topics run concurrently. No file stays open between calls.
+//! The syncs of many topics run concurrently. No file stays open between calls. A chunk that the log already has
+//! is not appended: its segment is a link to the log's file.
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
 //!    is never mistaken for damage.
@@ -24,7 +25,9 @@
 
 mod files;
 mod kept;
+mod links;
 mod location;
+mod lock;
 mod pins;
 mod read_ahead;
 mod reclaim;
@@ -35,15 +38,16 @@ pub(crate) mod view;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 
 use bytes::Bytes;
 use prost::Message;
-use triune_storage::{Disk, DiskError, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use triune_storage::{Disk, FindInLog, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
-use self::files::{Files, is_compacted, lock};
+use self::files::{Files, is_compacted};
 use self::location::{Location, SegmentId, topic_of};
+use self::lock::lock;
 use self::pins::Pins;
 use self::view::PinnedView;
 use crate::tables::{RECORDS, SEGMENTS, TOPICS};
@@ -56,6 +60,9 @@ pub struct SegmentStore<S: ?Sized> {
     /// The topics that have lost chunks since `reclaim` last looked at them.
     shrunk: Mutex<Topics>,
     reclaiming: Mutex<Option<reclaim::Run>>,
+    /// The newest links, by the log's name of the file and by topic. Later commits may add chunks to them.
+    open_links: Mutex<BTreeMap<(String, u64), SegmentId>>,
+    link_warning: Once,
     /// Shared with a successor.
     next_segment: Arc<AtomicU64>,
     poisoned: AtomicBool,
@@ -65,6 +72,7 @@ pub struct SegmentStore<S: ?Sized> {
 /// A row of [`SEGMENTS`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Segment {
+    /// In a link, the size of all chunks that it has had.
     #[prost(uint64, tag = "1")]
     len: u64,
     /// How many rows point into the file.
@@ -73,6 +81,9 @@ struct Segment {
     /// The bytes of its removed chunks.
     #[prost(uint64, tag = "3")]
     unused: u64,
+    /// See `links`.
+    #[prost(bool, tag = "4")]
+    is_link: bool,
 }
 
 /// Changes to [`RECORDS`] by key. `None` removes the chunk.
@@ -84,6 +95,9 @@ struct Change {
     after: Segment,
     appended: Vec<Bytes>,
 }
+
+/// The chunks that stay in files of the log, by key.
+type Linked<'a> = BTreeMap<&'a Bytes, (SegmentId, Location)>;
 
 type Topics = BTreeSet<u64>;
 
@@ -139,7 +153,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         }
         self.pins.release_files();
         for id in self.files.list()? {
-            self.files.trim(id, committed.get(&id).map_or(0, |segment| segment.len))?;
+            self.trim(id, committed.get(&id).copied().unwrap_or_default())?;
         }
         Ok(())
     }
@@ -162,6 +176,8 @@ impl<S: OrderedStore> SegmentStore<S> {
             pins: Pins::default(),
             shrunk: Mutex::default(),
             reclaiming: Mutex::default(),
+            open_links: Mutex::default(),
+            link_warning: Once::new(),
             next_segment,
             poisoned: false.into(),
         }
@@ -198,12 +214,12 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         let deleted =
             batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
         let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
-        commit(batch, &chunks, &deleted).inspect_err(|error| self.poisoned.store(!is_full(error), Ordering::Release))
+        commit(batch, &chunks, &deleted).inspect_err(|error| self.poisoned.store(!error.is_full(), Ordering::Release))
     }
 
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
-            Err(error) if is_full(&error) => error,
+            Err(error) if error.is_full() => error,
             result => return result,
         };
         let puts = chunks.iter().filter(|(_, chunk)| chunk.is_some());
@@ -212,27 +228,38 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
             .clone()
             .into_iter()
             .partition(|(key, chunk)| chunk.is_some() || (is_compacted(key) && growing.contains(&topic_of(key))));
-        if self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
+        let has_freed_links = self.files.links.remove_unused(usize::MAX);
+        if !has_freed_links && self.pins.is_empty() && removals.is_empty() && deleted.is_empty() {
             return Err(full);
         }
         self.pins.release_files();
         self.commit_atomically(StoreBatch::default(), &removals, deleted)?;
         self.pins.release_files();
+        self.files.links.remove_unused(usize::MAX);
         self.commit_atomically(rows, &rest, deleted)
     }
 
     fn commit_atomically(&self, mut rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
-        let changes = self.write_chunks(chunks, deleted, &mut rows)?;
+        let changes = self.write_chunks(chunks, deleted, &mut |_| Vec::new(), &mut rows)?;
         let result = self.inner.commit(rows);
         self.finish(&changes, &result);
         result
     }
 
-    fn write_chunks(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
-        let changes = self.place(chunks, deleted, rows)?;
+    fn write_chunks(
+        &self,
+        chunks: &Chunks,
+        deleted: &Topics,
+        in_log: &mut FindInLog<'_>,
+        rows: &mut StoreBatch,
+    ) -> Result<Changes, StoreError> {
+        let linked = self.link(chunks, in_log)?;
+        let changes = self.place(chunks, deleted, &linked, rows)?;
         let grown = changes.iter().filter(|(_, change)| !change.appended.is_empty());
         let appends: Vec<_> = grown.map(|(id, change)| (*id, change.len_before, change.appended.as_slice())).collect();
-        let result = self.files.append_all(&appends).map_err(StoreError::from);
+        let has_new_names = changes.values().any(|change| change.len_before == 0 && change.has_grown());
+        let sync_names = |()| if has_new_names { self.files.sync_names() } else { Ok(()) };
+        let result = self.files.append_all(&appends).and_then(sync_names).map_err(StoreError::from);
         if result.is_err() {
             self.finish(&changes, &result);
         }
@@ -245,16 +272,62 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
             Ok(()) => {
                 let unused = changes.iter().filter(|(_, change)| change.len_before > 0 && change.after.chunks == 0);
                 unused.for_each(|(id, _)| self.pins.remove_when_unpinned(&self.files, *id));
+                // `reclaim` has only the time between commits, so each commit removes as many links as it may have made.
+                self.files.links.remove_unused(changes.values().filter(|change| change.has_grown()).count());
             }
-            Err(error) if is_full(error) => {
-                self.release(changes.iter().filter(|(_, change)| !change.appended.is_empty()).map(|(id, _)| *id));
+            Err(error) if error.is_full() => {
+                self.release(changes.iter().filter(|(_, change)| change.has_grown()).map(|(id, _)| *id));
             }
             Err(_) => self.poisoned.store(true, Ordering::Release),
         }
     }
 
+    /// Links the files in which the log has new chunks, and returns the locations of those chunks.
+    fn link<'a>(&self, chunks: &'a Chunks, in_log: &mut FindInLog<'_>) -> Result<Linked<'a>, StoreError> {
+        let puts: Vec<_> = chunks.iter().filter_map(|(key, chunk)| Some((key, chunk.as_ref()?))).collect();
+        let mut by_file = BTreeMap::<_, Vec<_>>::new();
+        for puts in puts.chunk_by(|(a, _), (b, _)| topic_of(a) == topic_of(b)) {
+            let found = in_log(&puts.iter().map(|(_, chunk)| *chunk).collect::<Vec<_>>());
+            for (&(key, chunk), range) in puts.iter().zip(found).filter_map(|(put, range)| Some((put, range?))) {
+                by_file.entry((range.path, topic_of(key))).or_default().push((key, range.position, chunk));
+            }
+        }
+        let (mut linked, mut open_links) = (Linked::new(), lock(&self.open_links));
+        for ((log_path, topic), puts) in by_file {
+            // A link without a row has lost its last chunk, or its first commit has failed.
+            let open = match open_links.remove(&(log_path.clone(), topic)) {
+                Some(id) => self.inner.get(SEGMENTS, &id.key())?.map(|_| id),
+                None => None,
+            };
+            let id = open.unwrap_or_else(|| self.new_segment(topic));
+            let ranges: Vec<_> = puts.iter().map(|(_, position, chunk)| (*position, chunk.len() as u64)).collect();
+            if let Err(error) = self.files.links.add(id, &log_path, &ranges, open.is_none()) {
+                self.link_warning.call_once(
+                    || tracing::warn!(%error, "cannot link a file of the log, so large records are written twice"),
+                );
+                continue;
+            }
+            linked.extend(puts.into_iter().map(|(key, at, chunk)| (key, (id, Location::in_log(id, at, chunk)))));
+            open_links.insert((log_path, topic), id);
+        }
+        while open_links.len() > OPEN_LINKS_MAX {
+            open_links.pop_first();
+        }
+        Ok(linked)
+    }
+
+    fn new_segment(&self, topic: u64) -> SegmentId {
+        SegmentId { topic, number: self.next_segment.fetch_add(1, Ordering::Relaxed) }
+    }
+
     /// Gives each new chunk a location, and adds the rows that describe the result.
-    fn place(&self, chunks: &Chunks, deleted: &Topics, rows: &mut StoreBatch) -> Result<Changes, StoreError> {
+    fn place(
+        &self,
+        chunks: &Chunks,
+        deleted: &Topics,
+        linked: &Linked<'_>,
+        rows: &mut StoreBatch,
+    ) -> Result<Changes, StoreError> {
         let view = self.inner.view()?;
         let mut changes = Changes::new();
         for topic in deleted {
@@ -277,12 +350,19 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
                 rows.ops.push((RECORDS, key.clone(), None));
                 continue;
             };
+            if let Some((id, location)) = linked.get(key) {
+                let segment = &mut change(&mut changes, &*view, *id)?.after;
+                *segment = Segment { is_link: true, ..segment.with_chunk(chunk) };
+                rows.ops.push((RECORDS, key.clone(), Some(location.encode_to_vec().into())));
+                continue;
+            }
             if active.is_none_or(|id| id.topic != topic) {
-                active = last_segments(&*view, topic, 1)?.into_keys().next();
+                let last = last_segments(&*view, topic, LINKS_SKIPPED_MAX + 1)?;
+                active = last.into_iter().rfind(|(_, segment)| !segment.is_link).map(|(id, _)| id);
             }
             let id = match active {
                 Some(id) if change(&mut changes, &*view, id)?.after.takes_chunks() => id,
-                _ => *active.insert(SegmentId { topic, number: self.next_segment.fetch_add(1, Ordering::Relaxed) }),
+                _ => *active.insert(self.new_segment(topic)),
             };
             let position = change(&mut changes, &*view, id)?.append(chunk);
             rows.ops.push((RECORDS, key.clone(), Some(Location::new(id, position, chunk).encode_to_vec().into())));
@@ -293,11 +373,15 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         Ok(changes)
     }
 
+    fn trim(&self, id: SegmentId, committed: Segment) -> Result<(), StoreError> {
+        if committed.is_link { Ok(()) } else { Ok(self.files.trim(id, committed.len)?) }
+    }
+
     /// Frees the space that these segments take beyond their committed state. The next `open` retries a failure.
     fn release(&self, ids: impl Iterator<Item = SegmentId>) {
         for id in ids {
             let committed = self.inner.view().and_then(|view| segment(&*view, id));
-            if let Err(error) = committed.and_then(|segment| Ok(self.files.trim(id, segment.len)?)) {
+            if let Err(error) = committed.and_then(|segment| self.trim(id, segment)) {
                 tracing::warn!(%error, "cannot free the unused space of a segment file");
             }
         }
@@ -328,13 +412,21 @@ impl Segment {
     const fn takes_chunks(&self) -> bool {
         self.len < SEGMENT_BYTES && !self.is_sparse()
     }
+
+    const fn with_chunk(self, chunk: &[u8]) -> Self {
+        Self { len: self.len + chunk.len() as u64, chunks: self.chunks + 1, ..self }
+    }
 }
 
 impl Change {
+    const fn has_grown(&self) -> bool {
+        self.after.len > self.len_before
+    }
+
     /// Returns the chunk's position in the file.
     fn append(&mut self, chunk: &Bytes) -> u64 {
         let position = self.after.len;
-        self.after = Segment { len: position + chunk.len() as u64, chunks: self.after.chunks + 1, ..self.after };
+        self.after = self.after.with_chunk(chunk);
         self.appended.push(chunk.clone());
         position
     }
@@ -378,12 +470,13 @@ fn segments(
     found.into_iter().collect()
 }
 
-const fn is_full(error: &StoreError) -> bool {
-    matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))
-}
-
 /// A segment of this size gets no more chunks.
 const SEGMENT_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 128 << 20 };
+
+/// A flush links only a few topics, because each must bring many bytes.
+const OPEN_LINKS_MAX: usize = 256;
+/// After more links than this, a topic's small chunks begin a new file.
+const LINKS_SKIPPED_MAX: usize = 15;
 
 const CORRUPT: StoreError = StoreError::Corrupt { table: SEGMENTS.0 };
 

@@ -4,8 +4,9 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use super::files::{Files, lock};
+use super::files::Files;
 use super::location::SegmentId;
+use super::lock::lock;
 
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<Vec<Weak<Pin>>>);

@@ -90,7 +90,9 @@ impl Extent {
         self.chunks.get_or_init(|| {
             let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();
             let next = |location: &Location| {
-                Some(rest.split_to(rest.len().min(location.len as usize))).filter(|chunk| location.matches(chunk))
+                let len = location.len as usize;
+                let stored = if len < rest.len() { rest.split_to(len) } else { std::mem::take(&mut rest) };
+                Some(location.with_head(stored)).filter(|chunk| location.matches(chunk))
             };
             self.locations.iter().map_while(next).collect()
         })

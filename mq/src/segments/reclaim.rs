@@ -9,9 +9,9 @@ use std::ops::Bound::Excluded;
 use bytes::Bytes;
 use triune_storage::{OrderedStore, StoreBatch, StoreError};
 
-use super::files::lock;
 use super::location::{Location, SegmentId};
-use super::{SEGMENT_BYTES, Segment, SegmentStore, is_full, last_segments};
+use super::lock::lock;
+use super::{SEGMENT_BYTES, Segment, SegmentStore, last_segments};
 use crate::tables::RECORDS;
 
 /// One scan over a topic's rows.
@@ -23,11 +23,14 @@ pub(super) struct Run {
 }
 
 impl<S: OrderedStore> SegmentStore<S> {
-    /// Moves up to 4 MiB of chunks to free disk space, and returns whether to call it again. It counts as a commit.
+    /// Removes an unused link or moves up to 4 MiB of chunks to free disk space, and returns whether to call it again. It counts as a commit.
     ///
     /// # Errors
     /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
     pub fn reclaim(&self) -> Result<bool, StoreError> {
+        if self.files.links.remove_unused(1) {
+            return Ok(true);
+        }
         if !self.pins.is_empty() {
             return Ok(false);
         }
@@ -41,7 +44,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         let has_more = self.read_slice(&mut run, &mut moves)?;
         // Writing a chunk again gives it a place at the end of the topic's newest file.
         match if moves.ops.is_empty() { Ok(()) } else { self.commit(moves) } {
-            Err(error) if is_full(&error) => return Ok(false),
+            Err(error) if error.is_full() => return Ok(false),
             result => result?,
         }
         *current = has_more.then_some(run);

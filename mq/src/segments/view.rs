@@ -6,8 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_storage::{KeyRange, StoreError, StoreView, Table};
 
-use super::files::{Files, lock};
+use super::files::Files;
 use super::location::{Location, SegmentId};
+use super::lock::lock;
 use super::pins::Pin;
 use crate::tables::{RECORDS, SEGMENTS};
 

@@ -1,6 +1,6 @@
 //! A member's store files and snapshots in memory. This does the work of the host's store thread.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,7 +10,10 @@ use triune_member::format::shared::GroupRows;
 use triune_member::format::transfer::{Incoming, Outgoing, ReceiveError, StorePair};
 use triune_member::{StoreList, StoredState};
 use triune_mq::SegmentStore;
-use triune_storage::{DiskError, Fate, LsmConfig, LsmStore, MemDisk, MemStore, OrderedStore, StoreError};
+use triune_storage::{
+    CHUNK_HEAD_BYTES, Disk as _, DiskError, Fate, LogRange, LsmConfig, LsmStore, MemDisk, MemStore, OpenMode,
+    OrderedStore, StateFile as _, StoreError,
+};
 use triune_transport::GroupId;
 
 /// A group's rows and segment files.
@@ -23,6 +26,8 @@ pub(crate) struct Files {
     shared: Arc<dyn OrderedStore>,
     /// Each store has a disk of its own, so a read that began before a snapshot was installed can finish.
     stores: RefCell<BTreeMap<GroupId, (Arc<Store>, MemDisk)>>,
+    /// How many were flushed.
+    chunks: Cell<u64>,
     taken: BTreeMap<(GroupId, Position), Outgoing>,
     pub(crate) receiving: BTreeMap<GroupId, Receiving>,
     /// What the snapshots have met, for the simulation's counters.
@@ -45,6 +50,7 @@ impl Default for Files {
             first: first.0,
             shared,
             stores,
+            chunks: Cell::new(0),
             taken: BTreeMap::new(),
             receiving: BTreeMap::new(),
             seen: Vec::new(),
@@ -62,7 +68,14 @@ impl Files {
     }
 
     pub(crate) fn commit(&self, flush: Flush) -> Request {
-        flush.batches.into_iter().for_each(|(group, batch)| self.rows(group).commit(batch).unwrap());
+        for (group, batch) in flush.batches {
+            let (store, disk) = self.store(group);
+            let staged =
+                store.stage(batch, &mut |chunks| chunks.iter().map(|chunk| self.log(&disk, chunk)).collect()).unwrap();
+            store.inner().commit(staged.rows).unwrap();
+            (staged.finish)(&Ok(()));
+            store.reclaim().unwrap();
+        }
         Request::Flushed(flush.file)
     }
 
@@ -112,6 +125,20 @@ impl Files {
         let blank =
             || open(Arc::new(GroupRows::open(&self.shared, group, self.list.all_tables()).unwrap()), MemDisk::new());
         self.stores.borrow_mut().entry(group).or_insert_with(blank).clone()
+    }
+
+    /// The seeds' batches are too small for the real log to lend. This one has every second chunk, and only its newest file.
+    fn log(&self, disk: &MemDisk, chunk: &[u8]) -> Option<LogRange> {
+        let count = self.chunks.replace(self.chunks.get() + 1);
+        let (body, path) =
+            (chunk.get(CHUNK_HEAD_BYTES..).filter(|_| count % 2 == 0)?, format!("wal/{:08}", count / 32));
+        if disk.open(&path, OpenMode::Read).is_err() {
+            disk.remove_dir_all("wal").unwrap();
+        }
+        let file = disk.open(&path, OpenMode::Create).unwrap();
+        let position = file.len().unwrap();
+        file.write_vectored_at(position, &[&[0; CHUNK_HEAD_BYTES], body]).and_then(|()| file.sync()).ok()?;
+        Some(LogRange { path, position })
     }
 
     fn rows(&self, group: GroupId) -> Arc<dyn OrderedStore> {
@@ -175,10 +202,10 @@ impl Files {
     }
 }
 
-/// With blocks this small, every flush of cache keys pays for a part of a merge.
+/// With blocks this small, a few flushes of cache keys start a merge of many steps.
 fn store_file() -> Arc<dyn OrderedStore> {
     let tables = crate::typed::StoreLimits::default().list().scattered_tables();
-    Arc::new(LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 8 }).unwrap())
+    Arc::new(LsmStore::open(MemStore::new(), tables, LsmConfig { block_bytes: 64 }).unwrap())
 }
 
 fn open(rows: Arc<dyn OrderedStore>, disk: MemDisk) -> (Arc<Store>, MemDisk) {

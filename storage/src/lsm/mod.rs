@@ -34,7 +34,7 @@ use bytes::Bytes;
 use self::block::{Cursor, Writer};
 use self::manifest::Manifest;
 use self::reader::{LsmView, Reader};
-use crate::{DiskError, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use crate::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 /// How an [`LsmStore`] writes. It can differ from one opening to the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +155,7 @@ impl<S: OrderedStore> LsmStore<S> {
         let usual = |loaded_bytes: usize| loaded_bytes.max(self.step_bytes());
         let done = self.tables.iter().map(|&table| match self.merge(table, &mut merges.wanted, usual) {
             // A small step may fit, and free the room for larger ones.
-            Err(error) if is_full(&error) => {
+            Err(error) if error.is_full() => {
                 merges.wanted.insert(table);
                 self.merge(table, &mut merges.wanted, |_| self.block_bytes)
             }
@@ -209,7 +209,7 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
 
     fn commit(&self, mut batch: StoreBatch) -> Result<(), StoreError> {
         let mut merges = self.lock_merges();
-        if let Some(error) = merges.failure.clone().filter(|error| !is_full(error)) {
+        if let Some(error) = merges.failure.clone().filter(|error| !error.is_full()) {
             return Err(error);
         }
         merges.failure = None;
@@ -225,7 +225,7 @@ impl<S: OrderedStore> OrderedStore for LsmStore<S> {
                 }
             }
             // Deleted rows still take their space, and the caller's retry may need it.
-            Err(error) if is_full(error) => merges.wanted.extend(self.tables.iter()),
+            Err(error) if error.is_full() => merges.wanted.extend(self.tables.iter()),
             Err(_) => {}
         }
         result
@@ -250,10 +250,6 @@ fn sorted_rows(batch: &StoreBatch, table: Table) -> impl Iterator<Item = (&[u8],
     order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).0.cmp(row(b.1).0).then(b.1.cmp(&a.1))));
     order.dedup_by(|a, b| a.0 == b.0 && row(a.1).0 == row(b.1).0);
     order.into_iter().map(move |(_, at)| row(at))
-}
-
-const fn is_full(error: &StoreError) -> bool {
-    matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))
 }
 
 const STEP_BLOCKS: usize = 64;

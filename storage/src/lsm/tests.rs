@@ -38,7 +38,7 @@ impl OrderedStore for Metered {
         if let bytes_max @ 1.. = self.bytes_max.load(Relaxed)
             && self.bytes() + bytes > bytes_max
         {
-            return Err(DiskError::NoSpace { path: String::new() }.into());
+            return Err(crate::DiskError::NoSpace { path: String::new() }.into());
         }
         self.written.fetch_add(bytes, Relaxed);
         self.rows.commit(batch)
@@ -175,7 +175,7 @@ fn deletions_free_their_space_even_on_a_full_disk() {
     store.commit(rows(0..1_000, true)).unwrap();
     inner.bytes_max.store(inner.bytes() + 3_000, Relaxed);
     store.commit(rows((0..1_000).step_by(10), false)).unwrap();
-    assert!(is_full(&store.commit(rows(2_000..2_050, true)).unwrap_err()));
+    assert!(store.commit(rows(2_000..2_050, true)).unwrap_err().is_full());
     while store.merge_step() {}
     store.commit(rows(2_000..2_050, true)).unwrap();
 

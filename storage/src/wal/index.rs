@@ -26,6 +26,8 @@ pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) size: u64,
     pub(super) salt: Salt,
+    /// Whether `lending` may give out ranges of it.
+    pub(super) is_lent: bool,
 }
 
 /// Where an entry's record and payload lie.

@@ -17,6 +17,7 @@
 
 mod format;
 mod index;
+mod lending;
 mod pool;
 mod reader;
 mod recovery;
@@ -33,6 +34,8 @@ use self::format::{
     Piece, RecordWriter, Salt, SegmentHeader, TableRecord, WriteRecord,
 };
 use self::index::{LogIndex, Segment, Slot, StreamLog};
+use self::lending::Lending;
+pub use self::lending::{LENT_BYTES_MIN, LoggedSections};
 use self::pool::Pool;
 pub use self::reader::{Pin, WalReader};
 use self::recovery::Replay;
@@ -94,6 +97,7 @@ struct Tail {
 #[derive(Debug, Default)]
 struct Shared {
     index: RwLock<LogIndex>,
+    lending: Lending,
 }
 
 impl Shared {
@@ -169,6 +173,12 @@ impl Wal {
             wal.rewrite_segment(&tail.segment, bytes)?;
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
+        // A batch that looks torn may be durable and damaged. If it was lent, the rest of it is still in use.
+        if let Some(segment) = wal.segment.as_ref().filter(|_| recovered.verdicts.batches_torn > 0)
+            && segment.file.is_linked()?
+        {
+            wal.position = segment.size;
+        }
         wal.write_open_marker()?;
         wal.pool.fill_reserve()?;
         Ok((wal, recovered))
@@ -202,7 +212,7 @@ impl Wal {
         Ok(Self {
             disk,
             dir: dir.to_owned(),
-            shared: Arc::new(Shared { index: RwLock::new(index) }),
+            shared: Arc::new(Shared { index: RwLock::new(index), lending: Lending::default() }),
             pool,
             segment: tail.map(|tail| Arc::clone(&tail.segment)),
             position: tail.map_or(0, |tail| tail.position),
@@ -230,7 +240,7 @@ impl Wal {
         let (path, file) = self.pool.take(segment.size, true)?;
         file.write_at(0, bytes)?;
         let Segment { seq, size, salt, .. } = *segment;
-        let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt });
+        let segment = Arc::new(Segment { seq, path: segment.path.clone(), file, size, salt, is_lent: false });
         self.publish(&path, &segment)?;
         self.shared.write().segments.insert(seq, Arc::clone(&segment));
         self.segment = Some(segment);
@@ -308,6 +318,7 @@ impl Wal {
         if self.durable + 1 < self.next_seq {
             if let Some(segment) = &self.segment {
                 segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
+                self.shared.lending.set_durable_end(segment.seq, self.position);
             }
             self.durable = self.next_seq - 1;
         }
@@ -626,7 +637,11 @@ impl Wal {
         if size > SEGMENT_BYTES_MAX {
             return Err(WalError::TooLarge { bytes: size, bytes_max: SEGMENT_BYTES_MAX });
         }
-        let (path, file) = match self.pool.take(size, reserved) {
+        let (lending, lent_bytes) = (&self.shared.lending, self.config.lent_segment_bytes);
+        let is_lent = !reserved && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
+        let size = if is_lent { size.max(lent_bytes) } else { size };
+        lending.pay(size, lent_bytes);
+        let (path, file) = match if is_lent { self.pool.make(size) } else { self.pool.take(size, reserved) } {
             Ok(taken) => taken,
             Err(DiskError::NoSpace { .. }) => return Err(WalError::NoSpace),
             Err(error) => return Err(poison(&mut self.poisoned, error)),
@@ -635,7 +650,7 @@ impl Wal {
         let salt = format::segment_salt(self.config.salt, seq, self.boot);
         let header = SegmentHeader { seq, salt, size, first_batch: self.next_seq, chain: self.chain };
         let name = format!("{}/{seq:016x}.seg", self.dir);
-        let segment = Arc::new(Segment { seq, path: name, file, size, salt: Salt::new(salt) });
+        let segment = Arc::new(Segment { seq, path: name, file, size, salt: Salt::new(salt), is_lent });
         match segment.file.write_at(0, &header.encode()) {
             Ok(()) => {}
             Err(DiskError::NoSpace { .. }) => return Err(WalError::NoSpace),
@@ -722,7 +737,12 @@ fn write_parts(segment: &Segment, position: u64, buf: &[u8], cuts: &[(usize, &[u
         from = *at;
     }
     parts.extend(buf.get(from..));
-    segment.file.write_vectored_at(position, &parts)
+    // A lent file stays for a long time, and would otherwise fill the page cache.
+    if segment.is_lent {
+        segment.file.write_bulk_at(position, &parts)
+    } else {
+        segment.file.write_vectored_at(position, &parts)
+    }
 }
 
 fn validate(config: &WalConfig) -> Result<(), OpenError> {
@@ -731,6 +751,10 @@ fn validate(config: &WalConfig) -> Result<(), OpenError> {
     }
     if !config.segment_bytes.is_multiple_of(format::BLOCK as u64) {
         return Err(OpenError::Config("segment_bytes must be a multiple of 512"));
+    }
+    if config.lent_segment_bytes > SEGMENT_BYTES_MAX || !config.lent_segment_bytes.is_multiple_of(format::BLOCK as u64)
+    {
+        return Err(OpenError::Config("lent_segment_bytes must be a multiple of 512, and at most 1 GiB"));
     }
     if config.batch_bytes_max > SEGMENT_BYTES_MAX {
         return Err(OpenError::Config("batch_bytes_max must be at most 1 GiB"));

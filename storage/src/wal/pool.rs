@@ -73,6 +73,11 @@ impl Pool {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
 
+    /// Whether a segment of this size, which is not reused, leaves ample space. Only reuse keeps a full log going.
+    pub(super) fn has_room_for(&self, size: u64) -> bool {
+        self.disk.space().is_ok_and(|space| space.is_none_or(|space| space.free / 8 >= size))
+    }
+
     /// Returns a file of `size` bytes with a temporary name.
     pub(super) fn take(&mut self, size: u64, reserved: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes
@@ -92,7 +97,8 @@ impl Pool {
         }
     }
 
-    fn make(&mut self, size: u64) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
+    /// As [`Pool::take`], but always a new file.
+    pub(super) fn make(&mut self, size: u64) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         let path = format!("{}/{SPARE}{}", self.dir, self.next_spare);
         self.next_spare += 1;
         self.allocate(&path, size).map(|file| (path, file))
@@ -144,10 +150,12 @@ impl Pool {
     }
 
     fn recycle(&mut self, segment: &Segment) -> Result<(), DiskError> {
-        if segment.size == self.segment_bytes && self.wants_reserve && !self.has_reserve {
+        // A lent segment may be about to get its second name.
+        let is_reusable = segment.size == self.segment_bytes && !segment.is_lent && !segment.file.is_linked()?;
+        if is_reusable && self.wants_reserve && !self.has_reserve {
             self.disk.rename(&segment.path, &format!("{}/{RESERVE}", self.dir))?;
             self.has_reserve = true;
-        } else if segment.size == self.segment_bytes && self.spares.len() < self.spares_max {
+        } else if is_reusable && self.spares.len() < self.spares_max {
             let path = format!("{}/{SPARE}{}", self.dir, self.next_spare);
             self.next_spare += 1;
             self.disk.rename(&segment.path, &path)?;

@@ -15,7 +15,7 @@ use crate::{Entry, Index, Location, Position, Run, Section, StreamId};
 /// Reads entries, appended or synced, from any thread. Cheap to clone.
 #[derive(Clone)]
 pub struct WalReader {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
 }
 
 /// Keeps the segments of a range of entries from being reused, so that a [`Location`] in it stays true even when the

@@ -12,6 +12,9 @@ pub struct WalConfig {
     /// Size of a segment file in bytes, reserved ahead; 8 KiB to 1 GiB. A batch that does not fit gets a segment of its
     /// own size. Default 64 MiB: a roll (one more sync) each 64 MiB is noise, and a freed segment is a useful amount.
     pub segment_bytes: u64,
+    /// The size of a segment in bytes while [`LoggedSections`](crate::LoggedSections) finds most of the log wanted; at
+    /// most 1 GiB. Such a segment lives as long as the data in it, so it is worth making it large. Default 0: never lend.
+    pub lent_segment_bytes: u64,
     /// Freed segments kept for reuse, so that the steady state allocates nothing. Default 2.
     pub spare_segments_max: usize,
     /// Keep one segment for [`Wal::append_reserved`](crate::Wal::append_reserved) on a full disk. Once it is used,
@@ -26,7 +29,14 @@ pub struct WalConfig {
 
 impl Default for WalConfig {
     fn default() -> Self {
-        Self { segment_bytes: 64 << 20, spare_segments_max: 2, reserve: true, batch_bytes_max: 256 << 20, salt: 0 }
+        Self {
+            segment_bytes: 64 << 20,
+            lent_segment_bytes: 0,
+            spare_segments_max: 2,
+            reserve: true,
+            batch_bytes_max: 256 << 20,
+            salt: 0,
+        }
     }
 }
 

@@ -64,10 +64,14 @@ impl Flusher {
     pub(super) fn poll(&mut self, now: Nanos, groups: &mut [Group]) -> Option<Flush> {
         self.next_deadline().filter(|due| *due <= now)?;
         (self.due, self.bytes) = (None, 0);
-        let take = |id: GroupId| Some((id, groups.get_mut(id.0 as usize)?.take_rows()?));
-        let batches: Vec<_> = std::mem::take(&mut self.dirty).into_iter().filter_map(take).collect();
-        self.in_flight = batches.iter().map(|(id, _)| *id).collect();
-        (!batches.is_empty()).then_some(Flush { file: self.file, batches })
+        let mut flush = Flush { file: self.file, batches: Vec::new(), large_entries: Vec::new() };
+        for id in std::mem::take(&mut self.dirty) {
+            let Some(group) = groups.get_mut(id.0 as usize) else { continue };
+            flush.batches.extend(group.take_rows().map(|rows| (id, rows)));
+            flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
+        }
+        self.in_flight = flush.batches.iter().map(|(id, _)| *id).collect();
+        (!flush.batches.is_empty()).then_some(flush)
     }
 
     /// Ends the flush in flight and returns its groups.

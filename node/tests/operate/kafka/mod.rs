@@ -15,6 +15,7 @@ mod share;
 mod spread;
 mod storage;
 mod transactions;
+mod write_once;
 
 use std::io::{Read as _, Write as _};
 use std::process::{Command, Stdio};

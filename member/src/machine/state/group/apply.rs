@@ -56,7 +56,7 @@ impl Group {
                 continue;
             }
             assert_eq!(position.index, self.mark.position.index.next(), "entries are applied without a gap");
-            self.rows.applied_bytes += entry.payload_bytes();
+            self.rows.on_applied(&entry);
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
                 if entries.len() > 0 {

@@ -6,8 +6,8 @@
 //!    does not fit can be fixed by deleting.
 //! 4. No rows leave while a snapshot is being installed. They would overwrite the new state.
 
-use triune_consensus::{Index, SnapshotMark, SnapshotOp};
-use triune_storage::StoreBatch;
+use triune_consensus::{Entry, Index, SnapshotMark, SnapshotOp};
+use triune_storage::{LENT_BYTES_MIN, StoreBatch};
 
 use super::Group;
 use crate::api::{Fatal, Output};
@@ -20,6 +20,8 @@ pub(crate) struct Rows {
     /// The file's `Flusher` takes these two after every step of the group.
     pub(crate) requested: Option<Urgency>,
     pub(crate) applied_bytes: usize,
+    /// For the next flush, whose chunks may be in them.
+    pub(crate) large_entries: Vec<Entry>,
     durable: Index,
     in_flight: Option<Index>,
     refused: Option<StoreBatch>,
@@ -45,6 +47,14 @@ impl Rows {
     pub(super) fn check_invariants(&self, applied: Index) {
         let flushing = self.in_flight.unwrap_or(self.durable);
         assert!(self.durable.max(flushing) <= applied, "rows are ahead of the entries that were applied");
+    }
+
+    pub(super) fn on_applied(&mut self, entry: &Entry) {
+        self.applied_bytes += entry.payload_bytes();
+        // On a full disk no flush may take them for a long time.
+        if self.refused.is_none() && entry.sections.iter().any(|section| section.len() >= LENT_BYTES_MIN) {
+            self.large_entries.push(entry.clone());
+        }
     }
 
     pub(crate) fn request(&mut self, urgency: Urgency) {

@@ -2,10 +2,35 @@
 
 use std::process::ExitCode;
 
-#[cfg(feature = "mimalloc")]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 fn main() -> ExitCode {
+    #[cfg(feature = "mimalloc")]
+    allocator::purge_regularly();
     triune_node::cli::run()
+}
+
+#[cfg(feature = "mimalloc")]
+#[expect(unsafe_code, reason = "the crate `mimalloc` does not wrap `mi_collect`")]
+mod allocator {
+    use std::thread;
+    use std::time::Duration;
+
+    #[global_allocator]
+    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+    // SAFETY: this is its signature in mimalloc.h, and any thread may call it at any time.
+    unsafe extern "C" {
+        safe fn mi_collect(force: bool);
+    }
+
+    /// mimalloc returns free memory to the system only when more is freed. After a burst of writes, an idle member
+    /// would keep tens of megabytes.
+    pub(super) fn purge_regularly() {
+        let purge = || loop {
+            thread::sleep(Duration::from_secs(1));
+            // It does nothing on a thread that has never allocated.
+            drop(std::hint::black_box(Box::new(0_u8)));
+            mi_collect(false);
+        };
+        let _only_saves_memory = thread::Builder::new().name("purge".into()).spawn(purge);
+    }
 }

@@ -49,7 +49,7 @@ impl Flusher {
     pub(super) fn hasten(&mut self, now: Nanos, urgency: Urgency) {
         let wait = match urgency {
             Urgency::Idle => self.every,
-            Urgency::Normal => Nanos(self.every.0 / 10),
+            Urgency::Early => Nanos(self.every.0 / 10),
             Urgency::Soon => Nanos(self.every.0 / 100),
             Urgency::Now => Nanos::ZERO,
         };

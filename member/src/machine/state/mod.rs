@@ -138,7 +138,7 @@ impl State {
         for flusher in [&mut self.first_file, &mut self.shared_file] {
             // Only a flush lets the log give up its space.
             if self.disk_full {
-                flusher.hasten(turn.now, Urgency::Normal);
+                flusher.hasten(turn.now, Urgency::Early);
             }
             if let Some(flush) = flusher.poll(turn.now, &mut self.groups) {
                 turn.output(Output::Flush(flush));

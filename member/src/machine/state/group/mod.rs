@@ -205,7 +205,7 @@ impl Group {
                 }
                 Effect::Propose(_) => {}
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
-                Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Normal }),
+                Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Early }),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
                 Effect::Chain(result) => self.mark.extend_chain(result),
             }

@@ -34,7 +34,8 @@ pub(crate) struct Rows {
 pub(crate) enum Urgency {
     /// Only the log would get shorter.
     Idle,
-    Normal,
+    /// A store waits for its rows, or the disk is short of space.
+    Early,
     Soon,
     Now,
 }
@@ -111,7 +112,7 @@ impl Group {
 
     pub(super) fn on_snapshot_failed(&mut self) {
         if std::mem::take(&mut self.rows.installing) {
-            self.rows.request(Urgency::Normal);
+            self.rows.request(Urgency::Early);
         }
     }
 
@@ -130,7 +131,7 @@ impl Group {
         (self.mark, self.sessions) = (stored.mark, stored.sessions);
         self.rows = Rows::durable_at(mark.position.index);
         // The file may wait to retry a refused flush of the old state. Only a durable flush shows that there is room.
-        self.rows.request(Urgency::Normal);
+        self.rows.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
         self.pass_day_offset();
         self.stores.set_limits(&self.mark.limits.values());

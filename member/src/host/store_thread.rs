@@ -39,6 +39,8 @@ use crate::list::StoredState;
 const JOBS_MAX: usize = 4_096;
 /// The same for the stores' own work. It is lower, so that it cannot displace snapshot chunks.
 const WORK_JOBS_MAX: usize = 256;
+/// How long a flush waits for this member's log to sync its large records. After that it writes them itself.
+const LOG_WAIT_MAX: Duration = Duration::from_millis(500);
 /// How often stalled and paused snapshots are looked at.
 const TICK: Duration = Duration::from_millis(200);
 
@@ -275,6 +277,9 @@ impl Worker {
         let last_error = if flush.file == StoreFile::First { first } else { shared };
         let entries = flush.large_entries.iter().map(|(group, entry)| (StreamId(group.0), entry));
         let mut sections = LoggedSections::new(&self.log, entries);
+        while sections.is_log_behind() && began.elapsed() < LOG_WAIT_MAX {
+            std::thread::sleep(Duration::from_millis(2));
+        }
         let in_log: &mut FindInLog<'_> = &mut |chunks| sections.find(chunks);
         let result = match self.files.commit(flush, in_log) {
             // A refused flush can stop writes, so the copy gives up its space first.

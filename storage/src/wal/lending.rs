@@ -13,11 +13,13 @@
 //! 3. A segment is lent only after borrowers have asked for three quarters of its size. That bounds the dead space.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use super::WalReader;
+use super::index::Segment;
 use crate::{CHUNK_HEAD_BYTES, Entry, LogRange, StreamId};
 
 /// The size from which a section can be lent, in bytes. A hole frees only whole blocks.
@@ -50,6 +52,13 @@ impl<'a> LoggedSections<'a> {
         Self { log, by_body }
     }
 
+    /// Whether waiting for the log would save copies. A quorum can commit an entry before this log has synced it.
+    pub fn is_log_behind(&self) -> bool {
+        let is_lending = self.log.shared.read().segments.last_key_value().is_some_and(|(_, segment)| segment.is_lent);
+        is_lending
+            && self.by_body.values().flatten().any(|(stream, entry, _)| self.durable_place(*stream, entry).is_none())
+    }
+
     /// The log's side of [`FindInLog`](crate::FindInLog).
     pub fn find(&mut self, chunks: &[&Bytes]) -> Vec<Option<LogRange>> {
         let large_bytes: usize = chunks.iter().filter_map(|chunk| body(chunk)).map(<[u8]>::len).sum();
@@ -58,17 +67,22 @@ impl<'a> LoggedSections<'a> {
 
     fn lend(&mut self, chunk: &[u8]) -> Option<LogRange> {
         let (stream, entry, offset) = self.by_body.get_mut(body(chunk)?)?.pop()?;
-        let (lending, index) = (&self.log.shared.lending, self.log.shared.read());
-        lending.credit.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        self.log.shared.lending.credit.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        let (segment, payload_at) = self.durable_place(stream, entry)?;
+        segment.is_lent.then(|| LogRange { path: segment.path.clone(), position: payload_at + offset as u64 })
+    }
+
+    fn durable_place(&self, stream: StreamId, entry: &Entry) -> Option<(Arc<Segment>, u64)> {
+        let index = self.log.shared.read();
         let log = index.streams.get(&stream)?;
         let slot = log.slot(entry.position.index)?;
         let segment = index.segments.get(&slot.segment.into())?;
         // An entry can be applied while this log still has an uncommitted one in its place.
         let is_same =
             log.position(entry.position.index) == entry.position && slot.len as usize == entry.payload_bytes();
-        let position = u64::from(slot.data) + offset as u64;
-        let is_durable = (segment.seq << 32 | position) < lending.durable_end.load(Ordering::Acquire);
-        (segment.is_lent && is_same && is_durable).then(|| LogRange { path: segment.path.clone(), position })
+        let durable_end = self.log.shared.lending.durable_end.load(Ordering::Acquire);
+        let is_durable = (segment.seq << 32 | u64::from(slot.data)) < durable_end;
+        (is_same && is_durable).then(|| (Arc::clone(segment), slot.data.into()))
     }
 }
 
@@ -90,9 +104,9 @@ impl Lending {
         segment_bytes > 0 && self.credit.load(Ordering::Relaxed) >= price(segment_bytes)
     }
 
-    /// What remains is limited to one lent segment, so that lending ends soon after the load changes.
+    /// What remains is limited to two lent segments, so that lending ends soon after the load changes.
     pub(super) fn pay(&self, segment_bytes: u64, lent_segment_bytes: u64) {
-        let rest = |credit: u64| Some(credit.saturating_sub(price(segment_bytes)).min(price(lent_segment_bytes)));
+        let rest = |credit: u64| Some(credit.saturating_sub(price(segment_bytes)).min(2 * price(lent_segment_bytes)));
         let _always_set = self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest);
     }
 }
@@ -111,8 +125,6 @@ const LINK_BYTES_MIN: usize = if cfg!(test) { 0 } else { 1 << 20 };
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use crate::{Disk, Epoch, Index, MemDisk, OpenMode, Position, StreamBatch, Wal, WalConfig};
 
@@ -177,8 +189,10 @@ mod tests {
         let disk = MemDisk::new();
         let mut wal = lending_log(&disk);
         let entry = append(&mut wal);
-        assert_eq!(borrow(&wal, &entry), None);
+        let is_behind = |wal: &Wal| LoggedSections::new(&wal.reader(), [(STREAM, &entry)]).is_log_behind();
+        assert_eq!((borrow(&wal, &entry), is_behind(&wal)), (None, true));
         wal.sync().unwrap();
+        assert!(!is_behind(&wal));
         let successor = Entry { position: Position { epoch: Epoch(2), ..entry.position }, ..entry.clone() };
         assert_eq!(borrow(&wal, &successor), None);
 
@@ -210,6 +224,6 @@ mod tests {
             append(&mut wal);
             write_and_borrow(&mut wal).1.is_some()
         });
-        assert!(!is_lent[20..].contains(&true));
+        assert!(!is_lent[30..].contains(&true));
     }
 }

@@ -737,12 +737,7 @@ fn write_parts(segment: &Segment, position: u64, buf: &[u8], cuts: &[(usize, &[u
         from = *at;
     }
     parts.extend(buf.get(from..));
-    // A lent file stays for a long time, and would otherwise fill the page cache.
-    if segment.is_lent {
-        segment.file.write_bulk_at(position, &parts)
-    } else {
-        segment.file.write_vectored_at(position, &parts)
-    }
+    segment.file.write_vectored_at(position, &parts)
 }
 
 fn validate(config: &WalConfig) -> Result<(), OpenError> {

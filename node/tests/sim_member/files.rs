@@ -131,7 +131,7 @@ impl Files {
     fn log(&self, disk: &MemDisk, chunk: &[u8]) -> Option<LogRange> {
         let count = self.chunks.replace(self.chunks.get() + 1);
         let (body, path) =
-            (chunk.get(CHUNK_HEAD_BYTES..).filter(|_| count % 2 == 0)?, format!("wal/{:08}", count / 32));
+            (chunk.get(CHUNK_HEAD_BYTES..).filter(|_| count.is_multiple_of(2))?, format!("wal/{:08}", count / 32));
         if disk.open(&path, OpenMode::Read).is_err() {
             disk.remove_dir_all("wal").unwrap();
         }

@@ -121,7 +121,7 @@ fn body(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Fewer bytes are not worth a name in a directory.
-const LINK_BYTES_MIN: usize = if cfg!(test) { 0 } else { 1 << 20 };
+const LINK_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 
 #[cfg(test)]
 mod tests {

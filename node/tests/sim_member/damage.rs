@@ -6,7 +6,7 @@
 //! A flip must leave a copy even if disks are lost. So there is one at a time, in bytes that enough members have.
 
 use std::collections::BTreeMap;
-use std::ops::Bound::Unbounded;
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use triune_consensus::Position;
@@ -14,7 +14,7 @@ use triune_member::format::mark::applied_mark;
 use triune_mq::tables::{RECORDS, TOPICS};
 use triune_mq::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
 use triune_sim::{Counters, Rng};
-use triune_storage::{Disk, Fate, MemDisk, OpenMode, OrderedStore};
+use triune_storage::{Disk, Fate, KeyRange, MemDisk, OpenMode, OrderedStore};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::files::Store;
@@ -41,6 +41,7 @@ struct Flip {
     group: GroupId,
     store: Arc<Store>,
     disk: MemDisk,
+    topic: u64,
     path: String,
     at: usize,
     /// The byte was written by then.
@@ -65,12 +66,12 @@ impl Damage {
     }
 
     pub fn step(&mut self, now: Nanos, nodes: &[Node], is_quiet: bool, counters: &mut Counters) {
-        self.done.take_if(|flip| is_readable(&nodes[flip.node].files.store(flip.group)));
+        self.done.take_if(|flip| is_readable(&nodes[flip.node].files.store(flip.group), &[(Unbounded, Unbounded)]));
         if self.is_enabled && !is_quiet && self.done.is_none() {
             self.planned =
                 self.planned.take().filter(|flip| flip.is_in_current_store(nodes)).or_else(|| self.plan(nodes));
             self.done = self.planned.take_if(|flip| flip.has_enough_copies(nodes));
-            if self.done.as_ref().is_some_and(|flip| flip.disk.flip(&flip.path, flip.at, 1 << self.rng.below(8))) {
+            if self.done.as_ref().is_some_and(|flip| flip.apply(1 << self.rng.below(8))) {
                 counters.hit("bit flipped");
                 self.has_begun = true;
             }
@@ -92,7 +93,7 @@ impl Damage {
         let name = disk.list("mq").unwrap().into_iter().find(|name| name.starts_with(&format!("{topic:06}-")))?;
         let path = format!("mq/{name}");
         let at = self.rng.index(disk.open(&path, OpenMode::Read).unwrap().len().unwrap() as usize)?;
-        Some(Flip { node, group, position: flushed(&store), store, disk, path, at })
+        Some(Flip { node, group, position: flushed(&store), store, disk, topic, path, at })
     }
 
     fn repair(&mut self, now: Nanos, nodes: &[Node], counters: &mut Counters) {
@@ -118,6 +119,15 @@ impl Damage {
 }
 
 impl Flip {
+    /// Topics can share a file. The flip is undone if it hits another one, whose clients do not expect damage.
+    fn apply(&self, mask: u8) -> bool {
+        let ([own, next], store) =
+            ([self.topic, self.topic + 1].map(u64::to_be_bytes), (Arc::clone(&self.store), self.disk.clone()));
+        let others = [(Unbounded, Excluded(&own[..])), (Included(&next[..]), Unbounded)];
+        let flip = || self.disk.flip(&self.path, self.at, mask);
+        flip() && (is_readable(&store, &others) || !flip())
+    }
+
     fn is_in_current_store(&self, nodes: &[Node]) -> bool {
         Arc::ptr_eq(&self.store, &nodes[self.node].files.store(self.group).0)
     }
@@ -146,8 +156,8 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
 }
 
 /// Reads through a second store, so that the member's own must find the damage without help.
-fn is_readable((store, disk): &(Arc<Store>, MemDisk)) -> bool {
+fn is_readable((store, disk): &(Arc<Store>, MemDisk), ranges: &[KeyRange<'_>]) -> bool {
     let disk = Arc::new(disk.power_loss(&mut |_| Fate::Kept));
     let twin = SegmentStore::open(Arc::clone(store.inner()), disk, "mq").unwrap();
-    twin.view().unwrap().scan(RECORDS, (Unbounded, Unbounded), false, &mut |_, _| true).is_ok()
+    ranges.iter().all(|range| twin.view().unwrap().scan(RECORDS, *range, false, &mut |_, _| true).is_ok())
 }

@@ -111,7 +111,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// Reserves space so that later writes below `len` cannot fail with [`DiskError::NoSpace`]; grows the file to it.
     ///
     /// # Errors
-    /// [`DiskError::NoSpace`] when it does not fit.
+    /// [`DiskError::NoSpace`] when it does not fit. The file then keeps its length.
     fn allocate(&self, len: u64) -> Result<(), DiskError>;
 
     /// Returns the space of a range to the disk. Its contents are undefined afterwards, and the length stays.

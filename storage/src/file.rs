@@ -237,21 +237,18 @@ impl DiskFile for OpenFile {
         if len == 0 {
             return Ok(());
         }
-        loop {
-            match rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len) {
-                Ok(()) => return Ok(()),
-                Err(rustix::io::Errno::INTR) => {}
-                Err(rustix::io::Errno::OPNOTSUPP) => return self.fill_to(len),
-                Err(e) => {
-                    // Release a partial reservation, which would waste space.
-                    let e = self.error("allocate", &e.into());
-                    if matches!(e, DiskError::NoSpace { .. }) {
-                        self.set_len(self.len()?)?;
-                    }
-                    return Err(e);
-                }
-            }
+        let len_before = self.len()?;
+        let reserved =
+            match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, len)) {
+                Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
+                reserved => reserved.map_err(|e| self.error("allocate", &e.into())),
+            };
+        // ext4 keeps the blocks that it has found, and extends the file over them. That would take all free space, and
+        // can leave a length at which the state file cannot be opened.
+        if matches!(reserved, Err(DiskError::NoSpace { .. })) {
+            self.set_len(len_before)?;
         }
+        reserved
     }
 
     fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {

@@ -10,9 +10,13 @@ use crate::clocks::Clocks;
 use crate::typed::Reply;
 
 impl World {
+    pub(super) fn plan_client(&mut self, mean_ms: u64, event: Ev) {
+        let pause = self.rng.exponential(Nanos::from_millis(mean_ms * self.slowdown));
+        self.events.push(self.now.after(Nanos::from_micros(100)).after(pause), event);
+    }
+
     pub(super) fn next_call(&mut self, client: u64) {
-        let at = self.now.after(Nanos::from_micros(100)).after(self.rng.exponential(Nanos::from_millis(20)));
-        self.events.push(at, Ev::Client(client));
+        self.plan_client(20, Ev::Client(client));
     }
 
     pub(super) fn ask(&mut self, client: u64) -> Result<(), String> {
@@ -44,7 +48,7 @@ impl World {
         if self.stopped {
             return Ok(());
         }
-        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(25))), Ev::CacheClient);
+        self.plan_client(25, Ev::CacheClient);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let Some(&n) = self.rng.pick(&alive) else { return Ok(()) };
         self.next_request += 1;
@@ -58,7 +62,7 @@ impl World {
         if self.stopped {
             return Ok(());
         }
-        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(9))), Ev::QueueClient);
+        self.plan_client(9, Ev::QueueClient);
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
@@ -76,7 +80,7 @@ impl World {
         if self.shares.has_finished() && self.delays.has_finished() {
             return Ok(());
         }
-        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(14))), Ev::PipelineClient);
+        self.plan_client(14, Ev::PipelineClient);
         // Like the API, no client starts before the queue is spread over the groups.
         if !self.queue.is_ready() {
             return Ok(());

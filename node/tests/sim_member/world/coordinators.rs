@@ -10,7 +10,8 @@ impl World {
     /// After the other clients have stopped, this one goes on until it has read the final state.
     pub(super) fn ask_spanning(&mut self) -> Result<(), String> {
         let Some(clients) = self.spanning.as_mut().filter(|clients| !clients.has_read_last) else { return Ok(()) };
-        self.events.push(self.now.after(clients.rng.exponential(Nanos::from_millis(12))), Ev::SpanningClient);
+        self.events
+            .push(self.now.after(clients.rng.exponential(Nanos::from_millis(12 * self.slowdown))), Ev::SpanningClient);
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let Some(&n) = clients.rng.pick(&alive) else { return Ok(()) };
         if !self.stopped {

@@ -194,6 +194,8 @@ struct World {
     steps: u64,
     boots: u64,
     quiet: bool,
+    /// The clients' pauses are this many times as long as under faults.
+    slowdown: u64,
     /// Puts that were acknowledged to the clients of the key-value store.
     puts: u64,
     /// The clients have stopped, except those of share groups and delay topics.
@@ -262,6 +264,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         steps: 0,
         boots: seed << 20,
         quiet: false,
+        slowdown: 1,
         puts: 0,
         stopped: false,
         phase_at: Nanos::ZERO,

@@ -102,7 +102,7 @@ impl World {
         if self.stopped {
             return;
         }
-        self.events.push(self.now.after(self.rng.exponential(Nanos::from_millis(20))), Ev::RedisClient);
+        self.plan_client(20, Ev::RedisClient);
         if self.redis.calls() == RedisClients::CALLS_MAX {
             return;
         }

@@ -18,6 +18,8 @@ impl World {
     /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
     /// and converge.
     pub(super) fn liveness(&mut self) -> Result<(), String> {
+        // These phases mostly wait for timers. At full load they would take five times the steps of the faults.
+        self.slowdown = if self.rng.below(10) == 0 { 1 } else { 6 };
         if self.allowed_tasks.changes {
             // Which voters are a quorum is only known once nothing changes any more.
             self.set_members();
@@ -78,7 +80,7 @@ impl World {
         self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
-        self.stopped = true;
+        (self.stopped, self.slowdown) = (true, 1);
         self.expect("a last transaction across groups reads all tags", Nanos::from_secs(30), |w| {
             Ok(w.spanning.as_ref().is_none_or(|clients| clients.has_read_last))
         })?;
@@ -105,6 +107,7 @@ impl World {
         let voters = self.voters();
         let id = *self.rng.pick(&voters).expect("there are voters");
         let Some(full) = self.nodes.iter().position(|node| node.id == id) else { return Ok(()) };
+        self.slowdown = 1;
         self.carry_out(Fault::Fill(id))?;
         self.nodes[full].stores_full = true;
         let applied = |member: Option<&Member>| member.map_or(0, |member| member.position().index.0);

@@ -9,18 +9,19 @@
 //! 2. Reads see the last commit that returned `Ok`, or one that failed after it was durable.
 //! 3. A view remains usable after such a reopen, because the rows are the same.
 
+mod backend;
 mod defrag;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, StorageBackend, TableDefinition, TableError};
+use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, TableDefinition, TableError};
 
+use self::backend::Backend;
 use self::defrag::Journal;
 use crate::{Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
@@ -66,7 +67,7 @@ impl RedbStore {
             let making = format!("{path}.making");
             let file = disk.open(&making, OpenMode::Create)?;
             file.set_len(0)?;
-            drop(open_engine(&file, &config, false)?);
+            drop(open_engine(Backend::sparse(&file), &config, false)?);
             file.sync()?;
             disk.rename(&making, path)?;
         }
@@ -76,7 +77,7 @@ impl RedbStore {
         Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
 
-    /// Bytes of the file.
+    /// The length of the file. It grows by doubling, and its unused end takes no disk space.
     ///
     /// # Errors
     /// If the disk fails.
@@ -117,7 +118,7 @@ struct Engine {
 
 impl Engine {
     fn open(file: Arc<dyn DiskFile>, config: RedbConfig, verifies: bool) -> Result<Self, StoreError> {
-        let database = RwLock::new(Some(open_engine(&file, &config, verifies)?));
+        let database = RwLock::new(Some(open_engine(Backend::sparse(&file), &config, verifies)?));
         Ok(Self { file, config, database, writer: Mutex::new(()), commits: AtomicU64::new(0) })
     }
 
@@ -129,7 +130,7 @@ impl Engine {
             }
             let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
             if database.is_none() {
-                *database = Some(open_engine(&self.file, &self.config, false)?);
+                *database = Some(open_engine(Backend::sparse(&self.file), &self.config, false)?);
             }
         }
     }
@@ -330,45 +331,10 @@ impl StoreView for RedbView {
     }
 }
 
-/// Our file as redb's storage.
-struct Backend(Arc<dyn DiskFile>);
-
-impl fmt::Debug for Backend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len().map_err(io::Error::other)
-    }
-
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let got = self.0.read_at(offset, out).map_err(io::Error::other)?;
-        if got < out.len() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        // Reserve space when growing, so that a full disk fails here instead of during a write.
-        let grows = self.0.len().map_err(io::Error::other)? < len;
-        let done = if grows { self.0.allocate(len) } else { self.0.set_len(len) };
-        done.map_err(io::Error::other)
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        self.0.sync().map_err(io::Error::other)
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_at(offset, data).map_err(io::Error::other)
-    }
-}
-
-fn open_engine(file: &Arc<dyn DiskFile>, config: &RedbConfig, verifies: bool) -> Result<Database, StoreError> {
+fn open_engine(backend: Backend, config: &RedbConfig, verifies: bool) -> Result<Database, StoreError> {
     let mut builder = Database::builder();
     builder.set_cache_size(config.cache_bytes).set_check_integrity_on_open(verifies);
-    builder.create_with_backend(Backend(Arc::clone(file))).map_err(|e| engine_error(e.into()))
+    builder.create_with_backend(backend).map_err(|e| engine_error(e.into()))
 }
 
 /// Extracts our own error from redb's wrapper.

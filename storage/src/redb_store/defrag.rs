@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use redb::Database;
 
-use super::{Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
+use super::{Backend, Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
 use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
 
@@ -47,7 +47,8 @@ impl Defragmentation {
         let mut this = Self { store, disk, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
-        let database = open_engine(&this.limited(&file), &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, false)?;
+        let backend = Backend::dense(this.limited(&file));
+        let database = open_engine(backend, &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, false)?;
         this.phase = Phase::Copying(Target { file, database, cursor: None });
         Ok(this)
     }

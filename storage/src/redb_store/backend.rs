@@ -1,0 +1,103 @@
+//! A [`DiskFile`] as redb's storage.
+//!
+//! redb doubles its file and then fills it from the front. Reserving all of it would take up to twice the space in use,
+//! and would find a disk full that has room. So the file is sparse, and only a margin beyond the written part is
+//! reserved. The margin lets a store on a full disk commit the deletes that free space.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fmt, io};
+
+use redb::StorageBackend;
+
+use crate::{DiskError, DiskFile};
+
+pub(super) struct Backend {
+    file: Arc<dyn DiskFile>,
+    margin_bytes: u64,
+    /// The last reservation ended here, or would have if the disk had had room.
+    reserved: AtomicU64,
+}
+
+impl Backend {
+    pub(super) fn sparse(file: &Arc<dyn DiskFile>) -> Self {
+        Self { margin_bytes: 16 << 20, ..Self::dense(Arc::clone(file)) }
+    }
+
+    /// Reserves all growth at once, so that `file` can refuse it.
+    pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
+        Self { file, margin_bytes: u64::MAX, reserved: AtomicU64::new(0) }
+    }
+
+    fn resize(&self, len: u64) -> Result<(), DiskError> {
+        let before = self.file.len()?;
+        if before < len {
+            self.file.allocate(len.min(before.saturating_add(self.margin_bytes)))?;
+        }
+        self.reserved.fetch_min(before.min(len), Ordering::Relaxed);
+        self.file.set_len(len)
+    }
+
+    fn renew_margin(&self, written: u64) -> Result<(), DiskError> {
+        let margin = self.margin_bytes;
+        if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.reserved.store(written + margin, Ordering::Relaxed);
+        match self.file.allocate((written + margin).min(self.file.len()?)) {
+            // The rest of the margin is there for this case.
+            Err(DiskError::NoSpace { .. }) => Ok(()),
+            done => done,
+        }
+    }
+}
+
+impl fmt::Debug for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len().map_err(io::Error::other)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let got = self.file.read_at(offset, out).map_err(io::Error::other)?;
+        if got < out.len() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.resize(len).map_err(io::Error::other)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync().map_err(io::Error::other)
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.renew_margin(offset + data.len() as u64).map_err(io::Error::other)?;
+        self.file.write_at(offset, data).map_err(io::Error::other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use super::*;
+    use crate::testdir::TestDir;
+    use crate::{Disk as _, FileDisk, OpenMode};
+
+    #[test]
+    fn only_a_margin_beyond_the_written_part_takes_space() {
+        let dir = TestDir::new("backend");
+        let backend = Backend::sparse(&FileDisk::open(dir.path()).unwrap().open("state", OpenMode::Create).unwrap());
+        let taken_mib = || (std::fs::metadata(dir.path().join("state")).unwrap().blocks() * 512) >> 20;
+        backend.set_len(256 << 20).unwrap();
+        assert_eq!((backend.len().unwrap(), taken_mib()), (256 << 20, 16));
+        backend.write(20 << 20, b"page").unwrap();
+        assert_eq!((backend.len().unwrap(), taken_mib()), (256 << 20, 36));
+    }
+}

@@ -138,6 +138,8 @@ pub struct Proposal {
 pub enum AdminOp {
     /// Transfer leadership to `to`, or to the best follower. Times out after the maximum election timeout.
     Transfer { to: Option<NodeId> },
+    /// Give up the leadership as after a lost quorum. Unlike a transfer, it also ends the epoch of the only voter.
+    StepDown,
     /// Change the configuration.
     Change {
         change: ConfigChange,

@@ -47,7 +47,7 @@ pub enum Request {
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
     /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
     WallClock { ms: u64, at: Nanos },
-    /// Transfers the leadership of the group to any other voter, if this member has it.
+    /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
     Resign(GroupId),
     /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },

@@ -72,7 +72,7 @@ pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};
 #[cfg(any(feature = "raft", feature = "zab"))]
 pub(crate) use timer::ElectionTimer;
-pub(crate) use transfer::Transfer;
+pub(crate) use transfer::{Transfer, answer_step_down};
 pub(crate) use uncommitted::{Uncommitted, refuse, refuse_stopped};
 pub use wire::RoundId;
 #[cfg(feature = "zab")]

@@ -6,7 +6,7 @@
 use triune_transport::{Nanos, NodeId};
 
 use super::StateHash;
-use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects};
+use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects, Role};
 
 /// The transfer asked for, if there is one.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +18,16 @@ struct Asked {
     target: NodeId,
     deadline: Nanos,
     notified: bool,
+}
+
+/// Answers [`AdminOp::StepDown`](crate::AdminOp::StepDown), and returns whether the replica must step down.
+pub(crate) fn answer_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId>, out: &mut Effects<M>) -> bool {
+    let leads = role == Role::Leader;
+    if leads {
+        tracing::debug!("stepping down: the embedder has asked for it");
+    }
+    out.push(Effect::Admin { id, outcome: if leads { Ok(()) } else { Err(AdminError::NotLeader { leader }) } });
+    leads
 }
 
 impl Transfer {

@@ -252,7 +252,7 @@ impl Paxos {
     }
 
     /// Steps down, or forgets a silent leader, after losing the quorum.
-    fn lose_quorum(&mut self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn lose_quorum(&mut self, out: &mut Effects<PaxosMsg>) {
         self.connectivity.wait_again();
         if self.role != Role::Follower {
             self.become_follower(self.promised, None, out);

@@ -261,6 +261,11 @@ impl Protocol for Paxos {
             Input::Propose(proposals) => self.on_propose(proposals, out),
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
+            Input::Admin { id, op: AdminOp::StepDown } => {
+                if crate::parts::answer_step_down(id, self.role, self.leader, out) {
+                    self.lose_quorum(out);
+                }
+            }
             Input::Admin { id, op: AdminOp::Change { change, context } } => self.on_change(id, &change, context, out),
             Input::Persisted(seq) => self.on_persisted(seq, out),
             Input::Applied { upto } => self.apply.on_applied(upto),

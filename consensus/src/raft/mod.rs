@@ -379,6 +379,11 @@ impl Raft {
         self.note_active();
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
+            AdminOp::StepDown => {
+                if crate::parts::answer_step_down(id, self.role, self.leader, out) {
+                    self.become_follower(self.term, None, out);
+                }
+            }
             AdminOp::Change { change, context } => self.on_change(id, &change, context, out),
         }
     }

@@ -378,6 +378,11 @@ impl Zab {
     fn on_admin(&mut self, id: AdminId, op: AdminOp, out: &mut Effects<ZabMsg>) {
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
+            AdminOp::StepDown => {
+                if crate::parts::answer_step_down(id, self.role, self.leader(), out) {
+                    self.become_follower_of_none(out);
+                }
+            }
             AdminOp::Change { change, context } => self.on_change(id, &change, context, out),
         }
     }

@@ -1,7 +1,7 @@
 //! Membership changes with several groups: a member leaves only when every group can do without it.
 
 use triune_consensus::MachineInput;
-use triune_member::api::{Call, Fatal, Refusal};
+use triune_member::api::{Call, Fatal, Refusal, Request};
 use triune_member::{MemberLimits, fuzz};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
@@ -149,5 +149,18 @@ fn the_promotion_of_a_stopped_learner_is_refused_and_does_not_happen_later() {
         c.run_for(Nanos::from_secs(10));
         assert_eq!(voters(&c, 0), [3, 3], "{protocol}");
         assert!(c.call(0, promote).is_ok(), "{protocol}");
+    }
+}
+
+/// The cache resigns after it has handed its values to a member that was then removed. It serves only in a new term.
+#[test]
+fn the_only_voter_begins_a_new_term_when_it_resigns() {
+    for protocol in PROTOCOLS {
+        let mut c = ready(1, protocol);
+        let terms = |c: &Cluster| Vec::from_iter(c.member(0).views().map(|(_, view)| view.epoch));
+        let before = terms(&c);
+        (0..2).for_each(|group| c.step(0, MachineInput::Request(Request::Resign(GroupId(group)))));
+        c.run_until(|c| terms(c).iter().zip(&before).all(|(now, before)| now > before));
+        assert!(commits(&mut c, 0), "{protocol}");
     }
 }

@@ -15,6 +15,10 @@ impl Order {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.handover.is_some() {
             self.on_admin_done(turn, group, id, Err(AdminError::InProgress));
+        } else if op == (AdminOp::Transfer { to: None }) && slot.replica.view().config.voters.len() == 1 {
+            // A store resigns because it cannot serve in this term, such as after a handover to a member that has since
+            // been removed. Without a successor, only an election gives it another.
+            self.input(turn, group, Input::Admin { id, op: AdminOp::StepDown });
         } else if candidates.is_empty() {
             self.input(turn, group, Input::Admin { id, op });
         } else {

@@ -5,7 +5,8 @@
 //! *generation* a client has seen. The checker requires:
 //!
 //! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no refused one at
-//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations.
+//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations. It may
+//!    even be the first in both, if another call saw it before it was answered.
 //! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner answers.
 //! 3. The durable class has only one generation.
 //! 4. When the faults end, both classes take writes.
@@ -14,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_cache::server::ConnectionId;
 use triune_sim::{Counters, Rng};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 8] = [
@@ -49,19 +50,26 @@ struct Call {
     received: String,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct History {
-    /// By first token. A missing key is a generation of its own each time that it is seen.
+    /// By first token, plus [`RERUN`] for each earlier one that began with it. A missing key is a generation of its own each time that it is seen.
     generations: BTreeMap<u64, Generation>,
     refused: BTreeSet<u64>,
     /// The member that leads, and since when no other has.
     leader: (usize, Nanos),
     /// When the last acknowledged write was sent.
     written_at: Nanos,
+    /// The last election in any group.
+    elected_at: Nanos,
 }
 
+const RERUN: u64 = 1 << 32;
+
+#[derive(Clone)]
 struct Generation {
     tokens: Vec<u64>,
+    /// When the call was sent that saw it before its first write was answered.
+    overtaken_at: Option<Nanos>,
     first_answered_at: Nanos,
     last_sent_at: Nanos,
 }
@@ -73,8 +81,13 @@ impl RedisClients {
         self.open.len()
     }
 
-    pub fn leader_elected(&mut self, member: usize, now: Nanos) {
-        self.keys.iter_mut().filter(|key| key.leader.0 != member).for_each(|key| key.leader = (member, now));
+    pub fn leader_elected(&mut self, group: GroupId, member: usize, now: Nanos) {
+        for key in &mut self.keys {
+            key.elected_at = now;
+            if group.0 == 0 && key.leader.0 != member {
+                key.leader = (member, now);
+            }
+        }
     }
 
     pub fn have_written_since(&self, time: Nanos) -> bool {
@@ -126,7 +139,7 @@ impl RedisClients {
                 let written = lines[1].strip_prefix(':').and_then(|length| value.get(..length.parse().ok()?));
                 let value = written.unwrap_or(value);
                 let tokens: Vec<u64> = value.split_terminator(',').map(|token| token.parse().unwrap()).collect();
-                history.saw(&call, (tokens[0], tokens), now, counters)
+                history.saw_value(&call, &tokens, now, counters)
             }
             _ => Err("unexpected replies".into()),
         };
@@ -141,6 +154,22 @@ impl RedisClients {
 }
 
 impl History {
+    /// Accepts the value if it fits any generation that its first token can have begun.
+    fn saw_value(&mut self, call: &Call, tokens: &[u64], now: Nanos, counters: &mut Counters) -> Result<(), String> {
+        let mut id = tokens[0];
+        while call.in_memory && self.may_have_run_again(id) {
+            if self.clone().saw(call, (id, tokens.to_vec()), now, &mut Counters::new()).is_ok() {
+                break;
+            }
+            id += RERUN;
+        }
+        self.saw(call, (id, tokens.to_vec()), now, counters)
+    }
+
+    fn may_have_run_again(&self, id: u64) -> bool {
+        self.generations.get(&id).and_then(|it| it.overtaken_at).is_some_and(|at| at < self.elected_at)
+    }
+
     fn saw(&mut self, call: &Call, seen: (u64, Vec<u64>), now: Nanos, counters: &mut Counters) -> Result<(), String> {
         let (first, tokens) = seen;
         if call.token.is_some() {
@@ -159,7 +188,8 @@ impl History {
             }
             counters.hit("memory class lost");
         }
-        let blank = Generation { tokens: Vec::new(), first_answered_at: now, last_sent_at: call.sent_at };
+        let overtaken_at = (call.token != tokens.first().copied()).then_some(call.sent_at);
+        let blank = Generation { tokens: Vec::new(), overtaken_at, first_answered_at: now, last_sent_at: call.sent_at };
         let own = self.generations.entry(first).or_insert(blank);
         if call.in_memory && own.first_answered_at < self.leader.1 && self.leader.1 < call.sent_at {
             counters.hit("memory class handed over");

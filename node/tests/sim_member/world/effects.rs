@@ -205,9 +205,7 @@ impl World {
                 if role == Role::Leader {
                     self.counters.hit(if group.0 == 0 { "leader" } else { "leader of another group" });
                     self.shares.leader_elected(group);
-                    if group.0 == 0 {
-                        self.redis.leader_elected(n, self.now);
-                    }
+                    self.redis.leader_elected(group, n, self.now);
                 }
                 self.delays.role_changed(n, group, role == Role::Leader);
             }

@@ -2,6 +2,7 @@
 
 use triune_member::settings::{Parsed, boolean, local, number, positive, shared, size};
 
+use crate::TopicDefaults;
 use crate::store::Limits;
 
 triune_member::settings! {
@@ -18,6 +19,9 @@ triune_member::settings! {
         rack: Option<String> = rack, local("mq.rack", "mq-rack", "").named("NAME").per_member();
         /// Time that a new topic keeps its records, unless it sets retention.ms; 0 for no limit
         retention_ms: Option<i64> = retention, shared("mq.retention_ms", "mq-retention-ms", "604800000");
+        /// Longest transaction.timeout.ms that a Kafka producer may ask for
+        transaction_timeout_ms_max: u32 = positive,
+            shared("mq.transaction_timeout_ms_max", "mq-transaction-timeout-ms-max", "3600000");
         /// Size of all topics at which records are rejected; 0 for no limit
         quota_bytes: u64 = size, shared("mq.quota_bytes", "mq-quota-bytes", "0");
         /// Disk space that the queue leaves to the other stores, up to a quarter of the disk
@@ -30,11 +34,16 @@ triune_member::settings! {
 }
 
 impl Settings {
+    /// One record with a timestamp far ahead would hold up retention in its partition. The limit is Kafka's.
+    pub(crate) const fn topic_defaults(&self) -> TopicDefaults {
+        TopicDefaults { retention_ms: self.retention_ms, timestamp_after_max_ms: Some(3_600_000) }
+    }
+
     pub(crate) fn limits(&self) -> Limits {
         Limits {
             partitions_default: self.partitions_default,
             auto_create_topics: self.auto_create_topics,
-            retention_ms_default: self.retention_ms,
+            topic_defaults: self.topic_defaults(),
             quota_bytes: if self.quota_bytes == 0 { u64::MAX } else { self.quota_bytes },
             ..Limits::default()
         }

@@ -68,8 +68,11 @@ pub enum QueueError {
     #[error("the open transactions have too many partitions; raise --mq-transaction-partitions-max")]
     TooManyParticipants,
     /// Do not retry.
-    #[error("the record batch exceeds the topic's max.message.bytes, which is at most {BATCH_BYTES_MAX}")]
+    #[error("the record batch exceeds the topic's max.message.bytes, which can be raised to {BATCH_BYTES_MAX}")]
     RecordTooLarge,
+    /// Do not retry.
+    #[error("a compressed record exceeds the topic's max.decompressed.message.bytes")]
+    DecompressedTooLarge,
     /// Send the missing batches first, or start a new epoch.
     #[error("the batch does not follow the producer's previous batch")]
     OutOfOrderSequence,
@@ -88,6 +91,9 @@ pub enum QueueError {
     /// Correct the producer's clock.
     #[error("the timestamp of a record is further ahead than the topic's message.timestamp.after.max.ms")]
     TimestampTooNew,
+    /// Correct the producer's clock, or raise the limit to import old records.
+    #[error("the timestamp of a record is older than the topic's message.timestamp.before.max.ms")]
+    TimestampTooOld,
     /// Add `delete` to the topic's policy first.
     #[error("records cannot be deleted from a topic with cleanup.policy=compact")]
     OnlyCompacted,
@@ -136,9 +142,9 @@ pub enum TxnError {
 }
 
 /// A value that a [`Setting`](crate::Setting) does not accept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name} must be {expected}")]
 pub struct SettingError {
     pub(crate) name: &'static str,
-    pub(crate) expected: &'static str,
+    pub(crate) expected: String,
 }

@@ -16,7 +16,8 @@
 //! 4. Finish a [`Plan`] that [is slow](Plan::is_slow) on a thread that may block.
 //! 5. For retention and compaction, run a [`Cleaner`] now and then, and call [`SegmentStore::reclaim`] after commits.
 //! 6. For delayed messages, run a [`Scheduler`] several times a second.
-//! 7. With several replicas, give each a [`Repairer`] and carry its messages.
+//! 7. Pass each producer's batch through an [`Admission`], on a thread that may block.
+//! 8. With several replicas, give each a [`Repairer`] and carry its messages.
 //!
 //! **Without a cluster,** `Folder` does all but the last. It needs the feature `folder`; see `examples/embedded.rs`.
 //!
@@ -108,8 +109,8 @@ pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
-pub use settings::{Setting, SettingEdit, Settings};
-pub use sizes::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, SHARDS_MAX, TOPIC_PARTITIONS_MAX};
+pub use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
+pub use sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, INFLATED_BYTES_MAX, SHARDS_MAX, TOPIC_PARTITIONS_MAX};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

@@ -1,10 +1,13 @@
 //! The fixed bounds of batches, topics and shards.
 
-/// The size limit of a batch: the default of Kafka's `max.message.bytes`, which adds an offset and a length to 1 MiB.
-pub const BATCH_BYTES_MAX: usize = (1 << 20) + 12;
+/// The default of Kafka's `max.message.bytes`, which adds an offset and a length to 1 MiB.
+pub const BATCH_BYTES_DEFAULT: usize = (1 << 20) + 12;
+
+/// The highest `max.message.bytes`. A batch is one log entry, and delays the entries behind it.
+pub const BATCH_BYTES_MAX: usize = 32 << 20;
 
 /// The size limit of a batch's records after decompression.
-pub const INFLATED_BYTES_MAX: usize = 16 << 20;
+pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
 /// The most partitions that one topic can have.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;

@@ -26,7 +26,8 @@ pub fn load<C: Default>(
     if intact { Ok(coordinator) } else { Err(StoreError::Corrupt { table: table.0 }) }
 }
 
-/// The empty key → counters and the digest. `m` and a subject (8 bytes) → its last mark; see [`Fence`](crate::Fence).
+/// The empty key → counters and the digest. `b` → the [`BrokerSettings`](crate::BrokerSettings).
+/// `m` and a subject (8 bytes) → its last mark; see [`Fence`](crate::Fence).
 pub const TOTALS: Table = Table(16);
 /// Topic → name, partitions and settings. The value is empty while a deleted topic still has records.
 pub const TOPICS: Table = Table(17);

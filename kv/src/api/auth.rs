@@ -216,8 +216,8 @@ fn check_named(key: &[u8]) -> Result<(), &'static str> {
         (b"mq", Some(name)) if name.contains(&b'/') || name.contains(&b'*') => {
             Err("rights in the queue apply to whole topics: use .triune/mq/<topic>, or a prefix")
         }
-        (b"cache" | b"channel" | b"mq" | b"group" | b"transaction" | b"cursor", Some(_)) => Ok(()),
-        _ => Err("expected cache/, channel/, mq/, group/, transaction/ or cursor/ after .triune/"),
+        (b"cache" | b"channel" | b"mq" | b"group" | b"transaction" | b"acl" | b"cursor", Some(_)) => Ok(()),
+        _ => Err("expected cache/, channel/, mq/, group/, transaction/, acl/ or cursor/ after .triune/"),
     }
 }
 

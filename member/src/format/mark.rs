@@ -198,8 +198,9 @@ fn corrupt() -> StateError {
 pub(crate) const MARK_KEY: &[u8] = b"mark";
 /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
 /// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
-/// 8 keeps chunks in files of the log, which an older version would shorten.
-const FORMAT: u32 = 8;
+/// 8 keeps chunks in files of the log, which an older version would shorten. 9 added the topic settings that
+/// an older version would ignore.
+const FORMAT: u32 = 9;
 
 #[cfg(test)]
 mod tests {

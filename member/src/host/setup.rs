@@ -38,7 +38,7 @@ pub struct Host {
     pub free_bytes_min: u64,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
-    /// Held for its lock.
+    /// It holds the lock of the data directory.
     pub(super) disk: Arc<dyn Disk>,
     pub(super) identity: Identity,
     pub(super) bridge: Arc<Bridge>,
@@ -99,6 +99,11 @@ impl Host {
     pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
         self.stores = self.stores.clone().with::<E>(settings);
         Handle::new(Arc::clone(&self.bridge))
+    }
+
+    /// Returns the data directory, for example to measure its free space. It stays locked until all clones are dropped.
+    pub const fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
     }
 
     /// Runs the server of a client port from now on. It should end soon after [`Self::closing`], or it is dropped.

@@ -115,6 +115,10 @@ impl StoreList {
         stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().wait_max).fold(Nanos::MAX, Nanos::min)
     }
 
+    pub(crate) fn write_bytes_min(&self, stores: impl IntoIterator<Item = u32>) -> usize {
+        stores.into_iter().flat_map(|store| self.kind(store)).map(|it| it.facts().write_bytes_min).min().unwrap_or(0)
+    }
+
     pub(crate) fn admit(&self, ops: &mut Ops, rng: &mut Rng) -> Result<(), Refusal> {
         let mut admit = |op: &mut Op| self.kind(op.store())?.admit(op, rng);
         match ops {

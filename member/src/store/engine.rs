@@ -59,6 +59,9 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     const CAN_BE_ADDED: bool = false;
     /// The longest that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     const WAIT_MAX: Nanos = Nanos::from_secs(5);
+    /// A write of this size is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES), as
+    /// long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
+    const WRITE_BYTES_MIN: usize = 0;
     /// Whether one connection can make any number of calls at once. They then get only a part of the member's room.
     const IS_MULTIPLEXED: bool = false;
     /// Whether an operation that is [`Step::Deferred`] has changed nothing, and is in fact a long read.

@@ -1,24 +1,25 @@
-//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs. A broker's settings are the topics' defaults, and are
-//! read-only.
+//! DescribeConfigs, AlterConfigs and IncrementalAlterConfigs, and the settings of topics in them.
+//!
+//! `broker_configs.rs` has the settings of brokers, and `share/settings.rs` those of groups.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::stream::{self, StreamExt as _};
 
 use super::KafkaApi;
-use super::errors::{Kind, Rejection, lookup_name, topics_of};
+use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
 use super::rights::{Need, Rights};
 use crate::store::Query;
 use crate::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
     CreatableTopicConfigs, DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
     DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode, IncrementalAlterConfigsRequest,
-    IncrementalAlterConfigsResource, RESOURCE_GROUP, RESOURCE_TOPIC,
+    IncrementalAlterConfigsResource, RESOURCE_BROKER, RESOURCE_GROUP, RESOURCE_TOPIC,
 };
-use crate::{Setting, SettingEdit, Settings, TopicChange, check_topic_name};
+use crate::{Setting, SettingEdit, Settings, TopicChange, TopicDescription, check_topic_name, settings};
 
 /// The numbers are the protocol's.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Type {
     Boolean = 1,
     String = 2,
@@ -27,6 +28,19 @@ pub(super) enum Type {
     Double = 6,
     List = 7,
 }
+
+/// Where a value comes from. The numbers are the protocol's.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Source {
+    Topic = 1,
+    OneBroker = 2,
+    AllBrokers = 3,
+    Flag = 4,
+    Default = 5,
+    Group = 8,
+}
+
+pub(super) type Described = DescribeConfigsResourceResult;
 
 /// The requests with which tools describe and configure the cluster.
 #[derive(Clone, Copy)]
@@ -46,61 +60,11 @@ impl AdminApi<'_> {
         let names = request.resources.iter().map(|resource| lookup_name(&resource.resource_name).into()).collect();
         let topics =
             topics_of(self.kafka.read(Query::Topics(Some(names))).await, request.resources.len(), Kind::Metadata);
-        let groups = request.resources.iter().filter(|resource| resource.resource_type == RESOURCE_GROUP);
-        let groups =
-            groups.map(|resource| self.kafka.share_api().describe_group_configs(rights, resource)).collect::<Vec<_>>();
-        let mut groups = stream::iter(groups).buffered(GROUPS_AT_ONCE).collect::<Vec<_>>().await.into_iter();
-        let results = request.resources.into_iter().zip(topics).map(|(resource, topic)| {
-            if let Some(found) = (resource.resource_type == RESOURCE_GROUP).then(|| groups.next()).flatten() {
-                let (error_code, error_message) = self.kafka.outcome(found.as_ref().map_err(Rejection::clone));
-                let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
-                let configs = found.unwrap_or_default();
-                return DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs };
-            }
-            let settings = match resource.resource_type {
-                RESOURCE_TOPIC => {
-                    check_topic(rights, Need::Describe, &resource.resource_name).and(topic).map(|topic| topic.settings)
-                }
-                RESOURCE_BROKER => {
-                    let defaults = Settings::default().with_retention_default(self.kafka.settings.retention_ms);
-                    rights.cluster().map(|()| defaults).map_err(Rejection::from)
-                }
-                _ => Err(Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")),
-            };
-            let mut configs: Vec<_> =
-                settings.iter().flat_map(|all| describe(&resource, all, request.include_synonyms)).collect();
-            if resource.resource_type == RESOURCE_BROKER && settings.is_ok() {
-                configs.extend(self.member_configs(&resource));
-                // The empty name asks for what was changed for all brokers while they run.
-                configs.retain(|_| !resource.resource_name.is_empty());
-            }
-            let (error_code, error_message) = self.kafka.outcome(settings);
-            let DescribeConfigsResource { resource_type, resource_name, .. } = resource;
-            DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
-        });
-        DescribeConfigsResponse { throttle_time_ms: 0, results: results.collect() }
-    }
-
-    fn member_configs(self, resource: &DescribeConfigsResource) -> Vec<DescribeConfigsResourceResult> {
-        let (own, members) = (&self.kafka.settings, self.kafka.bridge.topology().borrow().members.len());
-        let all = [
-            ("auto.create.topics.enable", Type::Boolean, Some(own.auto_create_topics.to_string())),
-            ("broker.rack", Type::String, own.rack.clone()),
-            ("default.replication.factor", Type::Int, Some(members.to_string())),
-            ("delete.topic.enable", Type::Boolean, Some(true.to_string())),
-            ("group.initial.rebalance.delay.ms", Type::Int, Some(own.initial_rebalance_delay_ms.to_string())),
-            ("log.retention.check.interval.ms", Type::Long, Some(own.cleanup_interval_ms.to_string())),
-            ("num.partitions", Type::Int, Some(own.partitions_default.to_string())),
-        ];
-        let configs = all.into_iter().map(|(name, kind, value)| DescribeConfigsResourceResult {
-            name: name.into(),
-            value,
-            read_only: true,
-            config_source: SOURCE_STATIC,
-            config_type: kind as i8,
-            ..Default::default()
-        });
-        configs.filter(|config| is_wanted(resource, &config.name)).collect()
+        let (resources, synonyms) = (request.resources.into_iter().zip(topics), request.include_synonyms);
+        let results: Vec<_> =
+            resources.map(|(it, topic)| self.describe_resource(rights, it, topic, synonyms)).collect();
+        let results = stream::iter(results).buffered(READS_AT_ONCE).collect().await;
+        DescribeConfigsResponse { throttle_time_ms: 0, results }
     }
 
     /// The settings that the request leaves out return to their defaults.
@@ -112,58 +76,178 @@ impl AdminApi<'_> {
         });
         let request =
             IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only };
-        self.alter_configs(rights, request, &Setting::ALL.map(Setting::reset)).await
+        self.alter_configs(rights, request, true).await
     }
 
-    /// Each topic gets the `first` edits before its own. If there are any, groups are reset first too.
     pub(super) async fn alter_configs(
         self,
         rights: &Rights,
         request: IncrementalAlterConfigsRequest,
-        first: &[SettingEdit],
+        replaces: bool,
     ) -> AlterConfigsResponse {
-        let changes = request.resources.iter().map(|resource| {
-            if resource.resource_type != RESOURCE_TOPIC {
-                return Err(Rejection::new(
-                    ErrorCode::INVALID_REQUEST,
-                    "only the settings of topics and groups can be changed",
-                ));
-            }
-            check_topic(rights, Need::Manage, &resource.resource_name)?;
-            let edits = [first, &edits(&resource.configs, self.kafka.majority())?].concat();
-            Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits })
-        });
-        let results = self.kafka.alter_topics(changes.collect(), request.validate_only).await;
-        let mut results: Vec<_> = results.into_iter().map(|result| result.map(drop)).collect();
-        for (resource, result) in request.resources.iter().zip(&mut results) {
-            if resource.resource_type == RESOURCE_GROUP {
-                *result = match self.kafka.share_api().check_group_configs(rights, resource, !first.is_empty()) {
-                    Ok(configure) if !request.validate_only => self.kafka.share_api().configure_group(configure).await,
+        let changes = request.resources.iter().map(|resource| self.topic_change(rights, resource, replaces)).collect();
+        let topics = self.alter_topics(changes, request.validate_only).await;
+        let (groups, mut responses) = (self.kafka.share_api(), Vec::new());
+        for (resource, topic) in request.resources.into_iter().zip(topics) {
+            let result = match resource.resource_type {
+                RESOURCE_GROUP => match groups.check_group_configs(rights, &resource, replaces) {
+                    Ok(configure) if !request.validate_only => groups.configure_group(configure).await,
                     checked => checked.map(drop),
-                };
-            }
-        }
-        let responses = request.resources.into_iter().zip(results).map(|(resource, result)| {
+                },
+                RESOURCE_BROKER => match self.broker_change(rights, &resource, replaces) {
+                    Ok(change) => self.alter_brokers(change, request.validate_only).await,
+                    Err(rejection) => Err(rejection),
+                },
+                _ => topic.map(drop),
+            };
             let (error_code, error_message) = self.kafka.outcome(result);
             let IncrementalAlterConfigsResource { resource_type, resource_name, .. } = resource;
-            AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
-        });
-        AlterConfigsResponse { throttle_time_ms: 0, responses: responses.collect() }
+            responses.push(AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name });
+        }
+        AlterConfigsResponse { throttle_time_ms: 0, responses }
+    }
+
+    async fn describe_resource(
+        self,
+        rights: &Rights,
+        resource: DescribeConfigsResource,
+        topic: Result<TopicDescription, Rejection>,
+        synonyms: bool,
+    ) -> DescribeConfigsResult {
+        let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
+        let mut found = match resource_type {
+            RESOURCE_TOPIC => {
+                check_topic(rights, Need::DescribeConfigs, &resource_name).and(topic).map(|it| describe(&it.settings))
+            }
+            RESOURCE_GROUP => Box::pin(self.kafka.share_api().describe_group_configs(rights, &resource_name)).await,
+            RESOURCE_BROKER => Box::pin(self.describe_broker(rights, &resource_name)).await,
+            _ => Err(no_settings()),
+        };
+        let mut configs = found.as_mut().map(std::mem::take).unwrap_or_default();
+        let wanted = configuration_keys.unwrap_or_default();
+        configs.retain(|config| wanted.is_empty() || wanted.contains(&config.name));
+        configs.iter_mut().filter(|_| !synonyms).for_each(|config| config.synonyms = Vec::new());
+        let (error_code, error_message) = self.kafka.outcome(found);
+        DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
+    }
+
+    fn topic_change(
+        self,
+        rights: &Rights,
+        resource: &IncrementalAlterConfigsResource,
+        replaces: bool,
+    ) -> Result<TopicChange, Rejection> {
+        if resource.resource_type != RESOURCE_TOPIC {
+            return Err(no_settings());
+        }
+        check_topic(rights, Need::AlterConfigs, &resource.resource_name)?;
+        check_request(&resource.configs)?;
+        let mut all: Vec<_> = Setting::ALL.iter().filter(|_| replaces).map(|setting| setting.reset()).collect();
+        all.extend(edits(&resource.configs, self.kafka.majority())?);
+        Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
+    }
+
+    /// Tries the changes first, because only their results show whether the values fit together.
+    async fn alter_topics(self, changes: Results<TopicChange>, validate_only: bool) -> Results<TopicDescription> {
+        let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
+        let tried = self.kafka.alter_topics(changes.clone(), true).await.into_iter().map(|it| it.and_then(check));
+        if validate_only {
+            return tried.collect();
+        }
+        let valid: Results<_> = tried.zip(changes).map(|(tried, change)| tried.and(change)).collect();
+        if valid.iter().all(Result::is_err) {
+            return valid.into_iter().filter_map(Result::err).map(Err).collect();
+        }
+        self.kafka.alter_topics(valid, false).await
     }
 }
 
+/// As in Kafka, the last value of a repeated name counts.
 pub(super) fn parse(configs: &[CreatableTopicConfig], majority: usize) -> Result<Settings, Rejection> {
-    Ok(Settings::default().with(&edits(&configs.iter().cloned().map(Into::into).collect::<Vec<_>>(), majority)?))
+    let by_name: BTreeMap<_, _> = configs.iter().map(|config| (&config.name, config)).collect();
+    let configs: Vec<_> = by_name.into_values().cloned().map(Into::into).collect();
+    let settings = Settings::default().with(&edits(&configs, majority)?);
+    Ok(settings.check().map(|()| settings)?)
 }
 
 pub(super) fn of_new_topic(settings: &Settings) -> Vec<CreatableTopicConfigs> {
-    let all =
-        describe(&DescribeConfigsResource { resource_type: RESOURCE_TOPIC, ..Default::default() }, settings, false);
-    let configs =
-        all.into_iter().map(|DescribeConfigsResourceResult { name, value, read_only, config_source, .. }| {
-            CreatableTopicConfigs { name, value, read_only, config_source, is_sensitive: false }
-        });
+    let configs = describe(settings).into_iter().map(|Described { name, value, read_only, config_source, .. }| {
+        CreatableTopicConfigs { name, value, read_only, config_source, is_sensitive: false }
+    });
     configs.collect()
+}
+
+/// The rules for a change of any resource.
+pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection> {
+    let fault = if configs.iter().map(|config| &config.name).collect::<BTreeSet<_>>().len() < configs.len() {
+        "the request names a setting twice"
+    } else if configs
+        .iter()
+        .any(|it| !(AlterableConfig::SET..=AlterableConfig::SUBTRACT).contains(&it.config_operation))
+    {
+        "unknown operation on a setting"
+    } else if configs.iter().any(|it| it.value.is_none() && it.config_operation != AlterableConfig::DELETE) {
+        "a setting needs a value, unless it is deleted"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::new(ErrorCode::INVALID_REQUEST, fault))
+}
+
+/// Refuses only a value that would promise something false. The error follows the setting's name.
+pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) -> Result<SettingEdit, String> {
+    let edit = match (config.config_operation, &config.value) {
+        (AlterableConfig::DELETE, _) => return Ok(setting.reset()),
+        (_, None) => return Err("needs a value".into()),
+        (_, Some(text)) if setting == Setting::MinInsyncReplicas && text.trim().parse().ok() > Some(majority) => {
+            return Err(format!(
+                "must be at most {majority}, because a majority of the members acknowledges each record"
+            ));
+        }
+        (AlterableConfig::APPEND, Some(text)) => setting.append(text),
+        (AlterableConfig::SUBTRACT, Some(text)) => setting.subtract(text),
+        (_, Some(text)) => setting.set(text),
+    };
+    edit.map_err(|error| format!("must be {}", error.expected))
+}
+
+/// `values` lists what applies first, then each value that it hides, under their own names.
+pub(super) fn described<'a>(
+    name: &str,
+    kind: Type,
+    values: impl IntoIterator<Item = (&'a str, Source, String)>,
+) -> Described {
+    let synonym = |(name, source, value): (&str, Source, String)| DescribeConfigsSynonym {
+        name: name.into(),
+        value: Some(value),
+        source: source as i8,
+    };
+    let synonyms: Vec<_> = values.into_iter().map(synonym).collect();
+    let (value, config_source) =
+        synonyms.first().map_or((None, Source::Default as i8), |it| (it.value.clone(), it.source));
+    Described { name: name.into(), value, config_source, synonyms, config_type: kind as i8, ..Default::default() }
+}
+
+/// Describes a setting under the name that it has for a topic or for a broker.
+pub(super) fn describe_setting(name: &str, setting: Setting, settings: &Settings) -> Described {
+    let own = settings.overrides(setting).then(|| (name, Source::Topic, settings.text(setting)));
+    let source = if settings.inherits(setting) { Source::AllBrokers } else { Source::Default };
+    let default = own
+        .as_ref()
+        .map_or_else(|| settings.text(setting), |_| settings.clone().with(&[setting.reset()]).text(setting));
+    let kind = match setting.kind() {
+        settings::Kind::Int(..) => Type::Int,
+        settings::Kind::Long(_) => Type::Long,
+        settings::Kind::Ratio => Type::Double,
+        settings::Kind::Boolean => Type::Boolean,
+        settings::Kind::Choice(_) | settings::Kind::Topic => Type::String,
+        settings::Kind::Policies | settings::Kind::Replicas => Type::List,
+    };
+    described(name, kind, own.into_iter().chain([(setting.broker_name().unwrap_or(name), source, default)]))
+}
+
+fn describe(settings: &Settings) -> Vec<Described> {
+    Setting::ALL.iter().map(|setting| describe_setting(setting.name(), *setting, settings)).collect()
 }
 
 fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection> {
@@ -171,123 +255,22 @@ fn check_topic(rights: &Rights, need: Need, name: &str) -> Result<(), Rejection>
     Ok(check_topic_name(name)?)
 }
 
+/// MirrorMaker deletes every setting that its source has and does not override, so an unknown one may be deleted.
 fn edits(configs: &[AlterableConfig], majority: usize) -> Result<Vec<SettingEdit>, Rejection> {
-    if configs.iter().map(|config| &config.name).collect::<BTreeSet<_>>().len() < configs.len() {
-        return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names a setting twice"));
-    }
-    let copies = configs.iter().find(|config| config.name == Setting::MinInsyncReplicas.name());
-    if copies.and_then(|config| config.value.as_ref()?.trim().parse().ok()) > Some(majority) {
-        let message = format!(
-            "min.insync.replicas must be at most {majority}, because a majority of the members acknowledges each record"
-        );
-        return Err(Rejection::new(ErrorCode::INVALID_CONFIG, message));
-    }
-    configs.iter().filter_map(|config| edit(config).transpose()).collect()
-}
-
-/// Accepts a setting only if the topic will behave that way.
-fn edit(AlterableConfig { name, config_operation, value }: &AlterableConfig) -> Result<Option<SettingEdit>, Rejection> {
-    let invalid = |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message);
-    let Some(setting) = Setting::ALL.into_iter().find(|setting| setting.name() == name) else {
-        return match FIXED.iter().find(|(fixed, ..)| fixed == name) {
-            Some((.., only)) if *config_operation == AlterableConfig::DELETE || value.as_deref() == Some(only) => {
-                Ok(None)
-            }
-            Some((.., only)) => Err(invalid(format!("the only supported value of {name} is {only}"))),
-            None => Err(invalid(format!("the topic setting {name:.200} is not supported"))),
+    let edits = configs.iter().filter_map(|config| {
+        let edit = match Setting::named(&config.name) {
+            Some(setting) => edit(setting, config, majority),
+            None if config.config_operation == AlterableConfig::DELETE => return None,
+            None => Err("is not a setting of a topic".into()),
         };
-    };
-    let edit = match (*config_operation, value) {
-        (AlterableConfig::DELETE, _) => Ok(setting.reset()),
-        (_, None) => return Err(invalid(format!("{name} needs a value"))),
-        (AlterableConfig::SET, Some(text)) => setting.set(text),
-        (AlterableConfig::APPEND, Some(text)) => setting.append(text),
-        (AlterableConfig::SUBTRACT, Some(text)) => setting.subtract(text),
-        _ => return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "unknown operation on a setting")),
-    };
-    edit.map(Some).map_err(|error| invalid(error.to_string()))
-}
-
-fn describe(
-    resource: &DescribeConfigsResource,
-    settings: &Settings,
-    synonyms: bool,
-) -> Vec<DescribeConfigsResourceResult> {
-    let is_topic = resource.resource_type == RESOURCE_TOPIC;
-    let default = |name: &str, broker_name: &str, value: String, kind: Type| {
-        let synonym =
-            || DescribeConfigsSynonym { name: broker_name.into(), value: Some(value.clone()), source: SOURCE_DEFAULT };
-        DescribeConfigsResourceResult {
-            name: if is_topic { name } else { broker_name }.into(),
-            synonyms: synonyms.then(synonym).into_iter().collect(),
-            value: Some(value),
-            read_only: true,
-            config_source: SOURCE_DEFAULT,
-            config_type: kind as i8,
-            ..Default::default()
-        }
-    };
-    let variable = Setting::ALL.into_iter().map(|setting| {
-        let (broker_name, kind) = broker_name_and_type(setting);
-        let inherited = settings.clone().with(&[setting.reset()]).text(setting);
-        let mut config = default(setting.name(), broker_name, inherited, kind);
-        config.read_only = !is_topic;
-        if settings.overrides(setting) {
-            (config.value, config.config_source) = (Some(settings.text(setting)), SOURCE_TOPIC);
-            let own =
-                DescribeConfigsSynonym { name: config.name.clone(), value: config.value.clone(), source: SOURCE_TOPIC };
-            config.synonyms.splice(..0, synonyms.then_some(own));
-        }
-        config
+        Some(edit.map_err(|fault| Rejection::new(ErrorCode::INVALID_CONFIG, format!("{:.200} {fault}", config.name))))
     });
-    let fixed =
-        FIXED.into_iter().map(|(name, broker_name, kind, value)| default(name, broker_name, value.into(), kind));
-    variable.chain(fixed).filter(|config| is_wanted(resource, &config.name)).collect()
+    edits.collect()
 }
 
-pub(super) fn is_wanted(resource: &DescribeConfigsResource, name: &String) -> bool {
-    resource.configuration_keys.as_ref().is_none_or(|wanted| wanted.is_empty() || wanted.contains(name))
+fn no_settings() -> Rejection {
+    Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")
 }
 
-const fn broker_name_and_type(setting: Setting) -> (&'static str, Type) {
-    match setting {
-        Setting::CleanupPolicy => ("log.cleanup.policy", Type::List),
-        Setting::DeleteRetentionMs => ("log.cleaner.delete.retention.ms", Type::Long),
-        Setting::MaxMessageBytes => ("message.max.bytes", Type::Int),
-        Setting::MinCleanableDirtyRatio => ("log.cleaner.min.cleanable.ratio", Type::Double),
-        Setting::MinCompactionLagMs => ("log.cleaner.min.compaction.lag.ms", Type::Long),
-        Setting::RetentionBytes => ("log.retention.bytes", Type::Long),
-        Setting::RetentionMs => ("log.retention.ms", Type::Long),
-        Setting::SegmentBytes => ("log.segment.bytes", Type::Int),
-        Setting::TakesDeadLetters => ("errors.deadletterqueue.group.enable", Type::Boolean),
-        Setting::Group => ("triune.group", Type::Int),
-        Setting::DelayTarget => ("triune.delay.target", Type::String),
-        Setting::SegmentMs => ("log.roll.ms", Type::Long),
-        Setting::MaxCompactionLagMs => ("log.cleaner.max.compaction.lag.ms", Type::Long),
-        Setting::TimestampType => ("log.message.timestamp.type", Type::String),
-        Setting::TimestampAfterMaxMs => ("log.message.timestamp.after.max.ms", Type::Long),
-        Setting::MinInsyncReplicas => ("min.insync.replicas", Type::Int),
-        Setting::FlushMessages => ("log.flush.interval.messages", Type::Long),
-        Setting::FlushMs => ("log.flush.interval.ms", Type::Long),
-        Setting::FileDeleteDelayMs => ("log.segment.delete.delay.ms", Type::Long),
-    }
-}
-
-/// The settings with one possible value: the name for a topic, the name for a broker, the type and that value.
-const FIXED: [(&str, &str, Type, &str); 8] = [
-    ("compression.type", "compression.type", Type::String, "producer"),
-    ("local.retention.bytes", "log.local.retention.bytes", Type::Long, "-2"),
-    ("local.retention.ms", "log.local.retention.ms", Type::Long, "-2"),
-    ("message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Type::Long, "9223372036854775807"),
-    ("preallocate", "log.preallocate", Type::Boolean, "false"),
-    ("remote.storage.enable", "remote.log.storage.system.enable", Type::Boolean, "false"),
-    ("segment.jitter.ms", "log.roll.jitter.ms", Type::Long, "0"),
-    ("unclean.leader.election.enable", "unclean.leader.election.enable", Type::Boolean, "false"),
-];
-
-pub(super) const RESOURCE_BROKER: i8 = 4;
-/// Each group's settings take a linearizable read.
-const GROUPS_AT_ONCE: usize = 64;
-const SOURCE_TOPIC: i8 = 1;
-const SOURCE_STATIC: i8 = 4;
-pub(super) const SOURCE_DEFAULT: i8 = 5;
+/// The settings of each group and each broker take a linearizable read.
+const READS_AT_ONCE: usize = 64;

@@ -310,7 +310,7 @@ async fn dispatch<'a>(
             out.response(header, &kafka.admin_api().replace_configs(rights, request).await)
         }
         Request::IncrementalAlterConfigs(request) => {
-            out.response(header, &kafka.admin_api().alter_configs(rights, request, &[]).await)
+            out.response(header, &kafka.admin_api().alter_configs(rights, request, false).await)
         }
         Request::DescribeConfigs(request) => {
             out.response(header, &kafka.admin_api().describe_configs(rights, request).await)
@@ -402,7 +402,16 @@ async fn dispatch<'a>(
             out.response(header, &kafka.admin_api().list_config_resources(rights, request, version).await?)
         }
         Request::ListPartitionReassignments(_) => out.response(header, &kafka.admin_api().list_reassignments(rights)),
-        Request::DescribeAcls(_) => out.response(header, &kafka.admin_api().describe_acls()),
+        Request::DescribeQuorum(request) => {
+            out.response(header, &kafka.admin_api().describe_quorum(rights, request).await)
+        }
+        Request::DescribeAcls(filter) => out.response(header, &kafka.admin_api().describe_acls(rights, filter).await),
+        Request::CreateAcls(request) => {
+            out.response(header, &kafka.admin_api().create_acls(rights, &session.principal, request).await)
+        }
+        Request::DeleteAcls(request) => {
+            out.response(header, &kafka.admin_api().delete_acls(rights, &session.principal, request).await)
+        }
         Request::DeleteGroups(request) => out.response(header, &kafka.group_api().delete_groups(rights, request).await),
         Request::ShareGroupHeartbeat(request) => {
             out.response(header, &kafka.share_api().share_heartbeat(rights, request, header, session.address).await)
@@ -412,7 +421,7 @@ async fn dispatch<'a>(
         }
         // These two are large, and every connection has room for its largest request.
         Request::ShareFetch(request) => {
-            out.response(header, &Box::pin(share_fetch(kafka, session, header, request)).await)
+            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, room)).await)
         }
         Request::ShareAcknowledge(request) => {
             out.response(header, &Box::pin(kafka.share_api().share_acknowledge(rights, request)).await)
@@ -458,13 +467,14 @@ async fn fetch<'a>(
     Ok(response)
 }
 
-async fn share_fetch(
-    kafka: &KafkaApi,
+async fn share_fetch<'a>(
+    kafka: &'a KafkaApi,
     session: &mut Session<'_>,
     header: &RequestHeader,
     request: ShareFetchRequest,
+    room: &mut Option<SemaphorePermit<'a>>,
 ) -> ShareFetchResponse {
-    let mut response = kafka.share_api().share_fetch(session, request).await;
+    let mut response = kafka.share_api().share_fetch(session, request, room).await;
     if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
@@ -484,9 +494,11 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
         min_version: if key == ApiKey::Produce { 0 } else { *key.versions().start() },
         max_version: *key.versions().end(),
     });
-    let supported_features = [("group.version", 1), ("share.version", 2), ("transaction.version", 2)]
-        .map(|(name, max_version)| Feature { name: name.into(), min_version: 0, max_version })
-        .into();
+    // Tools derive the release from `metadata.version`. These are the levels of Kafka 4.4.
+    let features =
+        [("group.version", 0, 1), ("metadata.version", 7, 33), ("share.version", 0, 2), ("transaction.version", 0, 2)];
+    let supported_features =
+        features.map(|(name, min_version, max_version)| Feature { name: name.into(), min_version, max_version }).into();
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 

@@ -5,20 +5,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use triune_member::api::Call;
+use triune_storage::layout;
 
-use super::configs::{AdminApi, RESOURCE_BROKER};
+use super::configs::AdminApi;
 use super::frames::Closed;
-use super::rights::Rights;
+use super::rights::{Need, Rights};
 use super::topics::describe;
 use super::{HOLD_MAX, unexpected};
 use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
-    ConfigResource, DescribeAclsResponse, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
-    DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse,
-    DescribedPartition, DescribedTopic, ElectLeadersRequest, ElectLeadersResponse, ErrorCode,
-    ListConfigResourcesRequest, ListConfigResourcesResponse, ListPartitionReassignmentsResponse, LogDir,
+    ConfigResource, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeLogDirsRequest,
+    DescribeLogDirsResponse, DescribeQuorumRequest, DescribeQuorumResponse, DescribeTopicPartitionsRequest,
+    DescribeTopicPartitionsResponse, DescribedPartition, DescribedTopic, ElectLeadersRequest, ElectLeadersResponse,
+    ErrorCode, ListConfigResourcesRequest, ListConfigResourcesResponse, ListPartitionReassignmentsResponse, LogDir,
     LogDirPartition, LogDirTopic, MetadataResponseBroker, MetadataResponsePartition, PartitionCursor,
-    PartitionElection, RESOURCE_GROUP, RESOURCE_TOPIC, TopicElection,
+    PartitionElection, QuorumPartition, QuorumRequestPartition, QuorumTopic, RESOURCE_BROKER, RESOURCE_GROUP,
+    RESOURCE_TOPIC, ReplicaState, TopicElection,
 };
 
 impl AdminApi<'_> {
@@ -110,7 +112,7 @@ impl AdminApi<'_> {
         rights: &Rights,
         request: DescribeLogDirsRequest,
     ) -> Result<DescribeLogDirsResponse, Closed> {
-        if let Err(code) = rights.cluster() {
+        if let Err(code) = rights.cluster(Need::Describe) {
             return Ok(DescribeLogDirsResponse { error_code: self.kafka.metrics.count(code), ..Default::default() });
         }
         let wanted: Option<BTreeMap<_, _>> = request
@@ -128,13 +130,16 @@ impl AdminApi<'_> {
             });
             LogDirTopic { name, partitions: partitions.collect() }
         });
-        let results = vec![LogDir { error_code: ErrorCode::NONE, log_dir: "mq".into(), topics: topics.collect() }];
-        Ok(DescribeLogDirsResponse { results, ..Default::default() })
+        let mut dir = LogDir { log_dir: layout::MQ.into(), topics: topics.collect(), ..Default::default() };
+        if let Some(space) = self.kafka.disk.as_ref().and_then(|disk| disk.upgrade()?.space().ok()?) {
+            (dir.total_bytes, dir.usable_bytes) = (space.total.cast_signed(), space.free.cast_signed());
+        }
+        Ok(DescribeLogDirsResponse { results: vec![dir], ..Default::default() })
     }
 
     /// As in Kafka, a request for all partitions leaves out those that need no election.
     pub(super) async fn elect_leaders(self, rights: &Rights, request: ElectLeadersRequest) -> ElectLeadersResponse {
-        if let Err(code) = rights.cluster() {
+        if let Err(code) = rights.cluster(Need::Alter) {
             return ElectLeadersResponse { error_code: self.kafka.metrics.count(code), ..Default::default() };
         }
         let topics = request.topic_partitions.unwrap_or_default();
@@ -162,7 +167,7 @@ impl AdminApi<'_> {
         version: i16,
     ) -> Result<ListConfigResourcesResponse, Closed> {
         let mut response = ListConfigResourcesResponse {
-            error_code: self.kafka.metrics.count(rights.cluster().into()),
+            error_code: self.kafka.metrics.count(rights.cluster(Need::DescribeConfigs).into()),
             ..Default::default()
         };
         if version > 0 && response.error_code == ErrorCode::NONE {
@@ -196,15 +201,38 @@ impl AdminApi<'_> {
 
     pub(super) fn list_reassignments(self, rights: &Rights) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse {
-            error_code: self.kafka.metrics.count(rights.cluster().into()),
+            error_code: self.kafka.metrics.count(rights.cluster(Need::Describe).into()),
             ..Default::default()
         }
     }
 
-    /// Kafka gives this answer when it has no authorizer. MirrorMaker then skips copying ACLs.
-    pub(super) fn describe_acls(self) -> DescribeAclsResponse {
-        let (error_code, error_message) = self.kafka.outcome::<()>(Err(ErrorCode::SECURITY_DISABLED.into()));
-        DescribeAclsResponse { error_code, error_message, ..Default::default() }
+    /// Describes the log of group 0, which holds the topics. Only the leader knows how far the other members are.
+    pub(super) async fn describe_quorum(
+        self,
+        rights: &Rights,
+        request: DescribeQuorumRequest,
+    ) -> DescribeQuorumResponse {
+        let is_known = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
+            && topic.partitions == [QuorumRequestPartition::default()]);
+        let allowed =
+            rights.cluster(Need::Describe).and(is_known.then_some(()).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+        let status = if allowed.is_ok() { self.kafka.bridge.status().await } else { None };
+        let Some((header, status)) = status.filter(|(_, status)| status.has_leader) else {
+            let code = allowed.err().unwrap_or(ErrorCode::LEADER_NOT_AVAILABLE);
+            return DescribeQuorumResponse { error_code: self.kafka.metrics.count(code), topics: Vec::new() };
+        };
+        let (topology, high_watermark) = (self.kafka.bridge.topology().borrow().clone(), status.commit.cast_signed());
+        let leader_epoch = header.raft_term.try_into().unwrap_or(i32::MAX);
+        let mut quorum = QuorumPartition { leader_epoch, high_watermark, ..Default::default() };
+        for member in &topology.members {
+            let (replica_id, leads) = (member.ordinal.cast_signed(), topology.leader == Some(member.node()));
+            let log_end_offset = if leads || member.node() == topology.node { high_watermark } else { -1 };
+            quorum.leader_id = if leads { replica_id } else { quorum.leader_id };
+            let list = if member.learner { &mut quorum.observers } else { &mut quorum.current_voters };
+            list.push(ReplicaState { replica_id, log_end_offset, ..Default::default() });
+        }
+        let topics = vec![QuorumTopic { topic_name: METADATA_TOPIC.into(), partitions: vec![quorum] }];
+        DescribeQuorumResponse { error_code: ErrorCode::NONE, topics }
     }
 
     async fn topic_names(self, rights: &Rights) -> Result<Vec<String>, Closed> {
@@ -237,3 +265,5 @@ fn to_described(partition: MetadataResponsePartition) -> DescribedPartition {
 
 /// Kafka's default for `max.request.partition.size.limit`.
 const PAGE_PARTITIONS_MAX: i32 = 2_000;
+/// What Kafka calls the log of its controllers.
+const METADATA_TOPIC: &str = "__cluster_metadata";

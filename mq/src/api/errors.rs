@@ -5,7 +5,7 @@ use triune_member::api::Refusal;
 use super::unexpected;
 use crate::store::QueueReply;
 use crate::wire::ErrorCode;
-use crate::{BatchError, QueueError, TopicDescription};
+use crate::{BatchError, QueueError, SettingError, TopicDescription};
 
 /// An error for one topic or partition. Newer versions of some responses carry the message.
 #[derive(Clone, Debug, PartialEq)]
@@ -86,6 +86,12 @@ impl From<BatchError> for Rejection {
     }
 }
 
+impl From<SettingError> for Rejection {
+    fn from(error: SettingError) -> Self {
+        Self::new(ErrorCode::INVALID_CONFIG, error)
+    }
+}
+
 impl From<QueueError> for Rejection {
     fn from(error: QueueError) -> Self {
         let code = match error {
@@ -101,9 +107,9 @@ impl From<QueueError> for Rejection {
             QueueError::InvalidTopic => ErrorCode::INVALID_TOPIC_EXCEPTION,
             QueueError::TopicExists => ErrorCode::TOPIC_ALREADY_EXISTS,
             QueueError::InvalidPartitions | QueueError::PartitionsNotIncreased => ErrorCode::INVALID_PARTITIONS,
-            QueueError::KeyRequired => ErrorCode::INVALID_RECORD,
+            QueueError::KeyRequired | QueueError::DecompressedTooLarge => ErrorCode::INVALID_RECORD,
             QueueError::TooManyPartitions | QueueError::OnlyCompacted => ErrorCode::POLICY_VIOLATION,
-            QueueError::TimestampTooNew => ErrorCode::INVALID_TIMESTAMP,
+            QueueError::TimestampTooNew | QueueError::TimestampTooOld => ErrorCode::INVALID_TIMESTAMP,
             QueueError::RecordTooLarge => ErrorCode::MESSAGE_TOO_LARGE,
             QueueError::OutOfOrderSequence => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
             QueueError::StaleProducerEpoch => ErrorCode::INVALID_PRODUCER_EPOCH,

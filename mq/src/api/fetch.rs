@@ -5,7 +5,7 @@
 //!
 //! 1. A large request waits for room in a shared budget, and then waits only briefly for records.
 //! 2. A large response holds room in another budget until it is written. Without room, the response is made smaller, so
-//!    a client that does not read cannot block the others.
+//!    a client that does not read holds up only the batches that exceed the default limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +25,10 @@ use crate::wire::{
     AbortedTransaction, ErrorCode, FetchPartitionResponse, FetchRequest, FetchResponse, FetchableTopicResponse,
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, Records,
 };
-use crate::{Aborted, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery, OffsetTarget};
+use crate::{
+    Aborted, BATCH_BYTES_DEFAULT, FETCH_BYTES_MAX, Fetch, FetchPartition, Fetched, FoundOffset, OffsetQuery,
+    OffsetTarget,
+};
 
 impl KafkaApi {
     /// The caller keeps `room` until the response is written.
@@ -58,7 +61,12 @@ impl KafkaApi {
         } else {
             None
         };
-        let results = self.fetch_partitions(&request, room).await;
+        let mut results = self.fetch_partitions(&request, room).await;
+        if !self.reserve_after_read(results.iter().flatten().map(size).sum(), room) {
+            // The consumer asks again.
+            results.iter_mut().flatten().max_by_key(|fetched| size(fetched)).into_iter().for_each(drop_records);
+            tokio::time::sleep(ERROR_DELAY).await;
+        }
         request.topics.extend(denied);
         let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
         let mut response = self.fetch_response(request, results.into_iter().chain(denials));
@@ -103,7 +111,8 @@ impl KafkaApi {
                     continue;
                 }
                 let query = |target| OffsetQuery { topic: name.into(), partition: wanted.partition_index, target };
-                checks.push(target(wanted.timestamp).map(|target| queries.push(query(target))));
+                let target = check_epoch(wanted.current_leader_epoch).and(target(wanted.timestamp));
+                checks.push(target.map(|target| queries.push(query(target))));
             }
         }
         let find = |group, queries| self.find_offsets(group, queries, request.isolation_level == READ_COMMITTED);
@@ -114,7 +123,8 @@ impl KafkaApi {
                     ListOffsetsPartitionResponse { partition_index: wanted.partition_index, ..Default::default() };
                 match result {
                     Ok(FoundOffset { offset, timestamp_ms }) => {
-                        (response.offset, response.timestamp) = (offset, timestamp_ms)
+                        (response.offset, response.timestamp) = (offset, timestamp_ms);
+                        response.leader_epoch = if offset < 0 { -1 } else { 0 };
                     }
                     Err(rejection) => response.error_code = self.metrics.count(rejection.code),
                 }
@@ -168,6 +178,7 @@ impl KafkaApi {
         if results.iter().any(may_be_lag) {
             self.confirm_errors(request, &mut results).await;
         }
+        check_epochs(request, &mut results);
         if !has_records(&results) {
             if self.is_cut_off() {
                 results = all_refused(count, &Refusal::NoLeader, Kind::Read);
@@ -212,7 +223,9 @@ impl KafkaApi {
             [only] => return self.fetch_in(only.group, of(only), || of(only), room).await,
             _ => drop(select_all(parts.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await),
         }
-        let (mut bytes_max, mut used, mut all) = (fetch.bytes_max.min(FETCH_BYTES_MAX), 0, Vec::new());
+        let (mut bytes_max, mut used, mut all) =
+            (fetch.bytes_max.min(FETCH_BYTES_MAX), 0, Vec::<Results<Fetched>>::new());
+        let mut first_served = usize::MAX;
         for part in &parts {
             let rest =
                 |bytes_max: usize| Fetch { bytes_max: bytes_max.saturating_sub(used), wait: Nanos::ZERO, ..of(part) };
@@ -224,15 +237,19 @@ impl KafkaApi {
                 answer = self.plan(part.group, rest(bytes_max)).await;
             }
             let mut results = finished(part.items.len(), answer).await;
-            for (wanted, result) in part.items.iter().zip(&mut results) {
-                let Ok(fetched) = result else { continue };
-                let bytes: usize = fetched.records.iter().map(|records| records.len()).sum();
-                // Each group lets its first batch exceed the limits, but a response may have only one such batch.
-                if used > 0 && (used + bytes > bytes_max || bytes > wanted.bytes_max) {
-                    (fetched.records, fetched.aborted) = Default::default();
-                } else {
-                    used += bytes;
+            for ((wanted, place), result) in part.items.iter().zip(&part.places).zip(&mut results) {
+                let Some(fetched) = result.as_mut().ok().filter(|fetched| size(fetched) > 0) else { continue };
+                // Each group lets its first batch exceed the limits, but a response may have only one such batch. It
+                // belongs to the first partition with records, because consumers move the served ones to the end.
+                let exceeds = used > 0 && (used + size(fetched) > bytes_max || size(fetched) > wanted.bytes_max);
+                if exceeds && *place > first_served {
+                    drop_records(fetched);
+                    continue;
+                } else if exceeds {
+                    all.iter_mut().flatten().flatten().for_each(drop_records);
+                    used = 0;
                 }
+                (used, first_served) = (used + size(fetched), first_served.min(*place));
             }
             all.push(results);
         }
@@ -256,6 +273,13 @@ impl KafkaApi {
         room.take().into_iter().for_each(|held| more.merge(held));
         *room = Some(more);
         true
+    }
+
+    /// A first batch may exceed all limits, so its size is known only once it is read. Returns whether there is room.
+    pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
+        let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
+        let budget = self.bridge.gauges().max(limits::FETCH_RESPONSE_BYTES);
+        bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)
     }
 
     /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the client
@@ -315,6 +339,27 @@ impl KafkaApi {
     }
 }
 
+/// Every partition stays in leader epoch 0, and -1 stands for any. A client with another one has it from another cluster.
+fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
+    match current_leader_epoch {
+        -1 | 0 => Ok(()),
+        1.. => Err(ErrorCode::UNKNOWN_LEADER_EPOCH.into()),
+        _ => Err(ErrorCode::FENCED_LEADER_EPOCH.into()),
+    }
+}
+
+/// Like Kafka, it ignores negative epochs.
+fn check_epochs(request: &FetchRequest, results: &mut Results<Fetched>) {
+    let wanted = request.topics.iter().flat_map(|topic| &topic.partitions);
+    for (wanted, result) in wanted.zip(results).filter(|(_, result)| result.is_ok()) {
+        if let Err(rejection) = check_epoch(wanted.current_leader_epoch.max(0)) {
+            *result = Err(rejection);
+        } else if wanted.last_fetched_epoch > 0 {
+            *result = Err(ErrorCode::OFFSET_OUT_OF_RANGE.into());
+        }
+    }
+}
+
 /// Like Kafka, answers a partition once.
 fn drop_repeats(request: &mut FetchRequest) {
     let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
@@ -335,6 +380,14 @@ fn may_be_lag(result: &Result<Fetched, Rejection>) -> bool {
         result,
         Err(Rejection { code: ErrorCode::OFFSET_OUT_OF_RANGE | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, .. })
     )
+}
+
+fn size(fetched: &Fetched) -> usize {
+    fetched.records.iter().map(|records| records.len()).sum()
+}
+
+fn drop_records(fetched: &mut Fetched) {
+    (fetched.records, fetched.aborted) = Default::default();
 }
 
 fn has_records(results: &Results<Fetched>) -> bool {
@@ -388,7 +441,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long healthy partitions wait while the error of another one is confirmed.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
-/// Up to this size, a request or a response needs no room in the budget. One batch can be as large.
+/// Up to this size, a request or a response needs no room in the budget. By default, one batch can be as large.
 const SMALL_BYTES_MAX: usize = 1 << 20;
 /// The default of `fetch.max.wait.ms`. Other large requests may be waiting for the room.
 const LARGE_WAIT_MS_MAX: i32 = 500;

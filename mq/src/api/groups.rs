@@ -275,7 +275,7 @@ impl GroupApi<'_> {
     pub(super) async fn offset_delete(self, rights: &Rights, mut request: OffsetDeleteRequest) -> OffsetDeleteResponse {
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.name).is_err()).collect();
-        let answer = match rights.group(Need::Write, &request.group_id) {
+        let answer = match rights.group(Need::Delete, &request.group_id) {
             Ok(()) => group_answer(self.kafka.write(Op::DeleteOffsets(request).into()).await),
             Err(code) => GroupReply::Code(code),
         };
@@ -336,7 +336,7 @@ impl GroupApi<'_> {
 
     pub(super) async fn delete_groups(self, rights: &Rights, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
         let answers = self.for_each_group(request.groups_names, |id| {
-            rights.group(Need::Write, &id)?;
+            rights.group(Need::Delete, &id)?;
             Ok(Call::write(mq::Op::from(Op::Delete(id))))
         });
         let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.code(&answer) };

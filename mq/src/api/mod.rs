@@ -12,7 +12,10 @@
 //!
 //! The last column moves clients away from a member that is cut off from the others.
 
+mod acls;
+mod admission;
 mod branches;
+mod broker_configs;
 mod brokers;
 mod configs;
 mod connection;
@@ -43,7 +46,7 @@ mod users;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -56,8 +59,10 @@ use triune_member::api::{Call, Refusal};
 use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::{Bridge, Handle, Topology};
+use triune_storage::Disk;
 use triune_transport::GroupId;
 
+use self::admission::TopicSettings;
 use self::configs::AdminApi;
 use self::connection::Connection;
 use self::fence::SharedProgress;
@@ -113,7 +118,7 @@ pub async fn listen(
 
 /// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
 fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
-    let (kafka, closing) = (Arc::new(kafka), host.closing());
+    let (kafka, closing) = (Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka }), host.closing());
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
     kafka.settings.rack.iter().for_each(|rack| host.client_addrs.set(brokers::RACK, rack.clone()));
     listeners.collectors().add(kafka.metrics.clone());
@@ -134,6 +139,9 @@ pub(crate) struct KafkaApi {
     progress: Arc<SharedProgress>,
     advertise: HostPort,
     settings: Settings,
+    topic_settings: Arc<TopicSettings>,
+    /// Weak, because it holds the lock of the data directory.
+    disk: Option<Weak<dyn Disk>>,
     metrics: Arc<KafkaMetrics>,
     /// The memory that all connections share for large requests, large fetches and their responses. A permit is a byte.
     large_frames: Semaphore,
@@ -152,13 +160,17 @@ pub(crate) struct KafkaApi {
 impl KafkaApi {
     fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
         let (bridge, progress) = (Arc::clone(logins.bridge()), Arc::new(SharedProgress::default()));
+        let topic_settings = Arc::new(TopicSettings::default());
         bridge.observe(progress.clone());
+        bridge.observe(topic_settings.clone());
         let budget = |limit| Semaphore::new(permits(&bridge, limit));
         Self {
             logins,
             progress,
             advertise,
             settings,
+            topic_settings,
+            disk: None,
             metrics: Arc::default(),
             large_frames: budget(limits::LARGE_REQUEST_BYTES),
             fetch_requests: budget(limits::FETCH_REQUEST_BYTES),

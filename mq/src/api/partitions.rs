@@ -25,7 +25,7 @@ impl KafkaApi {
         request: CreatePartitionsRequest,
     ) -> CreatePartitionsResponse {
         let changes = request.topics.iter().map(|topic| {
-            rights.topic(Need::Manage, &topic.name)?;
+            rights.topic(Need::Alter, &topic.name)?;
             Ok(TopicChange { name: lookup_name(&topic.name).into(), partitions: Some(topic.count), edits: Vec::new() })
         });
         let results = self.alter_topics(changes.collect(), request.validate_only).await;
@@ -39,7 +39,7 @@ impl KafkaApi {
     pub(super) async fn delete_records(&self, rights: &Rights, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
         let (mut allowed, mut checks) = (Vec::new(), Vec::new());
         for topic in &request.topics {
-            let (name, right) = (lookup_name(&topic.name), rights.topic(Need::Manage, &topic.name));
+            let (name, right) = (lookup_name(&topic.name), rights.topic(Need::Delete, &topic.name));
             for wanted in &topic.partitions {
                 let (partition, below) = (wanted.partition_index, Some(wanted.offset).filter(|offset| *offset != END));
                 let check = right.map(|()| allowed.push(DeleteRecords { topic: name.into(), partition, below }));
@@ -72,9 +72,12 @@ impl KafkaApi {
         request: OffsetForLeaderEpochRequest,
     ) -> OffsetForLeaderEpochResponse {
         let topics = request.topics.iter().map(|topic| {
-            let end_of =
-                |partition_index| ListOffsetsPartition { partition_index, timestamp: END, ..Default::default() };
-            let partitions = topic.partitions.iter().map(|wanted| end_of(wanted.partition)).collect();
+            let partitions = topic.partitions.iter().map(|wanted| ListOffsetsPartition {
+                partition_index: wanted.partition,
+                current_leader_epoch: wanted.current_leader_epoch,
+                timestamp: END,
+            });
+            let partitions = partitions.collect();
             ListOffsetsTopic { name: topic.topic.clone(), partitions }
         });
         let ends =

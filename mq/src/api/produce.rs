@@ -136,18 +136,25 @@ impl KafkaApi {
         &self,
         group: GroupId,
         sender: Option<&Sender>,
-        mut appends: Vec<Append>,
+        appends: Vec<Append>,
     ) -> Results<Appended> {
-        let mut results = Vec::with_capacity(appends.len());
-        while !appends.is_empty() {
-            let mut bytes = 0;
-            let fitting = appends.iter().take(ENTRY_BATCHES_MAX).take_while(|append| {
+        let (total, mut admitter) = (appends.len(), self.admitter(&appends).await);
+        let (mut results, mut appends, mut next) = (Vec::with_capacity(total), appends.into_iter(), None);
+        while results.len() < total {
+            let mut entry = Vec::from_iter(next.take());
+            let mut bytes = entry.first().map_or(0, |append: &Append| append.batch.bytes().len());
+            for mut append in appends.by_ref() {
+                if let Some(admitter) = &mut admitter {
+                    Box::pin(admitter.admit(&mut append)).await;
+                }
                 bytes += append.batch.bytes().len();
-                bytes <= ENTRY_BYTES_MAX
-            });
-            let count = fitting.count();
-            let rest = appends.split_off(count);
-            let entry = std::mem::replace(&mut appends, rest);
+                if entry.len() == ENTRY_BATCHES_MAX || (bytes > ENTRY_BYTES_MAX && !entry.is_empty()) {
+                    next = Some(append);
+                    break;
+                }
+                entry.push(append);
+            }
+            let count = entry.len();
             let op = match sender.cloned() {
                 Some(sender) => Op::ProduceAs(sender.into(), entry),
                 None => Op::Produce(entry),
@@ -157,8 +164,7 @@ impl KafkaApi {
                 Ok(other) => unexpected(&other),
                 Err(refusal) => {
                     results.extend(all_refused(count, &refusal, Kind::Produce));
-                    results.extend(all_refused(appends.len(), &Refusal::NeverProposed, Kind::Produce));
-                    break;
+                    results.extend(all_refused(total - results.len(), &Refusal::NeverProposed, Kind::Produce));
                 }
             }
         }
@@ -177,9 +183,9 @@ impl KafkaApi {
             return Vec::new();
         };
         let now_ms = self.bridge.clock.now().day_ms();
-        let fault = move |has_key: bool, timestamp_ms| match topic.settings.is_too_new(timestamp_ms, now_ms) {
-            true => Some(QueueError::TimestampTooNew),
-            false => (lacks_keys && !has_key).then_some(QueueError::KeyRequired),
+        let fault = move |has_key: bool, timestamp_ms| {
+            let key_fault = (lacks_keys && !has_key).then_some(QueueError::KeyRequired);
+            topic.settings.timestamp_fault(timestamp_ms, now_ms).or(key_fault)
         };
         let find = move || {
             let faults = Batch::split(records).flat_map(|batch| batch.faults(count_max, &fault));
@@ -246,13 +252,13 @@ fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
 }
 
 /// Bounds the threads and the memory that decompression takes.
-static DECODERS: Semaphore = Semaphore::const_new(4);
+pub(super) static DECODERS: Semaphore = Semaphore::const_new(4);
 /// Bounds the decoders' work for one request. Most clients limit a request to 1 MiB before decompression.
 const REQUEST_INFLATED_BYTES_MAX: usize = 512 << 20;
 /// For all responses of one run of requests.
 const RECORD_ERRORS_MAX: usize = 10_000;
-/// Larger entries would delay the other clients of the log.
-const ENTRY_BYTES_MAX: usize = 2 * crate::BATCH_BYTES_MAX;
+/// Larger entries would delay the other clients of the log. A larger batch has an entry of its own.
+const ENTRY_BYTES_MAX: usize = 2 * crate::BATCH_BYTES_DEFAULT;
 const ENTRY_BATCHES_MAX: usize = 4096;
 /// Checking a batch reads all its bytes, and a request may hold 100 MiB.
 const YIELD_AFTER_BYTES: usize = 128 << 10;

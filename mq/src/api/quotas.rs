@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::errors::{Rejection, Results};
-use super::rights::Rights;
+use super::rights::{Need, Rights};
 use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
 use super::{KafkaApi, unexpected};
 use crate::store::{Op, Query, QueueReply};
@@ -80,7 +80,7 @@ impl KafkaApi {
         rights: &Rights,
         request: &DescribeClientQuotasRequest,
     ) -> Result<Vec<QuotaEntry>, Rejection> {
-        rights.cluster()?;
+        rights.cluster(Need::DescribeConfigs)?;
         let filters = &request.components;
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
@@ -107,7 +107,7 @@ fn quotas_of(answer: QueueReply) -> Result<Quotas, Rejection> {
 }
 
 fn changes(rights: &Rights, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
-    rights.cluster()?;
+    rights.cluster(Need::AlterConfigs)?;
     let entity = from_wire(&entry.entity).ok_or_else(|| {
         invalid("a quota applies to a user, a client-id or both, and their names have 1 to 255 bytes")
     })?;

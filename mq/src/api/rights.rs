@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
-use triune_member::users::{Access, Account, Resource};
+use triune_member::users::{Access, Account};
 
-use crate::store::rights::{GROUP, TOPIC, TRANSACTIONAL_ID};
+pub(super) use crate::store::rights::Need;
+use crate::store::rights::{self, Target};
 use crate::wire::{ApiKey, ErrorCode};
 
 #[derive(Clone, Debug)]
@@ -14,17 +15,6 @@ pub(super) enum Rights {
     /// Authentication is off, or the user has the role `root`.
     All,
     Of(Arc<Account>),
-}
-
-/// The access that a request needs.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Need {
-    /// Read or write.
-    Describe,
-    Read,
-    Write,
-    /// Read and write, so that a producer cannot destroy the records of others.
-    Manage,
 }
 
 impl Rights {
@@ -35,7 +25,8 @@ impl Rights {
             || matches!(api, Produce | InitProducerId | Fetch | FetchOrder | ListOffsets)
             || matches!(api, Metadata | FindCoordinator | CreateTopics | DeleteTopics | DescribeConfigs)
             || matches!(api, DescribeCluster | DescribeTopicPartitions | DescribeLogDirs | ListConfigResources)
-            || matches!(api, ElectLeaders | ListPartitionReassignments | DescribeAcls)
+            || matches!(api, ElectLeaders | ListPartitionReassignments | DescribeQuorum)
+            || matches!(api, DescribeAcls | CreateAcls | DeleteAcls)
             || matches!(api, DescribeClientQuotas | AlterClientQuotas)
             || matches!(api, AlterConfigs | IncrementalAlterConfigs)
             || matches!(api, CreatePartitions | DeleteRecords | OffsetForLeaderEpoch)
@@ -51,70 +42,63 @@ impl Rights {
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
 
+    /// The right to create on the cluster covers every topic.
     pub(super) fn topic(&self, need: Need, name: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::Named(TOPIC, name), ErrorCode::TOPIC_AUTHORIZATION_FAILED)
+        let allowed = self.allows(need, Target::Topic, name) || (need == Need::Create && self.cluster(need).is_ok());
+        allowed.then_some(()).ok_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::Named(GROUP, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+        self.allows(need, Target::Group, id).then_some(()).ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
 
     pub(super) fn transactional_id(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        self.check(need, Resource::Named(TRANSACTIONAL_ID, id), ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        let allowed = self.allows(need, Target::TransactionalId, id);
+        allowed.then_some(()).ok_or(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
-    pub(super) const fn cluster(&self) -> Result<(), ErrorCode> {
-        if matches!(self, Self::All) { Ok(()) } else { Err(ErrorCode::CLUSTER_AUTHORIZATION_FAILED) }
+    pub(super) fn cluster(&self, need: Need) -> Result<(), ErrorCode> {
+        self.allows(need, Target::Cluster, CLUSTER_NAME).then_some(()).ok_or(ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
     }
 
     /// An idempotent producer needs the right to write to some topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
-        match self {
-            Self::Of(account) if account.names(Access::Write, TOPIC).next().is_some() => Ok(()),
-            _ => self.cluster(),
+        let Self::Of(account) = self else { return Ok(()) };
+        let has_names = Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
+        if has_names || rights::acls(account, Need::Write, Target::Topic).next().is_some() {
+            return Ok(());
         }
+        self.cluster(Need::IdempotentWrite)
     }
 
     /// Returns a bit for each of Kafka's operations that is allowed (KIP-430).
     pub(super) fn topic_operations(&self, name: &str) -> i32 {
-        let all = [
-            (Need::Describe, DESCRIBE | DESCRIBE_CONFIGS),
-            (Need::Read, READ),
-            (Need::Write, WRITE | CREATE),
-            (Need::Manage, DELETE | ALTER | ALTER_CONFIGS),
-        ];
-        all.into_iter().filter(|(need, _)| self.topic(*need, name).is_ok()).map(|(_, bits)| bits).sum()
+        use Need::*;
+        bits([Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs], |it| self.topic(it, name))
     }
 
     pub(super) fn group_operations(&self, id: &str) -> i32 {
-        let all = [(Need::Describe, DESCRIBE), (Need::Read, READ), (Need::Write, DELETE)];
-        all.into_iter().filter(|(need, _)| self.group(*need, id).is_ok()).map(|(_, bits)| bits).sum()
+        use Need::*;
+        bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |need| self.group(need, id))
     }
 
     pub(super) fn cluster_operations(&self) -> i32 {
-        self.cluster().map_or(0, |()| CREATE | ALTER | DESCRIBE | DESCRIBE_CONFIGS | ALTER_CONFIGS)
-            | self.producer_id().map_or(0, |()| IDEMPOTENT_WRITE)
+        use Need::*;
+        bits([Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs], |need| self.cluster(need))
+            | bits([IdempotentWrite], |_| self.producer_id())
     }
 
-    fn check(&self, need: Need, resource: Resource<'_>, otherwise: ErrorCode) -> Result<(), ErrorCode> {
-        let Self::Of(account) = self else { return Ok(()) };
-        let has = |access| account.allows(access, resource);
-        let allowed = match need {
-            Need::Describe => has(Access::Read) || has(Access::Write),
-            Need::Read => has(Access::Read),
-            Need::Write => has(Access::Write),
-            Need::Manage => has(Access::Read) && has(Access::Write),
-        };
-        if allowed { Ok(()) } else { Err(otherwise) }
+    fn allows(&self, need: Need, target: Target, name: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Of(account) => rights::allows(account, need, target, name),
+        }
     }
 }
 
-const READ: i32 = 1 << 3;
-const WRITE: i32 = 1 << 4;
-const CREATE: i32 = 1 << 5;
-const DELETE: i32 = 1 << 6;
-const ALTER: i32 = 1 << 7;
-const DESCRIBE: i32 = 1 << 8;
-const DESCRIBE_CONFIGS: i32 = 1 << 10;
-const ALTER_CONFIGS: i32 = 1 << 11;
-const IDEMPOTENT_WRITE: i32 = 1 << 12;
+fn bits<const N: usize>(needs: [Need; N], check: impl Fn(Need) -> Result<(), ErrorCode>) -> i32 {
+    needs.into_iter().filter(|need| check(*need).is_ok()).map(|need| 1 << need as i32).sum()
+}
+
+/// The only name that the cluster has in an ACL.
+pub(super) const CLUSTER_NAME: &str = "kafka-cluster";

@@ -93,7 +93,7 @@ impl KafkaApi {
             for (found, id) in
                 topics_of(self.read(Query::TopicsById(ids.clone())).await, ids.len(), Kind::Admin).into_iter().zip(ids)
             {
-                match found.and_then(|topic| Ok(rights.topic(Need::Manage, &topic.name).and(Ok(topic.name))?)) {
+                match found.and_then(|topic| Ok(rights.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
                     Ok(name) => _ = by_name.insert(name, id),
                     Err(Rejection { code: ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, .. }) => {
                         fail(None, id, ErrorCode::UNKNOWN_TOPIC_ID)

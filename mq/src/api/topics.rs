@@ -97,7 +97,8 @@ impl KafkaApi {
         } else {
             self.write(Op::CreateTopics(valid)).await
         };
-        let results = merge(checks, topics_of(answer, names.len(), Kind::Admin));
+        let mut results: Vec<_> = merge(checks, topics_of(answer, names.len(), Kind::Admin)).collect();
+        self.prefer_already_exists(&names, &mut results).await;
         let replication_factor = self.bridge.topology().borrow().members.len() as i16;
         let topics = names.into_iter().zip(results).map(|(name, result)| match result {
             Ok(topic) => CreatableTopicResult {
@@ -105,7 +106,12 @@ impl KafkaApi {
                 topic_id: u128::from_be_bytes(topic.id),
                 num_partitions: topic.partitions,
                 replication_factor,
-                configs: Some(configs::of_new_topic(&topic.settings)),
+                configs: Some(
+                    rights
+                        .topic(Need::DescribeConfigs, &topic.name)
+                        .map(|()| configs::of_new_topic(&topic.settings))
+                        .unwrap_or_default(),
+                ),
                 ..Default::default()
             },
             Err(Rejection { code, message }) => {
@@ -116,10 +122,23 @@ impl KafkaApi {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
+    /// Programs create their topics at each start, and ignore only this error.
+    async fn prefer_already_exists(&self, names: &[String], results: &mut Results<TopicDescription>) {
+        let is_invalid =
+            |result: &Result<_, Rejection>| result.as_ref().is_err_and(|it| it.code == ErrorCode::INVALID_CONFIG);
+        let invalid = names.iter().zip(results).filter(|(_, result)| is_invalid(result));
+        let (names, slots): (Vec<_>, Vec<_>) = invalid.map(|(name, slot)| (name.clone(), slot)).unzip();
+        if !names.is_empty() {
+            let found = self.find_topics(&Rights::All, &names, false).await;
+            let existing = slots.into_iter().zip(found).filter(|(_, found)| found.is_ok());
+            existing.for_each(|(slot, _)| *slot = Err(QueueError::TopicExists.into()));
+        }
+    }
+
     pub(super) async fn delete_named(&self, rights: &Rights, names: Vec<String>) -> Vec<DeletableTopicResult> {
         let names = distinct(names);
         let mut allowed: Vec<String> = Vec::new();
-        let mut check = |name| rights.topic(Need::Manage, name).map(|()| allowed.push(lookup_name(name).into()));
+        let mut check = |name| rights.topic(Need::Delete, name).map(|()| allowed.push(lookup_name(name).into()));
         let checks = names.iter().map(|name| Ok(check(name)?)).collect();
         let mut deleted = Vec::new();
         for part in allowed.chunks(DELETIONS_PER_ENTRY) {
@@ -159,7 +178,7 @@ impl KafkaApi {
         let found = if create && self.settings.auto_create_topics {
             let mut new = Vec::new();
             let checks = missing.iter().map(|name| {
-                rights.topic(Need::Write, name)?;
+                rights.topic(Need::Create, name)?;
                 new.push(NewTopic::new(name, DEFAULT));
                 Ok(())
             });
@@ -220,10 +239,13 @@ pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataR
 
 /// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
 fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
-    rights.topic(Need::Write, &topic.name)?;
+    rights.topic(Need::Create, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
-    settings.delay_target().into_iter().try_for_each(|target| rights.topic(Need::Write, target))?;
+    if let Some(target) = settings.delay_target() {
+        // Its creator chooses where its records go, so the right to create a name must not be enough to read them.
+        rights.topic(Need::Read, &topic.name).and(rights.topic(Need::Write, target))?;
+    }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
         return Err(QueueError::NoDelayTarget.into());
     }

@@ -39,6 +39,9 @@ impl TransactionApi<'_> {
     ) -> InitProducerIdResponse {
         let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
             request;
+        // The coordinator refuses 0, after the rights are checked.
+        let is_allowed = timeout_ms.unsigned_abs() <= self.kafka.settings.transaction_timeout_ms_max;
+        let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
         let (error_code, next) = self.code_and_producer(&self.change_transaction(rights, op).await, version >= 4);
         InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }

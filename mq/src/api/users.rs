@@ -8,11 +8,12 @@ use std::ops::RangeInclusive;
 
 use triune_listener::login::Mechanism;
 use triune_member::api::Refusal;
-use triune_member::users::{Accounts, Password, Principal};
+use triune_member::users::{Accounts, Password, Principal, User};
 
+use super::acls::role_of;
 use super::configs::AdminApi;
 use super::errors::{Kind, Rejection, code_of};
-use super::rights::Rights;
+use super::rights::{Need, Rights};
 use super::sasl::verifier;
 use super::topics::distinct;
 use crate::wire::{
@@ -31,7 +32,7 @@ impl AdminApi<'_> {
         request: DescribeUserScramCredentialsRequest,
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
-            rights.cluster()?;
+            rights.cluster(Need::Describe)?;
             self.kafka.logins.read().await.map_err(|refusal| code_of(&refusal, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
@@ -61,8 +62,14 @@ impl AdminApi<'_> {
             .for_each(|new| by_user.entry(&new.name).or_default().push((new.mechanism, Some(new))));
         let mut results = Vec::new();
         for (name, changes) in by_user {
-            let edited = match rights.cluster() {
-                Ok(()) => self.kafka.logins.edit_user(by, name, |user| Ok(alter(&mut user.passwords, &changes)?)).await,
+            let edit = |user: &mut User| {
+                // As in Kafka, the ACLs of a deleted user apply to a new one with its name.
+                let has_acls = user.revision == 0 && self.kafka.logins.accounts().role(&role_of(name)).is_some();
+                user.roles.extend(has_acls.then(|| role_of(name)));
+                Ok(alter(&mut user.passwords, &changes)?)
+            };
+            let edited = match rights.cluster(Need::Alter) {
+                Ok(()) => self.kafka.logins.edit_user(by, name, edit).await,
                 Err(code) => Err(Rejection::from(code)),
             };
             let (code, error_message) = edited.err().map(|error| (error.code, error.message)).unzip();

@@ -4,6 +4,7 @@
 
 use std::io::{Read, Write};
 
+use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 use crate::BatchError;
@@ -21,6 +22,9 @@ pub enum Compression {
 }
 
 impl Compression {
+    /// In the order of their numbers.
+    pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
+
     pub(super) fn decode(self, mut input: &[u8]) -> Result<Vec<u8>, BatchError> {
         let mut out = Vec::new();
         match self {
@@ -56,25 +60,27 @@ impl Compression {
         }
     }
 
-    /// Appends to `out` and returns the codec that was used. There is no encoder for zstd; gzip comes closest in size.
-    pub(super) fn encode(self, records: &[u8], out: &mut Vec<u8>) -> Self {
+    /// Appends to `out`. Only gzip and zstd have levels; `None` selects their default.
+    pub(super) fn encode(self, level: Option<i32>, records: &[u8], out: &mut Vec<u8>) {
         match self {
             Self::None => out.extend_from_slice(records),
             Self::Gzip => {
-                let mut encoder = flate2::write::GzEncoder::new(out, flate2::Compression::default());
+                let mut encoder =
+                    flate2::write::GzEncoder::new(out, flate2::Compression::new(level.unwrap_or(6).unsigned_abs()));
                 encoder.write_all(records).and_then(|()| encoder.try_finish()).expect(IN_MEMORY);
             }
             Self::Snappy => out.extend(snap::raw::Encoder::new().compress_vec(records).expect(IN_MEMORY)),
-            Self::Lz4 => {
-                let frame = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max64KB);
-                let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, out);
-                encoder.write_all(records).expect(IN_MEMORY);
-                encoder.try_finish().expect(IN_MEMORY);
-            }
-            Self::Zstd => return Self::Gzip.encode(records, out),
+            Self::Lz4 => write_lz4(FrameInfo::new().block_size(BlockSize::Max64KB), records, out),
+            // The reference encoder writes what every consumer reads. Producers' bytes are decoded only by safe Rust.
+            Self::Zstd => out.extend(zstd::bulk::compress(records, level.unwrap_or(0)).expect(IN_MEMORY)),
         }
-        self
     }
+}
+
+pub(crate) fn write_lz4(frame: FrameInfo, records: &[u8], out: &mut Vec<u8>) {
+    let mut encoder = FrameEncoder::with_frame_info(frame, out);
+    encoder.write_all(records).expect(IN_MEMORY);
+    encoder.try_finish().expect(IN_MEMORY);
 }
 
 /// Reads at most one byte more than the limit.
@@ -195,7 +201,7 @@ mod tests {
 
     fn encoded(codec: Compression, len: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        codec.encode(&vec![b'x'; len], &mut out);
+        codec.encode(None, &vec![b'x'; len], &mut out);
         out
     }
 
@@ -219,7 +225,7 @@ mod tests {
 
     #[test]
     fn decompression_stops_at_the_limit() {
-        for (codec, bytes) in samples(129).into_iter().chain([(Compression::Zstd, zstd_runs(200))]) {
+        for (codec, bytes) in samples(257).into_iter().chain([(Compression::Zstd, zstd_runs(400))]) {
             assert_eq!(codec.decode(&bytes).err(), Some(BatchError::InflatesTooFar), "{codec:?}");
         }
     }
@@ -240,13 +246,12 @@ mod tests {
     #[test]
     fn an_lz4_frame_needs_the_standard_magic_number_and_an_end_mark() {
         for options in 0..8 {
-            let frame = lz4_flex::frame::FrameInfo::new()
+            let frame = FrameInfo::new()
                 .content_size((options & 1 != 0).then_some(3))
                 .block_checksums(options & 2 != 0)
                 .content_checksum(options & 4 != 0);
-            let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
-            encoder.write_all(b"abc").unwrap();
-            let bytes = encoder.finish().unwrap();
+            let mut bytes = Vec::new();
+            write_lz4(frame, b"abc", &mut bytes);
             assert_eq!(Compression::Lz4.decode(&bytes).unwrap(), b"abc");
             (0..bytes.len()).for_each(|len| assert_eq!(Compression::Lz4.decode(&bytes[..len]), Err(UNDECODABLE)));
         }

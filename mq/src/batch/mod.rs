@@ -7,13 +7,15 @@
 //! ```
 //! Big-endian. The length counts from byte 12 and the CRC-32C from byte 21, so assigning offsets needs no new checksum.
 //! Compressed records are validated and then stored as they came. Between validation and storage, the leader epoch of a
-//! compressed batch says whether all records have a key, so that the state machine need not decompress them.
+//! compressed batch says whether all records have a key, so that the state machine need not decompress them. That of a
+//! header without records says why an [`Admission`](crate::Admission) has rejected them.
 //!
 //! Source: Apache Kafka's documentation, "Message Format".
 
 pub(crate) mod compression;
 pub(crate) mod marker;
 pub(crate) mod record;
+mod rejected;
 
 use std::borrow::Cow;
 
@@ -21,8 +23,9 @@ use bytes::{BufMut, Bytes};
 
 use self::compression::Compression;
 use self::record::{Record, RecordView};
+pub(crate) use self::rejected::Rejected;
 use crate::BatchError;
-use crate::sizes::BATCH_BYTES_MAX;
+use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX};
 
 /// One whole record batch. Cloning does not copy it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +64,12 @@ impl Batch {
             return Err(BatchError::Invalid("expected exactly one batch per partition"));
         }
         view.check_header()?;
+        if view.attributes() & LOG_APPEND_TIME != 0 {
+            // The topic chooses the type of the timestamps, not the producer.
+            let mut copy = bytes.to_vec();
+            overwrite(&mut copy, ATTRIBUTES, (view.attributes() & !LOG_APPEND_TIME).to_be_bytes());
+            return Self::parse_within(Self::seal(copy).0, budget_bytes);
+        }
         view.compression().check_portable(view.0.split_at(HEADER_BYTES).1)?;
         let (max_timestamp_ms, has_keys) = view.inflate_within(budget_bytes)?.check_records()?;
         if view.compression() == Compression::None && max_timestamp_ms == view.max_timestamp_ms() {
@@ -73,18 +82,19 @@ impl Batch {
         Ok(Self::seal(copy))
     }
 
-    /// Returns whether [`Batch::parse`] would have to decompress these bytes, which can take tens of milliseconds.
+    /// Returns whether [`Batch::parse`] can take tens of milliseconds, because the bytes are compressed or many.
     pub fn is_slow_to_parse(bytes: &[u8]) -> bool {
-        BatchView::first(bytes).is_some_and(|view| view.compression() != Compression::None)
+        BatchView::first(bytes)
+            .is_some_and(|view| view.compression() != Compression::None || view.len() > BATCH_BYTES_DEFAULT)
     }
 
-    /// Returns the batch with another codec. There is no encoder for zstd, so gzip takes its place.
+    /// Returns the batch with another codec.
     ///
     /// # Errors
     /// As [`Batch::parse`].
     pub fn compress(&self, codec: Compression) -> Result<Self, BatchError> {
         let view = self.view();
-        Self::parse(view.with_records(&view.inflate()?.bytes, view.count(), codec).0)
+        Self::parse(view.inflate()?.recompress(codec, None).0)
     }
 
     /// Builds an uncompressed batch. The records' offsets are ignored.
@@ -173,6 +183,18 @@ impl Batch {
         let Ok(inflated) = self.view().inflate() else { return Vec::new() };
         let records = (0..).zip(inflated.records().flatten());
         records.filter_map(|(at, it)| Some((at, fault(it.key.is_some(), it.timestamp_ms)?))).take(count_max).collect()
+    }
+
+    /// Returns whether it only stands for a batch that an [`Admission`](crate::Admission) has rejected.
+    pub fn is_rejected(&self) -> bool {
+        self.view().rejection().is_some()
+    }
+
+    /// The header keeps the producer's sequence numbers.
+    pub(crate) fn rejected(&self, reason: Rejected) -> Self {
+        let mut header = self.0.split_at_checked(HEADER_BYTES).expect("the header is whole").0.to_vec();
+        overwrite(&mut header, LEADER_EPOCH, reason.mark());
+        Self::seal(header)
     }
 
     pub(crate) fn view(&self) -> BatchView<'_> {
@@ -298,6 +320,11 @@ impl<'a> BatchView<'a> {
         inflated
     }
 
+    /// A valid batch of a producer has a record, so no producer can forge this.
+    pub(crate) fn rejection(self) -> Option<Rejected> {
+        Rejected::ALL.into_iter().find(|reason| self.len() == HEADER_BYTES && self.field(LEADER_EPOCH) == reason.mark())
+    }
+
     /// Whether every record has a key. It is valid for a batch that is not stored yet.
     pub(crate) fn has_keys(self) -> bool {
         match self.compression() {
@@ -340,11 +367,16 @@ impl<'a> BatchView<'a> {
 
     /// The header keeps its offsets and timestamps.
     fn with_records(self, records: &[u8], count: i32, codec: Compression) -> Batch {
-        let mut bytes = self.0.split_at(HEADER_BYTES).0.to_vec();
-        let codec = codec.encode(records, &mut bytes);
-        overwrite(&mut bytes, ATTRIBUTES, (self.attributes() & !CODEC | codec as u16).to_be_bytes());
-        overwrite(&mut bytes, COUNT, count.to_be_bytes());
+        let mut bytes = self.header_for(count, codec);
+        codec.encode(None, records, &mut bytes);
         Batch::seal(bytes)
+    }
+
+    fn header_for(self, count: i32, codec: Compression) -> Vec<u8> {
+        let mut header = self.0.split_at(HEADER_BYTES).0.to_vec();
+        overwrite(&mut header, ATTRIBUTES, (self.attributes() & !CODEC | codec as u16).to_be_bytes());
+        overwrite(&mut header, COUNT, count.to_be_bytes());
+        header
     }
 
     fn check_header(self) -> Result<(), BatchError> {
@@ -356,7 +388,6 @@ impl<'a> BatchView<'a> {
         }
         let (attributes, count) = (self.attributes(), self.count());
         require(attributes & CODEC <= 4, "unknown compression codec")?;
-        require(attributes & LOG_APPEND_TIME == 0, "a producer must use the timestamp type CreateTime")?;
         require(attributes & CONTROL == 0, "a producer must not send control records")?;
         require(attributes & TRANSACTIONAL == 0 || self.sequence().is_some(), "a transaction needs a producer id")?;
         require(count > 0 && count - 1 == self.last_offset_delta(), "the record count does not match the offsets")?;
@@ -395,6 +426,15 @@ impl Inflated<'_> {
     /// Ends after the first error.
     pub(crate) fn records(&self) -> impl Iterator<Item = Result<RecordView<'_>, BatchError>> {
         self.batch.records_in(&self.bytes)
+    }
+
+    /// Returns a batch that is not stored yet with another codec.
+    pub(crate) fn recompress(&self, codec: Compression, level: Option<i32>) -> Batch {
+        let mut bytes = self.batch.header_for(self.batch.count(), codec);
+        let has_keys = codec != Compression::None && self.batch.has_keys();
+        overwrite(&mut bytes, LEADER_EPOCH, if has_keys { ALL_KEYS } else { [0; 4] });
+        codec.encode(level, &self.bytes, &mut bytes);
+        Batch::seal(bytes)
     }
 
     /// Returns the batch with only some of its records. If it is compressed, it can be larger than before.
@@ -460,140 +500,4 @@ const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn records() -> [Record; 2] {
-        let headers = vec![("h".into(), Some("1".into())), ("h".into(), None)];
-        [
-            Record { offset: 0, timestamp_ms: 1000, key: Some("k".into()), value: None, headers },
-            Record { offset: 1, timestamp_ms: 700, key: None, value: Some("v".into()), headers: vec![] },
-        ]
-    }
-
-    fn sample() -> Batch {
-        Batch::build(&records(), Some(Sequence { producer_id: 5, epoch: 1, first: 9 }))
-    }
-
-    /// Parses the sample with one field replaced and a matching checksum.
-    fn parse_with<const N: usize>(at: usize, field: [u8; N]) -> Result<Batch, BatchError> {
-        let mut bytes = sample().0.to_vec();
-        overwrite(&mut bytes, at, field);
-        Batch::parse(Batch::seal(bytes).0)
-    }
-
-    #[test]
-    fn decompression_stops_when_the_shared_budget_is_used_up() {
-        let (plain, compressed) = (sample().0, sample().compress(Compression::Gzip).unwrap().0);
-        let mut budget = 2 * (plain.len() - HEADER_BYTES);
-        let batches = [&plain, &compressed, &compressed, &compressed, &plain];
-        let errors = batches.map(|bytes| Batch::parse_within(bytes.clone(), &mut budget).err());
-        assert_eq!(errors, [None, None, None, Some(BatchError::RequestInflatesTooFar), None]);
-
-        let (cut, mut budget) = (Batch::seal(compressed[..compressed.len() - 1].to_vec()), 1000);
-        assert!(Batch::parse_within(cut.0, &mut budget).is_err() && budget == 0);
-    }
-
-    #[test]
-    fn the_encoding_matches_kafka_python() {
-        let hex: String = sample().0.iter().map(|byte| format!("{byte:02x}")).collect();
-        let expected = "00000000000000000000004900000000020209c90f00000000000100000000000003e800000000000003e8\
-                        0000000000000005000100000009000000021c000000026b0104026802310268011000d7040201027600";
-        assert_eq!(hex, expected);
-        assert_eq!(Batch::parse(sample().0).unwrap().records().unwrap(), records());
-    }
-
-    #[test]
-    fn stamping_keeps_the_checksum_valid() {
-        let mut stamped = Vec::new();
-        sample().view().stamp(40, &mut stamped);
-        let batch = Batch::parse(stamped.into()).unwrap();
-        assert_eq!((batch.base_offset(), batch.records().unwrap()[1].offset, batch.end_offset()), (40, 41, 42));
-    }
-
-    #[test]
-    fn truncated_damaged_and_repeated_batches_are_rejected() {
-        let bytes = sample().0;
-        for at in 1..bytes.len() {
-            assert_eq!(Batch::parse(bytes.slice(..at)), Err(BatchError::Corrupt), "cut at {at}");
-        }
-        for at in MAGIC..bytes.len() {
-            let mut damaged = bytes.to_vec();
-            damaged[at] ^= 4;
-            assert_eq!(Batch::parse(damaged.into()), Err(BatchError::Corrupt), "flipped at {at}");
-        }
-        assert!(matches!(Batch::parse(bytes.repeat(2).into()), Err(BatchError::Invalid(_))));
-    }
-
-    #[test]
-    fn a_valid_checksum_does_not_excuse_invalid_fields() {
-        let results = [
-            parse_with(MAGIC, [1]),
-            parse_with(ATTRIBUTES, [0, 5]),
-            parse_with(ATTRIBUTES, CONTROL.to_be_bytes()),
-            Batch::parse(Batch::build_transactional(&records(), Sequence { producer_id: -1, epoch: 0, first: 0 }).0),
-            parse_with(COUNT, 3_i32.to_be_bytes()),
-            parse_with(BASE_SEQUENCE, (-1_i32).to_be_bytes()),
-            parse_with(HEADER_BYTES, [0x7e]),
-            parse_with(HEADER_BYTES + 3, [2]),
-        ];
-        for (case, result) in results.iter().enumerate() {
-            assert!(matches!(result, Err(BatchError::Invalid(_))), "case {case}: {result:?}");
-        }
-    }
-
-    #[test]
-    fn framings_that_the_java_client_cannot_read_are_rejected_but_stay_readable() {
-        use lz4_flex::frame::{BlockMode, FrameEncoder, FrameInfo};
-        let plain = Batch::build(&[Record::new("x".repeat(30))], None);
-        let (header, records) = plain.0.split_at(HEADER_BYTES);
-        let linked = {
-            let mut encoder = FrameEncoder::with_frame_info(FrameInfo::new().block_mode(BlockMode::Linked), Vec::new());
-            std::io::Write::write_all(&mut encoder, records).unwrap();
-            encoder.finish().unwrap()
-        };
-        let lz4_ending_with = |literals: u8| {
-            let last = &records[records.len() - usize::from(literals)..];
-            let block = [&[0x7f], &records[..7], &[1, 0, 11 - literals, literals << 4], last].concat();
-            [&b"\x04\x22\x4d\x18\x60\x40\x82"[..], &(block.len() as u32).to_le_bytes(), &block, &[0; 4]].concat()
-        };
-        let snappy_of_version = |version: u8| {
-            let block = snap::raw::Encoder::new().compress_vec(records).unwrap();
-            [&b"\x82SNAPPY\0"[..], &[0, 0, 0, version, 0, 0, 0, 1, 0, 0, 0, block.len() as u8], &block].concat()
-        };
-        let cases = [
-            (Compression::Lz4, linked, false),
-            (Compression::Lz4, lz4_ending_with(4), false),
-            (Compression::Lz4, lz4_ending_with(5), true),
-            (Compression::Snappy, snappy_of_version(0), false),
-            (Compression::Snappy, snappy_of_version(1), true),
-        ];
-        for (case, (codec, compressed, is_valid)) in cases.into_iter().enumerate() {
-            let mut bytes = [header, &compressed].concat();
-            overwrite(&mut bytes, ATTRIBUTES, [0, codec as u8]);
-            let stored = Batch::seal(bytes);
-            assert_eq!(stored.records(), plain.records(), "case {case}");
-            assert_eq!(Batch::parse(stored.0).is_ok(), is_valid, "case {case}");
-        }
-    }
-
-    #[test]
-    fn a_wrong_max_timestamp_is_corrected() {
-        assert_eq!(parse_with(MAX_TIMESTAMP, [0xff; 8]), Ok(sample()));
-    }
-
-    #[test]
-    fn compressed_records_are_validated_like_others() {
-        let (plain, codec) = (sample(), Compression::Lz4);
-        let batch = plain.compress(codec).unwrap();
-        assert_eq!((batch.compression(), batch.records().unwrap()), (codec, records().into()));
-        let one_missing = plain.view().with_records(plain.view().records().next().unwrap().unwrap().encoded, 2, codec);
-        for result in [Batch::parse(one_missing.0), parse_with(ATTRIBUTES, [0, 4])] {
-            assert!(matches!(result, Err(BatchError::Invalid(_))), "{result:?}");
-        }
-        let mut forged = batch.0.to_vec();
-        overwrite(&mut forged, LEADER_EPOCH, ALL_KEYS);
-        overwrite(&mut forged, MAX_TIMESTAMP, [0xff; 8]);
-        assert!(!batch.view().has_keys() && Batch::parse(Batch::seal(forged).0) == Ok(batch));
-    }
-}
+mod tests;

@@ -69,7 +69,7 @@ pub(crate) struct RecordView<'a> {
     headers: &'a [u8],
     /// The encoded key, value and headers.
     pub(crate) content: &'a [u8],
-    pub(super) encoded: &'a [u8],
+    pub(crate) encoded: &'a [u8],
 }
 
 impl<'a> RecordView<'a> {

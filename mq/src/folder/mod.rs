@@ -27,8 +27,8 @@ use crate::wire::{
     OffsetFetchRequestTopic,
 };
 use crate::{
-    Append, BATCH_BYTES_MAX, Batch, BatchError, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError, Record,
-    Scheduler, SegmentStore, TopicDescription, tables,
+    Admission, Append, BATCH_BYTES_MAX, Batch, BatchError, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError,
+    Record, Scheduler, SegmentStore, TopicDescription, tables,
 };
 
 /// A durable queue in a folder, for one process. It needs the feature `folder`.
@@ -148,7 +148,9 @@ impl Folder {
     /// settings reject them, or the disk fails.
     pub fn append(&mut self, topic: &str, partition: i32, records: &[Record]) -> Result<Range<i64>, FolderError> {
         self.change(|state, now_ms| {
-            let append = Append { topic: topic.into(), partition, batch: batch(records, now_ms)? };
+            let settings = &state.queue.topic(topic).ok_or(QueueError::UnknownTopicOrPartition)?.settings;
+            let batch = Admission { settings, now_ms }.admit(&batch(records, now_ms)?);
+            let append = Append { topic: topic.into(), partition, batch };
             let first = state.queue.append(&append, now_ms)?.base_offset;
             Ok(first..first + records.len() as i64)
         })

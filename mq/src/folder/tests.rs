@@ -41,7 +41,7 @@ fn invalid_calls_change_nothing() {
     assert_eq!(folder.commit("g", "u", 0, 0), Err(unknown));
     assert_eq!(folder.commit("", "t", 0, 0), Err(FolderError::Offset(ErrorCode::INVALID_GROUP_ID)));
     assert!(matches!(folder.append("t", 1, &[]), Err(FolderError::Batch(_))));
-    assert!(matches!(folder.append("t", 1, &[Record::new(vec![0; 1 << 20])]), Err(FolderError::Batch(_))));
+    assert!(matches!(folder.append("t", 1, &[Record::new(vec![0; BATCH_BYTES_MAX])]), Err(FolderError::Batch(_))));
     assert_eq!(folder.read("t", 1, 1), Err(QueueError::OffsetOutOfRange.into()));
     assert_eq!((folder.append("t", 1, &one), folder.committed("g", "t", 1)), (Ok(0..1), None));
     assert_eq!(folder.read("t", 1, 0).unwrap(), [Record { timestamp_ms: 1_000_000, ..Record::new("one") }]);

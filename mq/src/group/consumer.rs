@@ -65,7 +65,7 @@ impl Group {
             (consumer.epoch, (is_full || has_changed).then(assignment))
         };
         let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
-        let heartbeat_interval_ms = if is_settled { INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
+        let heartbeat_interval_ms = if is_settled { HEARTBEAT_INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
         Ok(GroupReply::Heartbeat(Response {
             member_id: Some(id),
             member_epoch,
@@ -343,7 +343,7 @@ pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = Assigned
 /// Kafka's default for `group.consumer.session.timeout.ms`.
 pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// Kafka's default for `group.consumer.heartbeat.interval.ms`.
-const INTERVAL_MS: i32 = 5_000;
+pub const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
 /// Nobody reads a released partition until its next owner asks.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;
 /// Pairs of a consumer and a topic in one group. Each new target costs time in proportion to them.

@@ -34,6 +34,7 @@ mod waiters;
 
 pub use self::op::Entry;
 pub use assignor::Topic;
+pub use consumer::HEARTBEAT_INTERVAL_MS;
 pub use coordinator::Coordinator;
 pub(crate) use coordinator::check_id;
 pub use lag::{GroupLag, LagReport, PartitionLag};

@@ -29,6 +29,8 @@ struct Clock {
     /// Since when each classic member of a consumer group has been asked to join.
     asked: BTreeMap<String, Nanos>,
     check_at: Nanos,
+    /// The group's `consumer.session.timeout.ms`. Until the first check, the lowest value that it can have applies.
+    session_ms: Option<i32>,
 }
 
 impl Timers {
@@ -98,13 +100,20 @@ impl Timers {
     }
 
     /// Passes the operations that remove timed-out members to `propose`. They must be logged in this term or not at
-    /// all. One that is lost is proposed again.
-    pub fn tick(&mut self, now: Nanos, coordinator: &Coordinator, mut propose: impl FnMut(Op)) {
+    /// all. One that is lost is proposed again. `session_ms` returns a group's `consumer.session.timeout.ms`.
+    pub fn tick(
+        &mut self,
+        now: Nanos,
+        coordinator: &Coordinator,
+        session_ms: impl Fn(&str) -> i32,
+        mut propose: impl FnMut(Op),
+    ) {
         let due: Vec<_> = self.checks.iter().take_while(|(time, _)| *time <= now).take(CHECKS_MAX).cloned().collect();
         for check in due {
             self.checks.remove(&check);
             let (_, id) = check;
             let (Some(group), Some(clock)) = (coordinator.groups.get(&id), self.clocks.get_mut(&id)) else { continue };
+            clock.session_ms = Some(session_ms(&id));
             let late = clock.deadlines(group).filter(|(deadline, _)| *deadline <= now);
             let member_ids: Vec<_> = late.map(|(_, id)| id.clone()).collect();
             if clock.first_deadline(group) > now {
@@ -193,7 +202,8 @@ impl Clock {
     fn deadlines<'a>(&'a self, group: &'a Group) -> impl Iterator<Item = (Nanos, &'a String)> {
         let (stage_ends, is_preparing) = (self.stage_ends(group), group.header.phase == Phase::PreparingRebalance);
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
-            let session_ms = consumer.classic().map_or(SESSION_TIMEOUT_MS, |extras| extras.session_timeout_ms);
+            let own_ms = consumer.classic().map(|extras| extras.session_timeout_ms);
+            let session_ms = own_ms.or(self.session_ms).unwrap_or(SESSION_TIMEOUT_MS);
             let session_ends = self.heard.get(id)?.after(span(session_ms));
             let revocation_ends = self.revoking.get(id)?.1.after(span(consumer.rebalance_timeout_ms));
             Some((if consumer.revoking.is_empty() { session_ends } else { session_ends.min(revocation_ends) }, id))

@@ -52,7 +52,7 @@ use self::sweep::{SWEEP_ROWS, Sweep};
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::wire::ErrorCode;
-use crate::{Batch, QueueError, Sequence, SharedLimits, tables};
+use crate::{Batch, BrokerChange, BrokerSettings, QueueError, Sequence, SharedLimits, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -68,6 +68,8 @@ pub struct Queue {
     pub(crate) shares: Shares,
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
+    broker_settings: BrokerSettings,
+    are_broker_settings_changed: bool,
     outbox: Outbox,
     arrivals: Arrivals,
     marks: Marks,
@@ -165,6 +167,7 @@ impl Queue {
         let view = store.view()?;
         let totals = Totals::decode(view.get(tables::TOTALS, &[])?.unwrap_or_default());
         let totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
+        let broker_settings = BrokerSettings::decode(view.get(tables::TOTALS, BROKER_SETTINGS)?.unwrap_or_default());
         Ok(Self {
             store: Store(store),
             totals,
@@ -175,6 +178,8 @@ impl Queue {
             shares: Shares::load(&*view)?,
             quotas: Quotas::load(&*view)?,
             changed_quotas: BTreeSet::new(),
+            broker_settings: broker_settings.map_err(|_| rows::corrupt(tables::TOTALS))?,
+            are_broker_settings_changed: false,
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
             outbox: Outbox::load(&*view)?,
@@ -255,6 +260,18 @@ impl Queue {
             .extend(changed.map(|key| (tables::QUOTAS, rows::encode(&key), self.quotas.0.get(&key).map(rows::encode))));
     }
 
+    /// Only shard 0 has them.
+    pub const fn broker_settings(&self) -> &BrokerSettings {
+        &self.broker_settings
+    }
+
+    /// Changes the defaults for the topics that are created from now on.
+    pub fn alter_brokers(&mut self, change: BrokerChange) {
+        self.broker_settings = std::mem::take(&mut self.broker_settings).with(change);
+        self.are_broker_settings_changed = true;
+        self.chain([crc32c::crc32c(&rows::encode(&self.broker_settings)).into()]);
+    }
+
     /// Looks up one topic.
     pub fn topic(&self, name: &str) -> Option<TopicDescription> {
         self.topics.get(name).map(topics::Topic::describe)
@@ -279,6 +296,7 @@ impl Queue {
         self.topics.check_new_delay_topic(topic)?;
         self.check_copies(&topic.name, 1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
+        let settings = self.broker_settings.for_new_topic(settings);
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
     }
 
@@ -287,8 +305,8 @@ impl Queue {
     /// # Errors
     /// If the name is invalid or taken, or the number of partitions is out of bounds.
     pub fn create_topic(&mut self, topic: &NewTopic, seed: u64) -> Result<TopicDescription, QueueError> {
-        let placement = self.validate_topic(topic)?.placement;
-        let created = self.topics.create(topic, &self.totals, seed, placement);
+        let created = self.validate_topic(topic)?;
+        let created = self.topics.create(created, &self.totals, seed);
         self.totals.next_topic += 1;
         self.chain([seed, crc32c::crc32c(topic.name.as_bytes()).into(), topic.partitions as u64]);
         self.announce(&topic.name);
@@ -441,6 +459,9 @@ impl Queue {
             self.totals_taken = self.totals;
             batch.ops.push((tables::TOTALS, Bytes::new(), Some(rows::encode(&self.totals))));
         }
+        if std::mem::take(&mut self.are_broker_settings_changed) {
+            batch.ops.push((tables::TOTALS, BROKER_SETTINGS.into(), Some(rows::encode(&self.broker_settings))));
+        }
         self.topics.take_rows(batch);
         self.partitions.take_rows(batch);
         self.shares.take_rows(batch);
@@ -567,6 +588,8 @@ impl Queue {
     }
 }
 
+/// The key of a row in [`tables::TOTALS`].
+const BROKER_SETTINGS: &[u8] = b"b";
 const OUTSIDE_TRANSACTION: QueueError = QueueError::Transaction(ErrorCode::INVALID_TXN_STATE);
 
 #[cfg(test)]

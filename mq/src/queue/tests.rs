@@ -6,7 +6,7 @@ use triune_transport::Nanos;
 
 use super::*;
 use crate::{
-    BATCH_BYTES_MAX, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record,
+    BATCH_BYTES_DEFAULT, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record,
     SegmentStore, Sequence, Step, Txn, TxnError,
 };
 
@@ -340,7 +340,7 @@ fn a_transaction_is_checked_as_a_whole() {
         check_records(&queue, &txn, true)
     };
     let sized = |bytes| vec![Publish::new("t", vec![0; bytes]).into()];
-    assert_eq!(Batch::build(&[record(1_048_516)], None).bytes().len(), BATCH_BYTES_MAX);
+    assert_eq!(Batch::build(&[record(1_048_516)], None).bytes().len(), BATCH_BYTES_DEFAULT);
     assert_eq!((check(sized(1_048_516)), check(sized(1_048_517))), (Ok(()), Err(QueueError::RecordTooLarge)));
     assert_eq!(
         check(vec![step("u", Some(2), None), step("t", Some(2), None)]),

@@ -103,12 +103,9 @@ pub(crate) struct Topic {
 
 impl Topic {
     pub(super) fn check_batch(&self, batch: BatchView<'_>, now_ms: u64) -> Result<(), QueueError> {
+        batch.rejection().map_or(Ok(()), |reason| Err(reason.error()))?;
         self.check_content(batch)?;
-        if self.settings.is_too_new(batch.max_timestamp_ms(), now_ms) {
-            Err(QueueError::TimestampTooNew)
-        } else {
-            Ok(())
-        }
+        self.settings.timestamp_fault(batch.max_timestamp_ms(), now_ms).map_or(Ok(()), Err)
     }
 
     /// Like `check_batch`, whatever the timestamps are.
@@ -227,15 +224,9 @@ impl Topics {
         if fits { Ok(()) } else { Err(QueueError::TooManyPartitions) }
     }
 
-    pub(super) fn create(
-        &mut self,
-        new: &NewTopic,
-        totals: &Totals,
-        seed: u64,
-        placement: Placement,
-    ) -> TopicDescription {
+    pub(super) fn create(&mut self, new: TopicDescription, totals: &Totals, seed: u64) -> TopicDescription {
         let (number, remembered_from) = (totals.next_topic, totals.undeleted_from);
-        let NewTopic { name, partitions, settings } = new.clone();
+        let TopicDescription { name, partitions, settings, placement, .. } = new;
         self.put(Topic { number, name, seed, partitions, remembered_from, settings, placement, ..Topic::default() })
     }
 

@@ -9,6 +9,7 @@ use triune_transport::Nanos;
 
 use super::{MqStore, Op, QueueReply};
 use crate::group::{self, Coordinator, Entry, Timers, Waiters};
+use crate::share::GroupSetting;
 pub(super) use crate::tables::load;
 use crate::wire::{ErrorCode, HeartbeatRequest};
 use crate::{Queue, tables, transaction};
@@ -68,7 +69,13 @@ impl ConsumerGroups {
                 queue.topic(name).map(|it| group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             },
         };
-        let answer = self.coordinator.apply(entry, op);
+        let mut answer = self.coordinator.apply(entry, op);
+        // A consumer that waits for partitions keeps its shorter interval.
+        if let group::GroupReply::Heartbeat(response) = &mut answer
+            && response.heartbeat_interval_ms == group::HEARTBEAT_INTERVAL_MS
+        {
+            response.heartbeat_interval_ms = queue.group_setting(op.group_id(), GroupSetting::ConsumerHeartbeatMs);
+        }
         self.waiters.wake(&self.coordinator, op.group_id(), |ticket, answer| cx.answer(ticket, Ok(answer.into())));
         if let Some(timers) = &mut self.timers {
             timers.applied(cx.now, &self.coordinator, op);
@@ -129,7 +136,8 @@ impl LeaderState for MqStore {
     fn tick(&mut self, cx: &mut Context<Self>) {
         self.transactions.tick(cx);
         let Some(timers) = &mut self.groups.timers else { return };
-        timers.tick(cx.now, &self.groups.coordinator, |op| {
+        let session_ms = |id: &str| self.queue.group_setting(id, GroupSetting::ConsumerSessionMs);
+        timers.tick(cx.now, &self.groups.coordinator, session_ms, |op| {
             if matches!(&op, group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
                 tracing::info!(group = op.group_id(), "removing consumers that have timed out");
             }

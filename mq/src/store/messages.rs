@@ -7,8 +7,9 @@ use triune_member::api::Time;
 use super::ShareQuery;
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan,
-    OrderQuery, QueueError, Quotas, Shard, TopicChange, TopicDescription, group, share, transaction,
+    Appended, BrokerSettings, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery,
+    OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, Shard, TopicChange, TopicDefaults, TopicDescription, group,
+    share, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -24,6 +25,8 @@ pub enum Query {
     Sizes(Vec<String>),
     /// Reads the client quotas.
     Quotas,
+    /// Reads the defaults for new topics, and the other settings of brokers.
+    BrokerSettings,
     /// Checks whether each of these topics could be created.
     ValidateTopics(Vec<NewTopic>),
     /// Checks whether each of these changes could be made.
@@ -93,6 +96,8 @@ pub enum QueueReply {
     Sizes(Vec<Vec<u64>>),
     /// Also the answer to a change, which gets `None` if there would be too many.
     Quotas(Option<Quotas>),
+    /// Also the answer to a change.
+    BrokerSettings(Box<BrokerSettings>),
     /// A new producer id.
     Producer(i64),
     /// It does not wait for other groups.
@@ -129,6 +134,8 @@ pub type Input = Infallible;
 pub enum Event {
     /// The new value of [`Queue::marks`](crate::Queue::marks). It precedes the answers that depend on it.
     Marked(u64),
+    /// The settings of a topic may have changed, or it may be gone. It precedes the answers that depend on it.
+    TopicsChanged,
 }
 
 /// The queue's local settings.
@@ -138,8 +145,8 @@ pub struct Limits {
     pub partitions_default: i32,
     /// Whether a transaction across stores creates the topics that it lacks. Default true.
     pub auto_create_topics: bool,
-    /// How long a new topic keeps its records, unless it overrides that. By default there is no limit.
-    pub retention_ms_default: Option<i64>,
+    /// For new topics. By default there are no limits.
+    pub topic_defaults: TopicDefaults,
     /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
     pub unwritten_bytes_max: usize,
     /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
@@ -163,7 +170,7 @@ impl Limits {
             if topic.partitions == -1 {
                 topic.partitions = self.partitions_default;
             }
-            topic.settings = std::mem::take(&mut topic.settings).with_retention_default(self.retention_ms_default);
+            topic.settings = std::mem::take(&mut topic.settings).with_defaults(self.topic_defaults);
         }
     }
 }
@@ -173,7 +180,7 @@ impl Default for Limits {
         Self {
             partitions_default: 1,
             auto_create_topics: true,
-            retention_ms_default: None,
+            topic_defaults: TopicDefaults::default(),
             unwritten_bytes_max: 64 << 20,
             recent_bytes_max: 32 << 20,
             quota_bytes: u64::MAX,

@@ -30,7 +30,7 @@ use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     Context, Deferrable, Engine, Failure, Groups, Notice, Origin, Outcome, Rng, Setup, StateError, Step, Ticket,
 };
-use triune_member::users::{Access, Account, Resource};
+use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
 use triune_transport::{GroupId, Nanos};
 
@@ -40,6 +40,7 @@ pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::relay::Relay;
+use self::rights::{Need, Target};
 use self::shards::Shards;
 pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
@@ -100,6 +101,9 @@ impl Engine for MqStore {
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
+    /// Compaction and delayed messages write the largest batch again, together with the small ones around it.
+    const WRITE_BYTES_MIN: usize = crate::BATCH_BYTES_MAX + (4 << 20);
+
     const FILE_TABLES: &'static [Table] = &[tables::SEGMENTS];
 
     fn open_file(
@@ -140,6 +144,7 @@ impl Engine for MqStore {
 
     fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator, transactions): Self::Stored) {
         self.queue = queue;
+        cx.emit(Event::TopicsChanged);
         self.groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
         self.wake_polls(cx, Nanos::MAX);
@@ -175,7 +180,7 @@ impl Engine for MqStore {
             Op::Txn(txn) => {
                 txn.requires_topics = !limits.auto_create_topics;
                 txn.partitions_default = limits.partitions_default;
-                txn.retention_ms_default = limits.retention_ms_default;
+                txn.topic_defaults = limits.topic_defaults;
             }
             _ => {}
         }
@@ -186,10 +191,10 @@ impl Engine for MqStore {
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), Refusal> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         txn.all_steps().try_for_each(|step| match step {
-            crate::Step::Publish(step) => account.require(Access::Write, Resource::Named(rights::TOPIC, &step.topic)),
+            crate::Step::Publish(step) => rights::require(account, Need::Write, Target::Topic, &step.topic),
             crate::Step::Commit(step) => {
-                account.require(Access::Read, Resource::Named(rights::GROUP, &step.group))?;
-                account.require(Access::Read, Resource::Named(rights::TOPIC, &step.topic))
+                rights::require(account, Need::Read, Target::Group, &step.group)?;
+                rights::require(account, Need::Read, Target::Topic, &step.topic)
             }
         })
     }
@@ -207,6 +212,9 @@ impl Engine for MqStore {
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<QueueReply> {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
         let awaits_delivery = op.awaits_delivery();
+        if matches!(op, Op::AlterTopics(_) | Op::DeleteTopics(_)) {
+            cx.emit(Event::TopicsChanged);
+        }
         let answer = match op {
             Op::Fenced(fenced) => {
                 let (fence, op) = *fenced;
@@ -264,6 +272,10 @@ impl Engine for MqStore {
                 self.transactions.apply(cx.now, all, &op)
             }
             Op::AlterQuotas(changes) => QueueReply::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
+            Op::AlterBrokers(change) => {
+                queue.alter_brokers(change);
+                QueueReply::BrokerSettings(queue.broker_settings().clone().into())
+            }
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
             Op::Txn(txn) => {
                 QueueReply::Txn(queue.execute_txn(&mut self.groups.coordinator, &txn, held, stamp_ms, seed))
@@ -287,6 +299,7 @@ impl Engine for MqStore {
             }
             Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
             Query::Quotas => QueueReply::Quotas(Some(queue.quotas())),
+            Query::BrokerSettings => QueueReply::BrokerSettings(queue.broker_settings().clone().into()),
             Query::ValidateTopics(mut topics) => {
                 self.limits.fill_in_defaults(&mut topics);
                 QueueReply::Topics(topics.iter().map(|new| queue.validate_topic(new)).collect())

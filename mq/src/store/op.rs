@@ -13,8 +13,8 @@ use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight
 use super::txn_format::LoggedTxn;
 use crate::transaction::{self, Sender};
 use crate::{
-    Append, Batch, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release, Step,
-    TopicChange, Txn, group, share,
+    Append, Batch, BrokerChange, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release,
+    Step, TopicChange, Txn, group, share,
 };
 
 /// A change to the queue.
@@ -45,6 +45,8 @@ pub enum Op {
     DeleteRecords(Vec<DeleteRecords>),
     /// Sets or removes client quotas.
     AlterQuotas(Vec<QuotaChange>),
+    /// Changes the defaults for new topics, or other settings of brokers.
+    AlterBrokers(BrokerChange),
     /// One step of a cleaner.
     Clean(Vec<Cleanup>),
     /// Moves due records out of delay topics.
@@ -172,6 +174,7 @@ impl Operation for Op {
                 body.sections.push(Releases(releases).encode_to_vec().into());
             }
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
+            Self::AlterBrokers(change) => body.put_field(ALTER_BROKERS, &change),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
             Self::Txn(txn) => {
                 body.put_field(if txn.is_first_shard_only { FIRST_SHARD_TXN } else { TXN }, &LoggedTxn::new(txn))
@@ -221,6 +224,7 @@ impl Operation for Op {
             CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
+            ALTER_BROKERS => Self::AlterBrokers(BrokerChange::decode(field)?),
             INIT_PRODUCER => Self::InitProducer,
             TXN | FIRST_SHARD_TXN => Self::Txn(LoggedTxn::decode(field)?.into_txn(number == FIRST_SHARD_TXN)),
             GROUP => {
@@ -240,7 +244,7 @@ impl Operation for Op {
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
             Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
-            Self::Share(_) | Self::Txn(_) => Weight::Neutral,
+            Self::Share(_) | Self::Txn(_) | Self::AlterBrokers(_) => Weight::Neutral,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
@@ -303,3 +307,4 @@ const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const FENCED: u32 = 116;
 const DELIVER_WHOLE: u32 = 117;
+const ALTER_BROKERS: u32 = 118;

@@ -1,6 +1,144 @@
-//! The queue's namespaces in a role's permissions, which have the form `.triune/<namespace>/<name>`.
+//! What a user may do in the queue. A role grants it in either of two ways:
+//!
+//! | key of the permission                     | grants                                                    |
+//! |-------------------------------------------|-----------------------------------------------------------|
+//! | `.triune/<namespace>/<name>`              | the operations that go with reading, writing or both      |
+//! | `.triune/acl/<target>/<operation>/<name>` | one of Kafka's operations, with what that implies in Kafka |
+//!
+//! An ACL is not translated into the first form, which is coarser: reading and writing a topic would allow deleting it.
 
-pub(crate) const TOPIC: &str = "mq";
-pub(crate) const GROUP: &str = "group";
-#[cfg(feature = "server")]
-pub(crate) const TRANSACTIONAL_ID: &str = "transaction";
+use triune_member::api::Refusal;
+use triune_member::users::{Access, Account, Resource};
+
+/// Kafka's resource types, with their numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Target {
+    Topic = 2,
+    Group = 3,
+    Cluster = 4,
+    TransactionalId = 5,
+}
+
+/// Kafka's operations, with their numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    All = 2,
+    Read = 3,
+    Write = 4,
+    Create = 5,
+    Delete = 6,
+    Alter = 7,
+    Describe = 8,
+    ClusterAction = 9,
+    DescribeConfigs = 10,
+    AlterConfigs = 11,
+    IdempotentWrite = 12,
+}
+
+/// Allows one operation on one name, or on all names with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Acl {
+    pub(crate) target: Target,
+    pub(crate) name: String,
+    pub(crate) is_prefix: bool,
+    pub(crate) need: Need,
+}
+
+impl Target {
+    pub(crate) const ALL: [(Self, &str); 4] = [
+        (Self::Topic, "topic"),
+        (Self::Group, "group"),
+        (Self::Cluster, "cluster"),
+        (Self::TransactionalId, "transaction"),
+    ];
+
+    /// Only root and ACLs have rights to the cluster.
+    pub(crate) const fn namespace(self) -> Option<&'static str> {
+        match self {
+            Self::Topic => Some("mq"),
+            Self::Group => Some("group"),
+            Self::Cluster => None,
+            Self::TransactionalId => Some("transaction"),
+        }
+    }
+
+    /// Whether an ACL can allow it. Changing the cluster includes changing rights, which only root may do.
+    pub(crate) const fn takes(self, need: Need) -> bool {
+        !matches!(self, Self::Cluster)
+            || matches!(need, Need::Create | Need::Describe | Need::DescribeConfigs | Need::IdempotentWrite)
+    }
+
+    /// Whether the rights to read and to write a name allow the operation.
+    pub(crate) fn follows_from(self, need: Need, has: impl Fn(Access) -> bool) -> bool {
+        match (self, need) {
+            (_, Need::Describe | Need::DescribeConfigs) => has(Access::Read) || has(Access::Write),
+            (_, Need::Read) => has(Access::Read),
+            (_, Need::Write | Need::Create) | (Self::Group, Need::Delete) => has(Access::Write),
+            // So a producer cannot destroy the records of others.
+            _ => has(Access::Read) && has(Access::Write),
+        }
+    }
+}
+
+impl Need {
+    pub(crate) const ALL: [(Self, &str); 11] = [
+        (Self::All, "all"),
+        (Self::Read, "read"),
+        (Self::Write, "write"),
+        (Self::Create, "create"),
+        (Self::Delete, "delete"),
+        (Self::Alter, "alter"),
+        (Self::Describe, "describe"),
+        (Self::ClusterAction, "cluster-action"),
+        (Self::DescribeConfigs, "describe-configs"),
+        (Self::AlterConfigs, "alter-configs"),
+        (Self::IdempotentWrite, "idempotent-write"),
+    ];
+
+    fn implies(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::All, _) | (Self::AlterConfigs, Self::DescribeConfigs) => true,
+            (Self::Read | Self::Write | Self::Delete | Self::Alter, Self::Describe) => true,
+            _ => self == other,
+        }
+    }
+}
+
+impl Acl {
+    /// Reads the part of a permission's key behind `.triune/acl/`.
+    pub(crate) fn parse(key: &[u8], is_prefix: bool) -> Option<Self> {
+        let mut parts = str::from_utf8(key).ok()?.splitn(3, '/');
+        let (target, need, name) = (parts.next()?, parts.next()?, parts.next()?.to_owned());
+        let target = Target::ALL.into_iter().find(|(_, word)| *word == target)?.0;
+        let need = Need::ALL.into_iter().find(|(_, word)| *word == need)?.0;
+        target.takes(need).then_some(Self { target, name, is_prefix, need })
+    }
+
+    pub(crate) fn covers(&self, name: &str) -> bool {
+        if self.is_prefix { name.starts_with(&self.name) } else { name == self.name }
+    }
+}
+
+/// Lists the user's ACLs that allow the operation on some name.
+pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterator<Item = &Acl> {
+    let all: &Vec<Acl> = account.derived(|account| {
+        account.names(Access::Read, ACL_NAMESPACE).filter_map(|it| Acl::parse(&it.name, it.is_prefix)).collect()
+    });
+    all.iter().filter(move |acl| acl.target == target && acl.need.implies(need))
+}
+
+pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) -> bool {
+    let has = |access| target.namespace().is_some_and(|space| account.allows(access, Resource::Named(space, name)));
+    target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))
+}
+
+/// Like [`allows`] for reading or writing, with a refusal that names the missing permission.
+pub(super) fn require(account: &Account, need: Need, target: Target, name: &str) -> Result<(), Refusal> {
+    if allows(account, need, target, name) {
+        return Ok(());
+    }
+    let access = if need == Need::Read { Access::Read } else { Access::Write };
+    account.require(access, Resource::Named(target.namespace().unwrap_or_default(), name))
+}
+
+pub(crate) const ACL_NAMESPACE: &str = "acl";

@@ -76,6 +76,8 @@ impl Op {
                 let to_the_end = deletions.iter().filter(|it| it.below.is_none());
                 to_the_end.for_each(|it| order(&mut fence, Kind::Records, (&it.topic, it.partition)));
             }
+            // No topic has this name.
+            Self::AlterBrokers(_) => order(&mut fence, Kind::TopicSettings, ""),
             Self::AlterQuotas(changes) => {
                 changes.iter().for_each(|it| order(&mut fence, Kind::Quota, prost::Message::encode_to_vec(&it.key)));
             }

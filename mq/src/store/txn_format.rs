@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use crate::{CommitOffset, Publish, Step, Txn};
+use crate::{CommitOffset, Publish, Step, TopicDefaults, Txn};
 
 #[derive(Message)]
 pub(super) struct LoggedTxn {
@@ -14,9 +14,11 @@ pub(super) struct LoggedTxn {
     #[prost(int32, tag = "3")]
     partitions_default: i32,
     #[prost(sint64, optional, tag = "4")]
-    retention_ms_default: Option<i64>,
+    retention_ms: Option<i64>,
     #[prost(bool, tag = "5")]
     requires_topics: bool,
+    #[prost(sint64, optional, tag = "6")]
+    timestamp_after_max_ms: Option<i64>,
 }
 
 /// A commit if it has a group, and otherwise a record.
@@ -46,16 +48,18 @@ struct Header(#[prost(bytes = "bytes", tag = "1")] Bytes, #[prost(bytes = "bytes
 
 impl LoggedTxn {
     pub(super) fn new(txn: Txn) -> Self {
-        let Txn { success, failure, requires_topics, partitions_default, retention_ms_default, .. } = txn;
+        let Txn { success, failure, requires_topics, partitions_default, topic_defaults, .. } = txn;
+        let TopicDefaults { retention_ms, timestamp_after_max_ms } = topic_defaults;
         let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::new).collect());
-        Self { success, failure, partitions_default, retention_ms_default, requires_topics }
+        Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms }
     }
 
     /// The number of the operation tells whether it `is_first_shard_only`.
     pub(super) fn into_txn(self, is_first_shard_only: bool) -> Txn {
-        let Self { success, failure, partitions_default, retention_ms_default, requires_topics } = self;
+        let Self { success, failure, partitions_default, retention_ms, requires_topics, timestamp_after_max_ms } = self;
         let [success, failure] = [success, failure].map(|steps| steps.into_iter().map(LoggedStep::into_step).collect());
-        Txn { success, failure, requires_topics, partitions_default, retention_ms_default, is_first_shard_only }
+        let topic_defaults = TopicDefaults { retention_ms, timestamp_after_max_ms };
+        Txn { success, failure, requires_topics, partitions_default, topic_defaults, is_first_shard_only }
     }
 }
 

@@ -191,13 +191,14 @@ impl Coordinator {
     fn create(&mut self, id: &str, timeout_ms: i32, stamp_ms: u64) -> Result<(), ErrorCode> {
         if !(1..=ID_BYTES_MAX).contains(&id.len()) {
             return Err(ErrorCode::INVALID_REQUEST);
-        } else if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
+        } else if timeout_ms < 1 {
             return Err(ErrorCode::INVALID_TRANSACTION_TIMEOUT);
         } else if self.by_id.contains_key(id) {
             return Ok(());
         }
         for (used_ms, oldest) in self.idle.iter().take(2).cloned().collect::<Vec<_>>() {
-            let idle_ms_max = if self.is_legacy_and_full() { TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
+            let idle_ms_max =
+                if self.is_legacy_and_full() { super::op::OLD_TIMEOUT_MS_MAX as u64 } else { IDLE_MS_MAX };
             if stamp_ms.saturating_sub(used_ms) >= idle_ms_max {
                 self.remove(&oldest);
                 self.dirty.insert(oldest);
@@ -351,8 +352,6 @@ const LEGACY_IDS_MAX: usize = 100_000;
 /// At a shared limit. Producers retry it.
 const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;
-/// Kafka's default for `transaction.max.timeout.ms`.
-const TIMEOUT_MS_MAX: i32 = 900_000;
 /// Kafka's default for `transactional.id.expiration.ms`.
 pub(super) const IDLE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const ID_BYTES_MAX: usize = 1024;

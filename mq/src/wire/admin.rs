@@ -61,6 +61,8 @@ impl From<CreatableTopicConfig> for AlterableConfig {
 
 /// The `resource_type` of a topic's settings.
 pub const RESOURCE_TOPIC: i8 = 2;
+/// The `resource_type` of a broker's settings. The empty name stands for all brokers.
+pub const RESOURCE_BROKER: i8 = 4;
 /// The `resource_type` of a group's settings.
 pub const RESOURCE_GROUP: i8 = 32;
 

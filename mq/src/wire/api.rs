@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::acls::*;
 use super::admin::*;
 use super::cluster::*;
 use super::codec::{DecodeError, Reader, Wire, Writer};
@@ -107,10 +108,12 @@ apis! {
     25 AddOffsetsToTxn 0..=4,   3, AddOffsetsToTxnRequest => AddOffsetsToTxnResponse;
     26 EndTxn          0..=5,   3, EndTxnRequest => EndTxnResponse;
     28 TxnOffsetCommit 0..=6,   3, TxnOffsetCommitRequest => TxnOffsetCommitResponse;
-    29 DescribeAcls 1..=3,   2, DescribeAclsRequest => DescribeAclsResponse;
+    29 DescribeAcls    1..=3,   2, AclFilter => DescribeAclsResponse;
+    30 CreateAcls      1..=3,   2, CreateAclsRequest => CreateAclsResponse;
+    31 DeleteAcls      1..=3,   2, DeleteAclsRequest => DeleteAclsResponse;
     32 DescribeConfigs 1..=4,   4, DescribeConfigsRequest => DescribeConfigsResponse;
     33 AlterConfigs    0..=2,   2, AlterConfigsRequest => AlterConfigsResponse;
-    35 DescribeLogDirs 1..=3,   2, DescribeLogDirsRequest => DescribeLogDirsResponse;
+    35 DescribeLogDirs 1..=5,   2, DescribeLogDirsRequest => DescribeLogDirsResponse;
     36 SaslAuthenticate 0..=2,   2, SaslAuthenticateRequest => SaslAuthenticateResponse;
     37 CreatePartitions 0..=3,  2, CreatePartitionsRequest => CreatePartitionsResponse;
     42 DeleteGroups    0..=2,   2, DeleteGroupsRequest => DeleteGroupsResponse;
@@ -122,6 +125,7 @@ apis! {
     49 AlterClientQuotas 0..=1,   1, AlterClientQuotasRequest => AlterClientQuotasResponse;
     50 DescribeUserScramCredentials 0..=0,   0, DescribeUserScramCredentialsRequest => DescribeUserScramCredentialsResponse;
     51 AlterUserScramCredentials 0..=0,   0, AlterUserScramCredentialsRequest => AlterUserScramCredentialsResponse;
+    55 DescribeQuorum  0..=1,   0, DescribeQuorumRequest => DescribeQuorumResponse;
     60 DescribeCluster 0..=2,   0, DescribeClusterRequest => DescribeClusterResponse;
     61 DescribeProducers 0..=0,   0, DescribeProducersRequest => DescribeProducersResponse;
     65 DescribeTransactions 0..=0,   0, DescribeTransactionsRequest => DescribeTransactionsResponse;

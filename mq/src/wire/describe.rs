@@ -97,6 +97,9 @@ messages! {
         error_code: ErrorCode,
         log_dir: String,
         topics: Vec<LogDirTopic>,
+        total_bytes [4..]: i64 = -1,
+        usable_bytes [4..]: i64 = -1,
+        is_cordoned [5..]: bool,
     }
     pub struct LogDirTopic {
         name: String,
@@ -165,21 +168,38 @@ messages! {
 }
 
 messages! {
-    pub struct DescribeAclsRequest {
-        resource_type_filter: i8,
-        resource_name_filter: Option<String>,
-        pattern_type_filter: i8,
-        principal_filter: Option<String>,
-        host_filter: Option<String>,
-        operation: i8,
-        permission_type: i8,
+    pub struct DescribeQuorumRequest {
+        topics: Vec<QuorumRequestTopic>,
+    }
+    pub struct QuorumRequestTopic {
+        topic_name: String,
+        partitions: Vec<QuorumRequestPartition>,
+    }
+    pub struct QuorumRequestPartition {
+        partition_index: i32,
     }
 
-    pub struct DescribeAclsResponse {
-        throttle_time_ms: i32,
+    pub struct DescribeQuorumResponse {
         error_code: ErrorCode,
-        error_message: Option<String>,
-        /// Always empty, so the type of its elements is left out.
-        resources: Vec<i8>,
+        topics: Vec<QuorumTopic>,
+    }
+    pub struct QuorumTopic {
+        topic_name: String,
+        partitions: Vec<QuorumPartition>,
+    }
+    pub struct QuorumPartition {
+        partition_index: i32,
+        error_code: ErrorCode,
+        leader_id: i32 = -1,
+        leader_epoch: i32,
+        high_watermark: i64,
+        current_voters: Vec<ReplicaState>,
+        observers: Vec<ReplicaState>,
+    }
+    pub struct ReplicaState {
+        replica_id: i32,
+        log_end_offset: i64 = -1,
+        last_fetch_timestamp [1..]: i64 = -1,
+        last_caught_up_timestamp [1..]: i64 = -1,
     }
 }

@@ -49,7 +49,7 @@ codes! {
     29 TOPIC_AUTHORIZATION_FAILED "the user lacks the right to this topic";
     30 GROUP_AUTHORIZATION_FAILED "the user lacks the right to this group";
     31 CLUSTER_AUTHORIZATION_FAILED "the user lacks the right to this operation";
-    32 INVALID_TIMESTAMP "the timestamp of a record is too far in the future";
+    32 INVALID_TIMESTAMP "the timestamp of a record is outside the topic's limits";
     33 UNSUPPORTED_SASL_MECHANISM "the broker does not support this SASL mechanism";
     34 ILLEGAL_SASL_STATE "the request is not the next step of the login";
     35 UNSUPPORTED_VERSION "the broker does not support this version or feature";
@@ -65,9 +65,9 @@ codes! {
     47 INVALID_PRODUCER_EPOCH "the producer has used a newer epoch";
     48 INVALID_TXN_STATE "the request does not fit the state of the producer's transaction";
     49 INVALID_PRODUCER_ID_MAPPING "the producer id does not belong to this transactional id";
-    50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and 15 minutes";
+    50 INVALID_TRANSACTION_TIMEOUT "the transaction timeout must be between 1 ms and --mq-transaction-timeout-ms-max";
     53 TRANSACTIONAL_ID_AUTHORIZATION_FAILED "the user lacks the right to this transactional id";
-    54 SECURITY_DISABLED "there are no Kafka ACLs; rights come from roles";
+    54 SECURITY_DISABLED "authentication is off, so no ACL would apply";
     55 OPERATION_NOT_ATTEMPTED "another part of the request has failed";
     56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
     58 SASL_AUTHENTICATION_FAILED "the user name or password is wrong";
@@ -75,6 +75,8 @@ codes! {
     68 NON_EMPTY_GROUP "the group still has members";
     69 GROUP_ID_NOT_FOUND "the group does not exist";
     70 FETCH_SESSION_ID_NOT_FOUND "the fetch session does not exist; send a full fetch";
+    74 FENCED_LEADER_EPOCH "the leader epoch is obsolete; refresh the metadata and retry";
+    75 UNKNOWN_LEADER_EPOCH "the partition never had this leader epoch; refresh the metadata and retry";
     76 UNSUPPORTED_COMPRESSION_TYPE "zstd needs version 7 of Produce";
     79 MEMBER_ID_REQUIRED "join again with the member id in this response";
     81 GROUP_MAX_SIZE_REACHED "there is no room for the member";

@@ -23,6 +23,7 @@
 //! # Ok::<(), triune_mq::wire::DecodeError>(())
 //! ```
 
+mod acls;
 mod admin;
 mod api;
 mod cluster;
@@ -40,6 +41,7 @@ mod shares;
 mod tests;
 mod transactions;
 
+pub use acls::*;
 pub use admin::*;
 pub use api::{Api, ApiKey, Request, RequestHeader, decode_response};
 pub use cluster::*;

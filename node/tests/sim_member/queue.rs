@@ -12,8 +12,8 @@ use bytes::Bytes;
 use triune_member::api::{Call, Refusal, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::{
-    Append, Batch, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan, Publish, Queue,
-    QueueError, QuotaChange, QuotaKey, Record, Sequence, Shard, Txn,
+    Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, NewTopic, Placement, Plan,
+    Publish, Queue, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Shard, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -104,7 +104,7 @@ impl QueueClients {
             None if !self.has_topic => Call::write(Op::CreateTopics(vec![NewTopic::new(TOPIC, PARTITIONS)])),
             None => read_call(Query::Topics(Some(vec![TOPIC.into()])), true),
             Some(_) if matches!(client.role, Role::Idempotent(None)) => Call::write(Op::InitProducer),
-            Some(_) if self.rng.below(50) == 0 => self.change_quota(),
+            Some(_) if self.rng.below(50) == 0 => self.change_setting(),
             Some(group) => self.next_call(&mut client, group).in_group(group),
         };
         self.open.insert(id, (member, client));
@@ -176,7 +176,11 @@ impl QueueClients {
         twice.map_or(Ok(()), |value| Err(format!("queue: {value:?} is stored twice")))
     }
 
-    fn change_quota(&mut self) -> Call {
+    fn change_setting(&mut self) -> Call {
+        if self.rng.coin() {
+            let topic_defaults = vec![Setting::SegmentJitterMs.set(&self.rng.below(3).to_string()).unwrap()];
+            return Call::write(Op::AlterBrokers(BrokerChange { topic_defaults, ..BrokerChange::default() }));
+        }
         let key = QuotaKey { entity: Entity { user: Some("u".into()), client_id: None }, consumes: self.rng.coin() };
         Call::write(Op::AlterQuotas(vec![QuotaChange { key, bytes_per_second: self.rng.below(3) }]))
     }
@@ -217,7 +221,7 @@ impl QueueClients {
 
     fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
-            QueueReply::Quotas(_) => {}
+            QueueReply::Quotas(_) | QueueReply::BrokerSettings(_) => {}
             QueueReply::Shard(shard) => self.shard = self.shard.or(shard),
             QueueReply::Topics(topics) => {
                 self.has_topic = true;

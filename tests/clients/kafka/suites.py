@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import mirror
 import share
 import tools
 from cluster import MEMBERS, Cluster
@@ -25,7 +26,7 @@ LIBRDKAFKA_TESTS = """
 KNOWN_FAILURES = {
     "0028": "the runner always skips it as a known issue of librdkafka",
     "0047": "the runner always skips it as a known issue of librdkafka",
-    "0081": "it needs Kafka's ACLs, compression by the broker and changeable broker settings",
+    "0081": "it needs ACLs that deny access or name a host",
     "0092": "it skips itself, because Kafka 4 has no old record formats",
     "0109": "it creates a Kafka ACL that denies access",
 }
@@ -127,18 +128,12 @@ def franz_go(selected):
         assert succeeded and {verdict for verdict, _ in results} == {"PASS"}
 
 
-def java(checks, selected):
+def java(checks, selected, *flags):
     by_name = {check.__name__: check for check in checks}
-    with started() as cluster:
+    with started(*flags) as cluster:
         for name in selected or by_name:
             by_name[name](cluster)
             print(f"{name} passed", flush=True)
-
-
-def mirror(_):
-    with started() as source, started() as target:
-        tools.mirror(source, target)
-        print("mirror passed")
 
 
 PARTS = {
@@ -146,7 +141,7 @@ PARTS = {
     "verifiable": lambda selected: java(tools.VERIFIABLE, selected),
     "tools": lambda selected: java(tools.COMMANDS, selected),
     "share": lambda selected: java(share.CHECKS, selected),
-    "mirror": mirror,
+    "mirror": lambda selected: java([mirror.move], selected, "--mq-auto-create-topics=false"),
     "franz-go": franz_go,
 }
 

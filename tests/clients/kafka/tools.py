@@ -130,6 +130,9 @@ def configs(cluster):
     tool(cluster, "ConfigCommand --alter --topic configured --add-config retention.ms=5000000,flush.messages=1")
     tool(cluster, "ConfigCommand --describe --topic configured", "retention.ms=5000000", "flush.messages=1")
     tool(cluster, "ConfigCommand --describe --broker 1 --all", "num.partitions=4")
+    tool(cluster, "ConfigCommand --alter --broker-defaults --add-config log.roll.ms=7000000")
+    tool(cluster, "ConfigCommand --describe --broker-defaults", "log.roll.ms=7000000")
+    tool(cluster, "ConfigCommand --alter --broker-defaults --delete-config log.roll.ms")
 
 
 def quotas(cluster):
@@ -171,37 +174,9 @@ def offsets(cluster):
 def brokers(cluster):
     tool(cluster, "ClusterTool list-endpoints --bootstrap-server @", "RACK3")
     tool(cluster, "BrokerApiVersionsCommand", r"Fetch\(1\): 4 to 18")
-    tool(cluster, "FeatureCommand describe", "transaction.version")
+    tool(cluster, "FeatureCommand describe", "transaction.version", r"metadata.version.*Level: 4\.4")
+    tool(cluster, "MetadataQuorumCommand describe --status", r"LeaderId:\s+[1-3]")
     tool(cluster, "ReassignPartitionsCommand --list", "No partition reassignments")
-
-
-def mirror(source, target):
-    """MirrorMaker 2 copies records exactly once, and also a topic's settings and a group's offsets."""
-    lines = fill(source, "orders", 1000)
-    triune(source, "topic alter orders --set retention.ms=5000000")
-    triune(source, "consumer-group reset billing orders --to latest")
-    settings = source.directory / "mirror.properties"
-    settings.write_text(f"""
-        clusters = a, b
-        a.bootstrap.servers = {source.brokers}
-        b.bootstrap.servers = {target.brokers}
-        a->b.enabled = true
-        b.exactly.once.source.support = enabled
-        dedicated.mode.enable.internal.rest = true
-        listeners = http://127.0.0.1:0
-        sync.group.offsets.enabled = true
-        sync.group.offsets.interval.seconds = 1
-        emit.checkpoints.interval.seconds = 1
-        offset.lag.max = 0
-        offset.flush.interval.ms = 1000
-    """)
-    java = ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{os.environ['MIRROR_PATH']}/libs/*"]
-    target.spawn("mirror", [*java, "org.apache.kafka.connect.mirror.MirrorMaker", settings, "--clusters", "b"])
-    target.until("the topic exists", lambda: "a.orders" in triune(target, "topic list"))
-    target.until("the records arrive", lambda: triune(target, "consume a.orders") == lines)
-    triune(target, "topic settings a.orders", r"retention.ms\s+5000000")
-    target.until("the group arrives", lambda: "billing" in triune(target, "consumer-group list"))
-    triune(target, "consumer-group describe billing", r"a.orders\s+0\s+[1-9]")
 
 
 VERIFIABLE = [producer_and_consumer, rolling_migration, transactional_copier, end_to_end_latency]

@@ -23,9 +23,9 @@ use crate::{ClusterId, Lane, NodeId};
 pub const HELLO_HEADER_BYTES: usize = 20;
 /// The version of the handshake and of everything sent after it. Peers with any other version are rejected.
 ///
-/// Version 2 changed the frames that members forward to a leader, version 3 the format of snapshots, and
-/// version 4 the stamps of commands and the classes of cache databases.
-pub const PROTOCOL_VERSION: u16 = 4;
+/// Version 2 changed the frames that members forward to a leader, version 3 the format of snapshots,
+/// version 4 the stamps of commands and the classes of cache databases, and version 5 the settings of topics.
+pub const PROTOCOL_VERSION: u16 = 5;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.

@@ -154,13 +154,15 @@ impl Edge {
             return Err(Refusal::NoSpace);
         }
         let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
+        let bytes_min = stores.write_bytes_min(ops.as_slice().iter().map(Op::store));
         let (weight, deadline) = (ops.weight(), self.deadline(now, caller, wait_max));
         let has_quota = ops.needs(Space::Quota);
         let pending = Pending::of(Waiter::Call(caller.id), ops, by, deadline);
         let head_bytes = pending.command.head.len();
         check_size(head_bytes, limits.request_bytes_max)?;
         if !pending.command.sections.is_empty() {
-            check_size(pending.command.bytes(), (limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
+            let bytes_max = bytes_min.clamp(limits.waiting_bytes_max / 2, limits.waiting_bytes_max);
+            check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
         }
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);

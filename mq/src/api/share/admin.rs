@@ -122,7 +122,7 @@ impl ShareApi<'_> {
         let (group_id, names) = (request.group_id, distinct(request.topics.into_iter().map(|it| it.topic_name)));
         let topics = self.readable_topics(rights, &names).await;
         let forgotten = topics.iter().flatten().map(id_of).collect();
-        let code = match rights.group(Need::Write, &group_id) {
+        let code = match rights.group(Need::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
             Err(code) => code,
         };

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::{FutureExt as _, select_all};
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
 use triune_member::api::Refusal;
 use triune_transport::GroupId;
@@ -18,7 +19,7 @@ use super::super::unexpected;
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use super::{ShareApi, code_in};
-use crate::share::{Acquire, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
+use crate::share::{Acquire, Offer, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
 use crate::store::{self as mq, ShareQuery};
 use crate::tasks::reads::finish;
 use crate::wire::{
@@ -26,28 +27,30 @@ use crate::wire::{
 };
 use crate::{Fetch, OffsetQuery};
 
-/// The partitions of a response.
+/// The partitions of a response, and the memory reserved for them.
 #[derive(Default)]
-struct Found(BTreeMap<Partition, ShareFetchedPartition>);
+struct Found<'k>(BTreeMap<Partition, ShareFetchedPartition>, Option<SemaphorePermit<'k>>);
 
 /// One ShareFetch while it looks for records.
-struct Search<'a> {
+struct Search<'a, 'k> {
     consumer: &'a Consumer,
     topics: &'a Topics,
     /// A poll for each replicated group, in the order in which they are tried.
     polls: Vec<(GroupId, Poll)>,
     /// Exhausted records are settled once, because the dead-letter topic may refuse them again.
     has_settled: Vec<GroupId>,
-    found: &'a mut Found,
+    found: &'a mut Found<'k>,
 }
 
-impl ShareApi<'_> {
+impl<'k> ShareApi<'k> {
+    /// The caller keeps `room` until the response is written.
     pub(in crate::api) async fn share_fetch(
         self,
         session: &mut Session<'_>,
         request: ShareFetchRequest,
+        room: &mut Option<SemaphorePermit<'k>>,
     ) -> ShareFetchResponse {
-        self.try_share_fetch(session, request).await.unwrap_or_else(|code| ShareFetchResponse {
+        self.try_share_fetch(session, request, room).await.unwrap_or_else(|code| ShareFetchResponse {
             error_code: self.kafka.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
@@ -58,6 +61,7 @@ impl ShareApi<'_> {
         self,
         session: &mut Session<'_>,
         mut request: ShareFetchRequest,
+        room: &mut Option<SemaphorePermit<'k>>,
     ) -> Result<ShareFetchResponse, ErrorCode> {
         let rights = &session.rights().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         let (named, epoch) = (partitions_of(&request.topics), request.share_session_epoch);
@@ -97,6 +101,7 @@ impl ShareApi<'_> {
         }
         // A long poll must not deliver records that were written after its user lost the right to them.
         let rights = session.rights().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
+        *room = found.1;
         let partitions = found.0.into_iter().map(|(partition, mut slot)| {
             if let Err(code) = topics.group_of(rights, partition) {
                 (slot.error_code, slot.records, slot.acquired_records) = (code, Records::default(), Vec::new());
@@ -130,7 +135,7 @@ impl ShareApi<'_> {
             .advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
     }
 
-    async fn search(self, mut search: Search<'_>, deadline: Instant) {
+    async fn search(self, mut search: Search<'_, 'k>, deadline: Instant) {
         loop {
             // It is created first, so that it sees the acknowledgements that come during the reads.
             let settled = search.consumer.peers.settled.notified();
@@ -165,7 +170,7 @@ impl ShareApi<'_> {
     /// Returns `None` if it got records. Otherwise returns a fetch that waits for new ones, and when to look again.
     async fn acquire(
         self,
-        search: &mut Search<'_>,
+        search: &mut Search<'_, 'k>,
         group: GroupId,
         poll: Poll,
     ) -> Result<Option<(Fetch, Duration)>, ErrorCode> {
@@ -205,7 +210,7 @@ impl ShareApi<'_> {
     }
 
     /// Sets the start offsets of partitions that the group has not consumed before.
-    async fn start(self, search: &Search<'_>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
+    async fn start(self, search: &Search<'_, 'k>, group: GroupId, partitions: &[Partition]) -> Result<(), ErrorCode> {
         if partitions.is_empty() {
             return Ok(());
         }
@@ -231,7 +236,7 @@ impl ShareApi<'_> {
     /// Reads the records and locks them. Returns whether it got any.
     async fn claim(
         self,
-        search: &mut Search<'_>,
+        search: &mut Search<'_, 'k>,
         group: GroupId,
         poll: &Poll,
         plan: OfferPlan,
@@ -244,6 +249,11 @@ impl ShareApi<'_> {
             }
         }
         if offers.is_empty() {
+            return Ok(false);
+        }
+        // Once the records are locked, they must be sent.
+        if !self.kafka.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.1) {
+            sleep(ERROR_DELAY).await;
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
@@ -263,8 +273,8 @@ impl ShareApi<'_> {
     }
 }
 
-impl<'a> Search<'a> {
-    fn new(rights: &Rights, consumer: &'a Consumer, topics: &'a Topics, poll: &Poll, found: &'a mut Found) -> Self {
+impl<'a, 'k> Search<'a, 'k> {
+    fn new(rights: &Rights, consumer: &'a Consumer, topics: &'a Topics, poll: &Poll, found: &'a mut Found<'k>) -> Self {
         let mut polls = Vec::<(GroupId, Poll)>::new();
         for &partition in &consumer.partitions {
             match topics.group_of(rights, partition) {
@@ -279,7 +289,7 @@ impl<'a> Search<'a> {
     }
 }
 
-impl Found {
+impl Found<'_> {
     fn fail(&mut self, partitions: &[Partition], code: ErrorCode) {
         partitions.iter().for_each(|partition| self.at(*partition).error_code = code);
     }
@@ -294,7 +304,7 @@ fn unavailable(refusal: Refusal) -> ErrorCode {
     code_of(&refusal, Kind::Read)
 }
 
-/// Up to this size, a response needs no room in the budget of fetches.
+/// Up to this size, a response needs no room in the budget of fetches. Only its first batch can exceed it.
 const BYTES_MAX: i32 = 1 << 20;
 /// Bounds how long a poll runs with the settings and topics that it has read.
 const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,34 +1,30 @@
-//! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+//! The settings of groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 
 use std::collections::BTreeMap;
 
-use super::super::configs::{SOURCE_DEFAULT, Type, is_wanted};
+use super::super::configs::{Described, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
 use super::super::rights::{Need, Rights};
 use super::super::unexpected;
 use super::{ShareApi, code_in};
+use crate::group::check_id;
 use crate::share::{Configure, GroupSetting, Op, Query, ShareReply};
-use crate::wire::{
-    AlterableConfig, DescribeConfigsResource, DescribeConfigsResourceResult, ErrorCode, IncrementalAlterConfigsResource,
-};
+use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 
 impl ShareApi<'_> {
     pub(in crate::api) async fn describe_group_configs(
         self,
         rights: &Rights,
-        resource: &DescribeConfigsResource,
-    ) -> Result<Vec<DescribeConfigsResourceResult>, Rejection> {
-        rights.group(Need::Describe, &resource.resource_name)?;
-        let found = self.share_settings(&resource.resource_name, true).await;
+        id: &str,
+    ) -> Result<Vec<Described>, Rejection> {
+        check_group(rights, Need::DescribeConfigs, id)?;
+        let found = self.share_settings(id, true).await;
         let (settings, _) = found.map_err(|refusal| Rejection::refused(&refusal, Kind::Metadata))?;
-        let configs = GroupSetting::ALL.into_iter().map(|setting| DescribeConfigsResourceResult {
-            name: setting.name().into(),
-            value: Some(settings.text(setting).into()),
-            config_source: if settings.overrides(setting) { SOURCE_GROUP } else { SOURCE_DEFAULT },
-            config_type: type_of(setting) as i8,
-            ..Default::default()
+        let configs = GroupSetting::ALL.into_iter().map(|setting| {
+            let source = if settings.overrides(setting) { Source::Group } else { Source::Default };
+            described(setting.name(), type_of(setting), [(setting.name(), source, settings.text(setting).into())])
         });
-        Ok(configs.filter(|config| is_wanted(resource, &config.name)).collect())
+        Ok(configs.collect())
     }
 
     /// Returns the change to log. With `replaces`, the settings that are left out return to their defaults.
@@ -38,11 +34,12 @@ impl ShareApi<'_> {
         resource: &IncrementalAlterConfigsResource,
         replaces: bool,
     ) -> Result<Configure, Rejection> {
-        rights.group(Need::Manage, &resource.resource_name)?;
+        check_group(rights, Need::AlterConfigs, &resource.resource_name)?;
+        check_request(&resource.configs)?;
         let mut edits = BTreeMap::new();
         for config in &resource.configs {
-            if edits.insert(config.name.clone(), edit(rights, config)?).is_some() {
-                return Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names a setting twice"));
+            if config.config_operation != AlterableConfig::DELETE || GroupSetting::named(&config.name).is_some() {
+                edits.insert(config.name.clone(), edit(rights, config)?);
             }
         }
         for setting in GroupSetting::ALL.into_iter().filter(|_| replaces) {
@@ -66,10 +63,15 @@ impl ShareApi<'_> {
     }
 }
 
+fn check_group(rights: &Rights, need: Need, id: &str) -> Result<(), Rejection> {
+    rights.group(need, id)?;
+    check_id(id).map_err(|code| Rejection::new(ErrorCode::INVALID_REQUEST, code))
+}
+
 fn edit(rights: &Rights, config: &AlterableConfig) -> Result<Option<String>, Rejection> {
     let (name, invalid) = (&config.name, |message: String| Rejection::new(ErrorCode::INVALID_CONFIG, message));
     let setting = GroupSetting::named(name);
-    let setting = setting.ok_or_else(|| invalid(format!("the group setting {name:.200} is not supported")))?;
+    let setting = setting.ok_or_else(|| invalid(format!("{name:.200} is not a setting of a group")))?;
     let value = match (config.config_operation, &config.value) {
         (AlterableConfig::DELETE, _) => return Ok(None),
         (AlterableConfig::SET, Some(text)) => setting.parse(text).map_err(|error| invalid(error.to_string()))?,
@@ -86,8 +88,7 @@ const fn type_of(setting: GroupSetting) -> Type {
     match setting {
         GroupSetting::CopiesRecords | GroupSetting::Renews => Type::Boolean,
         GroupSetting::DeadLetterTopic | GroupSetting::OffsetReset | GroupSetting::Isolation => Type::String,
+        GroupSetting::Stored { default, .. } if default.is_empty() => Type::String,
         _ => Type::Int,
     }
 }
-
-const SOURCE_GROUP: i8 = 8;

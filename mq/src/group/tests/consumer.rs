@@ -104,6 +104,14 @@ fn a_consumer_that_does_not_release_is_removed_after_its_rebalance_timeout() {
 }
 
 #[test]
+fn a_group_can_have_a_longer_session_also_after_an_election() {
+    let broker = &mut Broker { session_ms: 60_000, ..Broker::new() };
+    Client::new("a").beat(broker).unwrap();
+    broker.fail_over(0);
+    assert_eq!([50_000, 9_999, 1].map(|ms| broker.proposals_after(ms).len()), [0, 0, 1]);
+}
+
+#[test]
 fn a_static_consumer_restarts_without_a_rebalance() {
     let [mut old, mut new] = ["old", "new"].map(|id| Client { instance_id: Some("host".into()), ..Client::new(id) });
     let broker = &mut Broker::new();

@@ -14,6 +14,7 @@ use crate::wire::*;
 
 /// One replica that leads, with a log that commits at once.
 struct Broker {
+    session_ms: i32,
     now: Nanos,
     index: u128,
     /// The topic `t`.
@@ -29,6 +30,7 @@ impl Broker {
         Self {
             now: Nanos::ZERO,
             index: 0,
+            session_ms: 45_000,
             topic: Topic { id: 1, partitions: 8 },
             disk: BTreeMap::new(),
             timers: Timers::new(Nanos::ZERO, &coordinator),
@@ -78,7 +80,7 @@ impl Broker {
     fn proposals_after(&mut self, ms: u64) -> Vec<Op> {
         self.now = self.now.after(Nanos::from_millis(ms));
         let mut ops = Vec::new();
-        self.timers.tick(self.now, &self.coordinator, |op| ops.push(op));
+        self.timers.tick(self.now, &self.coordinator, |_| self.session_ms, |op| ops.push(op));
         ops
     }
 

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
 use crate::batch::BatchView;
 use crate::batch::record::RecordView;
-use crate::{BATCH_BYTES_MAX, Batch, Compression, QueueError, Setting};
+use crate::{BATCH_BYTES_DEFAULT, Batch, Compression, QueueError, Setting};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pass {
@@ -219,7 +219,9 @@ impl Pass {
         let (inflated, is_aborted) = (batch.inflate().ok()?, self.job.aborted.contain(batch));
         step.inflated_bytes += inflated.len();
         let kept = inflated.filter(&mut |record| !is_aborted && self.keeps(record));
-        (kept.bytes().len() <= BATCH_BYTES_MAX.min(GROWTH_MAX * batch.len())).then_some(kept)
+        let bytes_max =
+            BATCH_BYTES_DEFAULT.max(self.job.settings().get(Setting::MaxMessageBytes) as usize).max(batch.len());
+        (kept.bytes().len() <= bytes_max.min(GROWTH_MAX * batch.len())).then_some(kept)
     }
 
     /// As in Kafka, records without a key, from before the topic was compacted, are dropped.

@@ -268,11 +268,17 @@ fn compressed_batches_are_searched_and_compacted() {
 #[test]
 fn a_batch_that_grows_in_compaction_is_counted() {
     let (mut queue, _) = setup_with(&COMPACT);
-    // A zstd frame with one raw block has less overhead than gzip, which replaces it.
-    let plain = Batch::build(&[keyed("a", None), keyed("a", Some("1"))], None);
+    // One large block of lz4 finds repetitions that the queue's small blocks cannot share.
+    let mut rng = Rng::new(0);
+    let value = Vec::from_iter((0..30_000).map(|_| rng.below(256) as u8)).repeat(6);
+    let plain = Batch::build(&[keyed("a", None), Record { value: Some(value.into()), ..keyed("a", None) }], None);
     let (header, records) = plain.bytes().split_at(crate::batch::HEADER_BYTES);
-    let mut bytes = [header, b"\x28\xb5\x2f\xfd\0\0", &[(records.len() as u8) << 3 | 1, 0, 0], records].concat();
-    (bytes[11], bytes[22]) = (bytes[11] + 9, Compression::Zstd as u8);
+    let frame = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max4MB);
+    let mut bytes = header.to_vec();
+    crate::batch::compression::write_lz4(frame, records, &mut bytes);
+    let length = bytes.len() as u32 - 12;
+    bytes[8..12].copy_from_slice(&length.to_be_bytes());
+    bytes[22] = Compression::Lz4 as u8;
     let (crc, before) = (crc32c::crc32c(&bytes[21..]), bytes.len() as u64);
     bytes[17..21].copy_from_slice(&crc.to_be_bytes());
     queue.append(&Append { topic: "t".into(), partition: 0, batch: Batch::parse(bytes.into()).unwrap() }, 0).unwrap();

@@ -147,7 +147,7 @@ impl Waiting {
     /// Has limits of its own, so that a flood of new records does not hold up the due ones.
     fn take_due(&mut self, job: &Job, step: &mut Step, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
         let (mut slots, mut bytes) = (Vec::new(), 0);
-        // One record can have 16 MiB, and two of them would not fit into a log entry.
+        // One record can have 32 MiB, and two of them would not fit into a log entry.
         while bytes < MOVED_BYTES_MAX
             && step.moved_bytes < 2 * MOVED_BYTES_MAX
             && slots.len() < TAKEN_MAX

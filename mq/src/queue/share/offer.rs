@@ -13,7 +13,7 @@ use super::state::Place;
 use super::window::{State, Window};
 use crate::wire::AcquiredRecords;
 use crate::{
-    BATCH_BYTES_MAX, Batch, CommittedFilter, Compression, Fetch, FetchPartition, FetchPlan, Fetched, Plan, Queue,
+    BATCH_BYTES_DEFAULT, Batch, CommittedFilter, Compression, Fetch, FetchPartition, FetchPlan, Fetched, Plan, Queue,
     QueueError,
 };
 
@@ -212,6 +212,11 @@ fn runs(batch: &Batch) -> Vec<Range<i64>> {
 }
 
 impl Offer {
+    /// Returns the size of the batches that it keeps in memory.
+    pub fn bytes(&self) -> usize {
+        self.batches.iter().map(|batch| batch.bytes().len()).sum()
+    }
+
     /// Returns the batches that hold these records.
     pub fn records(&self, acquired: &[AcquiredRecords]) -> Vec<Bytes> {
         let is_needed = |batch: &&Batch| {
@@ -258,7 +263,7 @@ fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
         while let Some(offset) = wanted.next_if(|offset| *offset < batch.end_offset()) {
             while records.next_if(|record| record.as_ref().is_ok_and(|it| it.offset < offset)).is_some() {}
             let next = records.peek().map(Result::as_ref).transpose().or(Err(QueueError::Storage))?;
-            let record = next.filter(|it| it.offset == offset && it.content.len() <= BATCH_BYTES_MAX);
+            let record = next.filter(|it| it.offset == offset && it.content.len() <= BATCH_BYTES_DEFAULT);
             let copy =
                 record.map(|it| Batch::of_contents([it.content].into_iter(), it.timestamp_ms, Compression::None));
             let copy = copy.map(|batch| batch.bytes().clone()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The settings of a share group, with Kafka's names, notation and defaults.
+//! The settings of a share group or a consumer group, with Kafka's names, notation and defaults.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{SettingError, check_topic_name};
 
-/// A setting that a share group can override.
+/// A setting that a share group or a consumer group can override.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupSetting {
     /// Whether a dead letter has the record's key, value and headers.
@@ -29,9 +29,20 @@ pub enum GroupSetting {
     Renews,
     /// A silent member is removed after this time.
     SessionMs,
+    /// Like `HeartbeatMs`, for a consumer group with `group.protocol=consumer`.
+    ConsumerHeartbeatMs,
+    /// Like `SessionMs`, for the same.
+    ConsumerSessionMs,
+    /// It tunes a part of Kafka that the queue does not have. It is stored and has no effect.
+    Stored {
+        /// See [`GroupSetting::name`].
+        name: &'static str,
+        /// A setting whose default is a number takes only numbers.
+        default: &'static str,
+    },
 }
 
-/// What a share group overrides, by name.
+/// What a group overrides, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupSettings(pub(super) BTreeMap<String, String>);
 
@@ -50,9 +61,13 @@ messages! {
 
 impl GroupSetting {
     /// Ordered by name.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 21] = [
+        Self::Stored { name: "consumer.assignment.interval.ms", default: "1000" },
+        Self::ConsumerHeartbeatMs,
+        Self::ConsumerSessionMs,
         Self::CopiesRecords,
         Self::DeadLetterTopic,
+        Self::Stored { name: "share.assignment.interval.ms", default: "1000" },
         Self::OffsetReset,
         Self::DeliveriesMax,
         Self::HeartbeatMs,
@@ -61,6 +76,13 @@ impl GroupSetting {
         Self::LockMs,
         Self::Renews,
         Self::SessionMs,
+        Self::Stored { name: "streams.assignment.interval.ms", default: "1000" },
+        Self::Stored { name: "streams.assignor.name", default: "" },
+        Self::Stored { name: "streams.heartbeat.interval.ms", default: "5000" },
+        Self::Stored { name: "streams.initial.rebalance.delay.ms", default: "3000" },
+        Self::Stored { name: "streams.num.standby.replicas", default: "0" },
+        Self::Stored { name: "streams.rack.aware.assignment.tags", default: "" },
+        Self::Stored { name: "streams.session.timeout.ms", default: "45000" },
     ];
 
     /// Looks up a setting by [`GroupSetting::name`].
@@ -88,7 +110,7 @@ impl GroupSetting {
                 (is_valid.then(|| text.into()), "a topic name that does not start with two underscores")
             }
             Self::OffsetReset => (
-                word(["earliest", "latest"]).or_else(|| duration_ms(text).map(|_| text.into())),
+                (matches!(text, "earliest" | "latest") || duration_ms(text).is_some()).then(|| text.into()),
                 "earliest, latest, or by_duration: and a duration such as PT12H",
             ),
             Self::DeliveriesMax => (number(2..=25), "an integer from 2 to 25"),
@@ -97,8 +119,12 @@ impl GroupSetting {
             Self::WindowMax => (number(100..=10_000), "an integer from 100 to 10000"),
             Self::LockMs => (number(1_000..=3_600_000), "an integer from 1000 to 3600000"),
             Self::SessionMs => (number(20_000..=3_600_000), "an integer from 20000 to 3600000"),
+            Self::ConsumerHeartbeatMs => (number(5_000..=15_000), "an integer from 5000 to 15000"),
+            Self::ConsumerSessionMs => (number(45_000..=60_000), "an integer from 45000 to 60000"),
+            Self::Stored { default: "", .. } => ((text.len() <= 255).then(|| text.into()), "at most 255 bytes long"),
+            Self::Stored { .. } => (number(0..=i32::MAX), "an integer from 0 to 2147483647"),
         };
-        value.ok_or(SettingError { name: self.name(), expected })
+        value.ok_or_else(|| SettingError { name: self.name(), expected: expected.into() })
     }
 
     /// Replicas must agree on the defaults, so they never change.
@@ -114,6 +140,9 @@ impl GroupSetting {
             Self::LockMs => ("share.record.lock.duration.ms", "30000"),
             Self::Renews => ("share.renew.acknowledge.enable", "true"),
             Self::SessionMs => ("share.session.timeout.ms", "45000"),
+            Self::ConsumerHeartbeatMs => ("consumer.heartbeat.interval.ms", "5000"),
+            Self::ConsumerSessionMs => ("consumer.session.timeout.ms", "45000"),
+            Self::Stored { name, default } => (name, default),
         }
     }
 }
@@ -154,6 +183,13 @@ impl GroupSettings {
 
     pub(super) fn number(&self, setting: GroupSetting) -> i32 {
         self.text(setting).parse().unwrap_or_default()
+    }
+}
+
+impl crate::Queue {
+    /// Returns a setting that is a number. The shard that coordinates the group has it.
+    pub fn group_setting(&self, group_id: &str, setting: GroupSetting) -> i32 {
+        self.shares.settings.get(group_id).unwrap_or(&GroupSettings::default()).number(setting)
     }
 }
 

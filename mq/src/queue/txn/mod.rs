@@ -22,7 +22,7 @@ use super::shard::subtransaction::{Commit, Packer};
 use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
 use crate::group::{self, Coordinator};
-use crate::{NewTopic, QueueError, Record, Setting, Settings, TxnError};
+use crate::{NewTopic, QueueError, Record, Setting, Settings, TopicDefaults, TxnError};
 
 /// Two lists of steps, of which the transaction's compares select one. The member fills in the other fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,8 +35,8 @@ pub struct Txn {
     pub requires_topics: bool,
     /// The number of partitions for each topic that the transaction creates.
     pub partitions_default: i32,
-    /// For the same topics. See [`Settings::with_retention_default`].
-    pub retention_ms_default: Option<i64>,
+    /// For the same topics.
+    pub topic_defaults: TopicDefaults,
     /// Set only for old log entries. They reach only shard 0, pin new topics to it, and make a batch of each record.
     pub is_first_shard_only: bool,
 }
@@ -212,8 +212,11 @@ impl Queue {
         txn: &Txn,
         created: &mut BTreeSet<&'a str>,
     ) -> Result<(), QueueError> {
-        let (topic, defaults) = (self.topics.get(&step.topic), Settings::default());
-        let settings = topic.map_or(&defaults, |topic| &topic.settings);
+        let topic = self.topics.get(&step.topic);
+        let settings = match topic {
+            Some(topic) => &topic.settings,
+            None => &self.broker_settings.for_new_topic(Settings::default()),
+        };
         let target = topic.and_then(|topic| self.topics.target_of(topic));
         let settings = [settings, target.map_or(settings, |target| &target.settings)];
         let bytes = (HEADER_BYTES + step.record(0).encoded_len()) as i64;
@@ -272,7 +275,7 @@ impl Queue {
     fn choose_partition(&mut self, step: &Publish, txn: &Txn, seed: u64) -> Result<i32, QueueError> {
         if self.topics.get(&step.topic).is_none() {
             let mut topic = NewTopic::new(&step.topic, txn.partitions_default);
-            topic.settings = topic.settings.with_retention_default(txn.retention_ms_default);
+            topic.settings = topic.settings.with_defaults(txn.topic_defaults);
             if let Some(shard) = self.totals.shard.filter(|_| txn.is_first_shard_only) {
                 topic.settings = topic.settings.pinned(shard.index.into());
             }

@@ -66,4 +66,4 @@ fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
 }
 
 /// No chunk is as large.
-const COPY_BYTES_MAX: u64 = 16 << 20;
+const COPY_BYTES_MAX: u64 = crate::BATCH_BYTES_MAX as u64 + (8 << 20);

@@ -78,10 +78,12 @@ fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
         group.group_state != "Dead",
         "the group {id} does not exist, or is a share group; for those, use kafka-share-groups.sh"
     );
-    let committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
+    let mut committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
     committed.error_code.into_result()?;
     let mut offsets = Table::new(&["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
-    for topic in committed.topics {
+    committed.topics.sort_by(|a, b| a.name.cmp(&b.name));
+    for mut topic in committed.topics {
+        topic.partitions.sort_by_key(|partition| partition.partition_index);
         let count = topic.partitions.iter().map(|partition| partition.partition_index + 1).max().unwrap_or(0);
         let stored = client.offsets(&topic.name, 0..count)?;
         for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {

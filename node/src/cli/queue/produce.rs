@@ -10,7 +10,7 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use triune_mq::wire::{InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
-use triune_mq::{Batch, Record, Sequence, partition_for_key};
+use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
 
 use super::client::{Brokers, Client, check, select_partitions};
 use super::progress::Progress;
@@ -75,11 +75,11 @@ impl Producer {
                 self.flush()?;
             }
             let mut line = Vec::new();
-            if input.by_ref().take(REQUEST_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
+            if input.by_ref().take(BATCH_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line)? == 0 {
                 return Ok(());
             }
             line.pop_if(|last| *last == b'\n');
-            ensure!(line.len() <= REQUEST_BYTES_MAX, "a line is longer than {REQUEST_BYTES_MAX} bytes");
+            ensure!(line.len() <= BATCH_BYTES_MAX, "a line is longer than {BATCH_BYTES_MAX} bytes");
             if self.pending_bytes + line.len() > REQUEST_BYTES_MAX {
                 self.flush()?;
             }
@@ -128,7 +128,7 @@ fn to_record(line: Bytes, separator: Option<&str>) -> Record {
     Record { timestamp_ms, key, value: value.or(Some(line)), ..Record::default() }
 }
 
-/// Leaves room below the limit of a batch.
+/// Leaves room below the default limit of a batch. A longer line is sent alone.
 const REQUEST_BYTES_MAX: usize = 1_000_000;
 /// At least the encoded size of a record's lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 24;

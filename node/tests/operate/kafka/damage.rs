@@ -39,7 +39,7 @@ fn flip(path: &Path, text: &[u8], distance: usize) -> usize {
     places.map(|at| file.write_all_at(&[bytes[at + distance] ^ 1], (at + distance) as u64).unwrap()).count()
 }
 
-fn flip_record(cluster: &Cluster, member: usize, value: &str, distance: usize) {
+pub(super) fn flip_record(cluster: &Cluster, member: usize, value: &str, distance: usize) {
     assert!(segments(cluster, member).iter().map(|path| flip(path, value.as_bytes(), distance)).sum::<usize>() > 0);
 }
 
@@ -50,7 +50,7 @@ fn await_metric(cluster: &Cluster, member: usize, series: &str, value: f64) {
     });
 }
 
-fn restart_and_read(cluster: &mut Cluster, member: usize, values: &[Bytes]) {
+pub(super) fn restart_and_read(cluster: &mut Cluster, member: usize, values: &[Bytes]) {
     cluster.launch(member);
     crate::runtime().block_on(async { crate::serving(&crate::channel(&cluster.endpoints()[member])).await });
     assert!(read(&mut connect(cluster, member), "t", values.len()) == values, "member {member}");

@@ -96,6 +96,7 @@ fn logins_and_rights_are_enforced() {
     share_groups_need_rights(addr, alice, root);
     transactions_need_rights(alice, root);
     only_root_manages_credentials(alice, root, addr);
+    an_acl_allows_its_operation_and_no_other(alice, root, addr);
     a_revocation_reaches_open_connections(alice, root, operator);
 }
 
@@ -351,6 +352,57 @@ fn only_root_manages_credentials(alice: &mut Client, root: &mut Client, addr: &s
     );
     bob.send(&MetadataRequest::default());
     assert!(bob.is_closed());
+}
+
+fn an_acl_allows_its_operation_and_no_other(alice: &mut Client, root: &mut Client, addr: &str) {
+    let (read, write, create, alter) = (3, 4, 5, 7);
+    let acl = |operation| AclBinding {
+        resource_type: 2,
+        resource_name: "shop.".into(),
+        pattern_type: 4,
+        principal: "User:carol".into(),
+        host: "*".into(),
+        operation,
+        permission_type: 3,
+    };
+    let cluster = AclBinding { resource_type: 4, resource_name: "kafka-cluster".into(), pattern_type: 3, ..acl(alter) };
+    let any_group = AclBinding { resource_type: 3, resource_name: "*".into(), pattern_type: 3, ..acl(read) };
+    let refused = [
+        AclBinding { permission_type: 2, ..acl(read) },
+        AclBinding { host: "10.0.0.1".into(), ..acl(read) },
+        AclBinding { principal: "User:*".into(), ..acl(read) },
+        AclBinding { principal: "carol".into(), ..acl(read) },
+        cluster,
+    ];
+    let creations = [&[acl(read), acl(write), acl(create), acl(read), any_group][..], &refused].concat();
+    let request = CreateAclsRequest { creations };
+    assert!(alice.call(&request).results.iter().all(|result| result.error_code == CLUSTER_DENIED));
+    let codes: Vec<_> = root.call(&request).results.iter().map(|result| result.error_code).collect();
+    assert_eq!(codes, [[ErrorCode::NONE; 5], [ErrorCode::INVALID_REQUEST; 5]].concat());
+
+    set_password(root, "carol", "secret", 4096);
+    let carol = &mut log_in(addr, "carol", "secret");
+    carol.create("shop.orders");
+    assert_eq!(carol.produce(&produce("shop.orders", batch("x"))), Ok(0));
+    assert_eq!([commit(carol, "any", "shop.orders"), commit(carol, "any", "in")], [ErrorCode::NONE, DENIED]);
+    assert_eq!(carol.call(&InitProducerIdRequest::default()).error_code, ErrorCode::NONE);
+    assert_eq!((change_topic(carol, "shop.orders"), describe_configs(carol, 2, "shop.orders")), ([DENIED; 4], DENIED));
+    assert_eq!(carol.call(&AclFilter::default()).error_code, CLUSTER_DENIED);
+
+    let matching = |name: &str| AclFilter { resource_name: Some(name.into()), pattern_type: 2, ..Default::default() };
+    let listed = root.call(&matching("shop.orders")).resources;
+    assert!(listed.iter().map(|it| (it.resource_name.as_str(), it.acls.len())).eq([("shop.", 3), ("*", 1)]));
+    let of_a_role = AclFilter { resource_type: 2, operation: read, ..matching("in") };
+    let filters = vec![AclFilter { operation: write, ..matching("shop.orders") }, of_a_role];
+    assert_eq!(
+        alice.call(&DeleteAclsRequest { filters: filters.clone() }).filter_results[0].error_code,
+        CLUSTER_DENIED
+    );
+    let deleted = root.call(&DeleteAclsRequest { filters }).filter_results.into_iter().flat_map(|it| it.matching_acls);
+    let expected = [("User:carol".into(), ErrorCode::NONE), ("User:alice".into(), ErrorCode::INVALID_REQUEST)];
+    assert_eq!(Vec::from_iter(deleted.map(|it| (it.principal, it.error_code))), expected);
+    assert_eq!(carol.produce(&produce("shop.orders", batch("x"))), Err(DENIED));
+    assert_eq!(carol.fetch("shop.orders", 0, 0).unwrap(), ["x"]);
 }
 
 fn a_revocation_reaches_open_connections(alice: &mut Client, root: &mut Client, operator: &mut Operator) {

@@ -262,7 +262,7 @@ fn a_rejection_and_its_dead_letter_are_one_entry() {
 fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
     let all = &mut Shards::new();
     let mut records = all.records(0, 5);
-    records[2].value = Some(vec![0; crate::BATCH_BYTES_MAX].into());
+    records[2].value = Some(vec![0; crate::BATCH_BYTES_DEFAULT].into());
     all.append(0, Batch::build(&records, None).compress(Compression::Lz4).unwrap());
     let copies = copies(&all.queues[0], (all.topic_id, 0), &[1..3, 4..5]).finish().remove(0).unwrap();
     let copy = |at: usize| Batch::build(&records[at..=at], None).bytes().clone();
@@ -410,7 +410,7 @@ fn settings_and_acknowledgements_are_validated() {
         let value = GroupSetting::OffsetReset.parse(text).ok()?;
         Some(GroupSettings([(GroupSetting::OffsetReset.name().into(), value)].into()).first_record(100_000_000))
     };
-    assert_eq!(reset("Earliest"), Some(OffsetTarget::Earliest));
+    assert_eq!([reset("earliest"), reset("Earliest")], [Some(OffsetTarget::Earliest), None]);
     assert_eq!(reset("by_duration:P1DT1M0.5S"), Some(OffsetTarget::Time(100_000_000 - 86_460_500)));
     for text in
         ["none", "by_duration:P", "by_duration:PT", "by_duration:P1H", "by_duration:PT-1S", "by_duration:PT1S1M"]

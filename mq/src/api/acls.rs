@@ -1,0 +1,268 @@
+//! CreateAcls, DescribeAcls and DeleteAcls, on the users and roles that all ports share.
+//!
+//! The ACLs of `User:ann` are permissions of a role with that name, which the user `ann` holds. A description also shows
+//! what her other roles allow, but DeleteAcls cannot take that away.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use triune_member::api::{AuthError, Refusal};
+use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, User};
+
+use super::configs::AdminApi;
+use super::errors::{Rejection, Results};
+use super::rights::{CLUSTER_NAME, Need, Rights};
+use crate::store::rights::{ACL_NAMESPACE, Acl, Target};
+use crate::wire::{
+    AclBinding, AclDescription, AclFilter, AclResult, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilterResult,
+    DeleteAclsRequest, DeleteAclsResponse, DeletedAcl, DescribeAclsResource, DescribeAclsResponse, ErrorCode,
+};
+
+/// An ACL of one user.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Entry<'a> {
+    acl: Acl,
+    user: &'a str,
+    /// The role that grants it, unless that is the user's own role for ACLs.
+    other_role: Option<&'a str>,
+}
+
+impl AdminApi<'_> {
+    pub(super) async fn create_acls(
+        self,
+        rights: &Rights,
+        by: &Principal,
+        request: CreateAclsRequest,
+    ) -> CreateAclsResponse {
+        let mut by_user = BTreeMap::<&str, Vec<Permission>>::new();
+        let checks = request.creations.iter().map(|binding| {
+            self.check_access(rights, Need::Alter)?;
+            let (user, acl) = to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))?;
+            by_user.entry(user).or_default().push(to_permission(&acl));
+            Ok(user)
+        });
+        let (checks, mut granted): (Results<_>, _) = (checks.collect(), BTreeMap::new());
+        for (user, permissions) in by_user {
+            granted.insert(user, self.grant(by, user, permissions).await.map_err(Rejection::from));
+        }
+        let results = checks.into_iter().map(|user| {
+            let (error_code, error_message) =
+                self.kafka.outcome(user.and_then(|user| granted.get(user).cloned().unwrap_or(Ok(()))));
+            AclResult { error_code, error_message }
+        });
+        CreateAclsResponse { throttle_time_ms: 0, results: results.collect() }
+    }
+
+    pub(super) async fn describe_acls(self, rights: &Rights, filter: AclFilter) -> DescribeAclsResponse {
+        let accounts = self.read_accounts(rights, Need::Describe).await;
+        let mut resources = BTreeMap::<_, BTreeSet<_>>::new();
+        for entry in accounts.iter().flat_map(|accounts| find(accounts, &filter)) {
+            let AclBinding { resource_type, resource_name, pattern_type, principal, operation, .. } = entry.binding();
+            resources.entry((resource_type, resource_name, pattern_type)).or_default().insert((principal, operation));
+        }
+        let resources = resources.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
+            let describe = |(principal, operation)| AclDescription {
+                principal,
+                host: "*".into(),
+                operation,
+                permission_type: ALLOW,
+            };
+            let acls = acls.into_iter().map(describe).collect();
+            DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
+        });
+        let (error_code, error_message) = self.kafka.outcome(accounts);
+        DescribeAclsResponse { throttle_time_ms: 0, error_code, error_message, resources: resources.collect() }
+    }
+
+    pub(super) async fn delete_acls(
+        self,
+        rights: &Rights,
+        by: &Principal,
+        request: DeleteAclsRequest,
+    ) -> DeleteAclsResponse {
+        let accounts = self.read_accounts(rights, Need::Alter).await;
+        let matching = |filter| accounts.iter().flat_map(|accounts| find(accounts, filter)).collect();
+        let found: Vec<Vec<_>> = request.filters.iter().map(matching).collect();
+        let (mut by_user, mut revoked) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::new());
+        for entry in found.iter().flatten().filter(|entry| entry.other_role.is_none()) {
+            by_user.entry(entry.user).or_default().insert(&entry.acl);
+        }
+        for (user, acls) in by_user {
+            let role = Role { name: role_of(user), permissions: acls.into_iter().map(to_permission).collect() };
+            revoked
+                .insert(user, self.kafka.logins.change(by, Op::Revoke(role)).await.map(drop).map_err(Rejection::from));
+        }
+        let deleted = |entry: &Entry<'_>| {
+            let (error_code, error_message) = self.kafka.outcome(match entry.other_role {
+                Some(role) => Err(Rejection::new(
+                    ErrorCode::INVALID_REQUEST,
+                    format!("the role {role} grants this; change the role, or take it from the user"),
+                )),
+                None => revoked.get(entry.user).cloned().unwrap_or(Ok(())),
+            });
+            let AclBinding { resource_type, resource_name, pattern_type, principal, host, operation, permission_type } =
+                entry.binding();
+            DeletedAcl {
+                error_code,
+                error_message,
+                resource_type,
+                resource_name,
+                pattern_type,
+                principal,
+                host,
+                operation,
+                permission_type,
+            }
+        };
+        let results = found.iter().map(|entries| {
+            let (error_code, error_message) = self.kafka.outcome(accounts.clone());
+            DeleteAclsFilterResult { error_code, error_message, matching_acls: entries.iter().map(deleted).collect() }
+        });
+        DeleteAclsResponse { throttle_time_ms: 0, filter_results: results.collect() }
+    }
+
+    /// Kafka gives the same answer when it has no authorizer. MirrorMaker then skips copying ACLs.
+    fn check_access(self, rights: &Rights, need: Need) -> Result<(), ErrorCode> {
+        rights.cluster(need)?;
+        self.kafka.logins.accounts().is_enabled().then_some(()).ok_or(ErrorCode::SECURITY_DISABLED)
+    }
+
+    async fn read_accounts(self, rights: &Rights, need: Need) -> Result<Arc<Accounts>, Rejection> {
+        self.check_access(rights, need)?;
+        Ok(self.kafka.logins.read().await?.1)
+    }
+
+    /// Each step can be repeated. As in Kafka, an ACL may come before the user's password, so it creates the user.
+    async fn grant(self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), Refusal> {
+        let (logins, name) = (&self.kafka.logins, role_of(user));
+        if !logins.read().await?.1.user(user).is_some_and(|account| account.has_role(&name)) {
+            match logins.change(by, Op::AddRole(name.clone())).await {
+                Ok(_) | Err(Refusal::Auth(AuthError::RoleExists)) => {}
+                Err(refusal) => return Err(refusal),
+            }
+            let add_role = |user: &mut User| {
+                user.roles.push(name.clone());
+                Ok::<_, Refusal>(())
+            };
+            logins.edit_user(by, user, add_role).await?;
+        }
+        logins.change(by, Op::Grant(Role { name, permissions })).await.map(drop)
+    }
+}
+
+impl Entry<'_> {
+    fn binding(&self) -> AclBinding {
+        let Acl { target, ref name, is_prefix, need } = self.acl;
+        let is_any = is_prefix && name.is_empty();
+        AclBinding {
+            resource_type: target as i8,
+            resource_name: if is_any { "*".into() } else { name.clone() },
+            pattern_type: if is_prefix && !is_any { PREFIXED } else { LITERAL },
+            principal: role_of(self.user),
+            host: "*".into(),
+            operation: need as i8,
+            permission_type: ALLOW,
+        }
+    }
+
+    fn matches(&self, filter: &AclFilter) -> bool {
+        let own = self.binding();
+        let is = |wanted: i8, own: i8| wanted == ANY || wanted == own;
+        let equals = |wanted: &Option<String>, own: &String| wanted.as_ref().is_none_or(|wanted| wanted == own);
+        let has_name = match filter.pattern_type {
+            MATCH => filter.resource_name.as_ref().is_none_or(|name| self.acl.covers(name)),
+            wanted => is(wanted, own.pattern_type) && equals(&filter.resource_name, &own.resource_name),
+        };
+        has_name
+            && is(filter.resource_type, own.resource_type)
+            && is(filter.operation, own.operation)
+            && is(filter.permission_type, own.permission_type)
+            && equals(&filter.principal, &own.principal)
+            && equals(&filter.host, &own.host)
+    }
+}
+
+/// A role for ACLs outlives its user, as ACLs do in Kafka, so it is listed without a holder too.
+fn find<'a>(accounts: &'a Accounts, filter: &AclFilter) -> BTreeSet<Entry<'a>> {
+    let own = accounts.roles().filter_map(|role| Some((role.name.strip_prefix(USER)?, role)));
+    let held = accounts.users().flat_map(|account| {
+        account.user.roles.iter().filter_map(|role| Some((account.user.name.as_str(), accounts.role(role)?)))
+    });
+    let entries = own.chain(held).flat_map(|(user, role)| {
+        role.permissions.iter().flat_map(move |permission| {
+            let (acls, is_acl) = to_acls(permission);
+            let other_role = Some(role.name.as_str()).filter(|name| !is_acl || name.strip_prefix(USER) != Some(user));
+            acls.into_iter().map(move |acl| Entry { acl, user, other_role })
+        })
+    });
+    entries.filter(|entry| entry.matches(filter)).collect()
+}
+
+/// Returns what a permission allows in the queue, and whether it is an ACL itself.
+fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool) {
+    let rest = |namespace: &str| key.strip_prefix(format!(".triune/{namespace}/").as_bytes());
+    let has = |access| *kind != if access == Access::Read { Permission::WRITE } else { Permission::READ };
+    let is_prefix = !range_end.is_empty();
+    if let Some(rest) = rest(ACL_NAMESPACE) {
+        return (Acl::parse(rest, is_prefix).into_iter().filter(|_| has(Access::Read)).collect(), true);
+    }
+    let named = Target::ALL.into_iter().find_map(|(target, _)| Some((target, rest(target.namespace()?)?)));
+    let Some((target, name)) = named else { return (Vec::new(), false) };
+    let needs: &[Need] = match target {
+        _ if *kind == Permission::READ_WRITE => &[Need::All],
+        Target::Topic => &[Need::Read, Need::Write, Need::Create, Need::DescribeConfigs],
+        Target::Group => &[Need::Read, Need::Delete, Need::DescribeConfigs],
+        _ => &[Need::Write, Need::Describe],
+    };
+    let needs = needs.iter().filter(|need| target.follows_from(**need, has));
+    (needs.map(|&need| Acl { target, name: String::from_utf8_lossy(name).into(), is_prefix, need }).collect(), false)
+}
+
+/// Returns the user and the ACL, or why it cannot be honoured.
+fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
+    let AclBinding { resource_name: name, pattern_type, .. } = binding;
+    let target = Target::ALL.into_iter().find(|(target, _)| *target as i8 == binding.resource_type);
+    let (target, _) = target.ok_or("an ACL must be for a topic, a group, a transactional id or the cluster")?;
+    let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == binding.operation);
+    let (need, _) = need.ok_or("the operation is not supported")?;
+    let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
+    let user = user.ok_or("a principal must be User: and a name")?;
+    let refusals = [
+        (binding.permission_type != ALLOW, "only ALLOW is supported; a user has no rights but those that are allowed"),
+        (binding.host != "*", "only the host * is supported, because rights do not depend on a client's address"),
+        (user == "*", "User:* is not supported; create the ACL for each user"),
+        (user.contains("CN="), "a certificate's user is its common name alone, as in User:ann"),
+        (![LITERAL, PREFIXED].contains(pattern_type), "the pattern type must be LITERAL or PREFIXED"),
+        (name.is_empty(), "the name of the resource is empty"),
+        (target == Target::Cluster && name != CLUSTER_NAME, "the name of the cluster is kafka-cluster"),
+        (!target.takes(need), "this operation on the cluster needs the role root; grant it with etcdctl"),
+    ];
+    if let Some((_, reason)) = refusals.into_iter().find(|(applies, _)| *applies) {
+        return Err(reason);
+    }
+    let is_any = *pattern_type == LITERAL && name == "*";
+    let name = if is_any { String::new() } else { name.clone() };
+    Ok((user, Acl { target, name, is_prefix: is_any || *pattern_type == PREFIXED, need }))
+}
+
+fn to_permission(Acl { target, name, is_prefix, need }: &Acl) -> Permission {
+    let target = Target::ALL.iter().find(|(it, _)| it == target).map_or("", |(_, word)| word);
+    let need = Need::ALL.iter().find(|(it, _)| it == need).map_or("", |(_, word)| word);
+    let key = format!(".triune/{ACL_NAMESPACE}/{target}/{need}/{name}").into_bytes();
+    // No byte of UTF-8 is 255.
+    let successor = key.split_last().map(|(last, rest)| [rest, &[last + 1]].concat());
+    Permission { kind: Permission::READ, range_end: successor.filter(|_| *is_prefix).unwrap_or_default(), key }
+}
+
+/// It is also the user's principal.
+pub(super) fn role_of(user: &str) -> String {
+    format!("{USER}{user}")
+}
+
+const USER: &str = "User:";
+// The protocol's numbers for patterns and permissions.
+const ANY: i8 = 1;
+const MATCH: i8 = 2;
+const LITERAL: i8 = 3;
+const PREFIXED: i8 = 4;
+const ALLOW: i8 = 3;

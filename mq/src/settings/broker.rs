@@ -1,0 +1,47 @@
+//! The settings of brokers that can be changed while the cluster runs.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use super::{SettingEdit, Settings};
+
+/// The defaults for new topics, and settings that are only kept for the tools that set them.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct BrokerSettings {
+    #[prost(message, required, tag = "1")]
+    topic_defaults: Settings,
+    #[prost(btree_map = "string, string", tag = "2")]
+    stored: BTreeMap<String, String>,
+}
+
+/// A change of the [`BrokerSettings`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct BrokerChange {
+    /// Each must be for a setting that has a [broker name](crate::Setting::broker_name).
+    #[prost(message, repeated, tag = "1")]
+    pub topic_defaults: Vec<SettingEdit>,
+    /// New values for [`BrokerSettings::stored`]. An empty one removes its key. The caller must bound the keys.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub stored: BTreeMap<String, String>,
+}
+
+impl BrokerSettings {
+    /// Returns the settings that a topic has if it is created now with these.
+    pub fn for_new_topic(&self, settings: Settings) -> Settings {
+        Settings { broker_defaults: self.topic_defaults.overrides.clone(), ..settings }
+    }
+
+    /// Returns a value that the queue does not interpret.
+    pub fn stored(&self, key: &str) -> Option<&str> {
+        self.stored.get(key).map(String::as_str)
+    }
+
+    /// Returns the settings after the change.
+    #[must_use]
+    pub fn with(mut self, change: BrokerChange) -> Self {
+        self.stored.extend(change.stored);
+        self.stored.retain(|_, value| !value.is_empty());
+        Self { topic_defaults: self.topic_defaults.with(&change.topic_defaults), ..self }
+    }
+}

@@ -95,9 +95,7 @@ fn settings_change_as_a_whole_or_not_at_all(cluster: &Cluster) {
             vec![AlterConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: "t".into(), configs }];
         connect(cluster, 1).call(&AlterConfigsRequest { resources, validate_only }).responses[0].error_code
     };
-    assert!(
-        triune("topic alter t --reset retention.ms --set segment.ms=0").unwrap_err().contains("must be a positive")
-    );
+    assert!(triune("topic alter t --reset retention.ms --set segment.ms=0").unwrap_err().contains("of at least 1"));
     assert_eq!(replace(true), ErrorCode::NONE);
     assert!(triune("topic settings t").unwrap().contains("retention.ms 3600000"));
     assert_eq!(replace(false), ErrorCode::NONE);

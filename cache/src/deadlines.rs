@@ -19,7 +19,7 @@ pub(crate) trait Expiring: Item {
 pub(crate) const ABSOLUTE: u64 = 1 << 63;
 
 /// A deadline, a table and a hash.
-type Slot = (u64, u8, u32);
+pub(crate) type Slot = (u64, u8, u32);
 
 /// An index for each table, so that a table can be emptied at once.
 #[derive(Debug, Default)]
@@ -69,10 +69,7 @@ impl Deadlines {
 
     /// Converts a deadline to the clock of `now_ms`.
     pub(crate) fn resolve(&self, deadline: u64) -> u64 {
-        match deadline.checked_sub(ABSOLUTE) {
-            Some(day_ms) => day_ms.saturating_sub_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
-            None => deadline,
-        }
+        resolve(deadline, self.day_offset_ms)
     }
 
     /// Converts a deadline, or `now_ms`, to the time of day.
@@ -88,7 +85,7 @@ impl Deadlines {
 
     /// Finds the key with the earliest deadline.
     pub(crate) fn first<T: Expiring>(&self, tables: &[Table<T>]) -> Option<(u8, Place)> {
-        self.earliest().map(|(deadline, ranked, hash)| find(tables, (deadline, rank(ranked), hash)))
+        self.earliest().map(|slot| find(tables, slot))
     }
 
     /// Like [`Self::first`], if that key has expired.
@@ -98,7 +95,7 @@ impl Deadlines {
 
     /// Iterates over the deadlines, tables and hashes of the keys that have expired, table by table.
     pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = Slot> {
-        let all = || self.within(0..now_ms.min(ABSOLUTE)).chain(self.within(ABSOLUTE..ABSOLUTE | self.day_ms(now_ms)));
+        let all = || self.ranges(0..now_ms).into_iter().flat_map(|range| self.within(range));
         self.next_expiry().is_some_and(|at| at <= now_ms).then(all).into_iter().flatten()
     }
 
@@ -120,8 +117,16 @@ impl Deadlines {
             .map(|(key, _)| *key)
     }
 
-    fn earliest(&self) -> Option<Slot> {
-        self.first_relative.into_iter().chain(self.first_absolute).min_by_key(|(deadline, ..)| self.resolve(*deadline))
+    /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
+    pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
+        let of_day = |time| ABSOLUTE | self.day_ms(time);
+        let first_of_day = if span.start == 0 { ABSOLUTE } else { of_day(span.start) };
+        [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
+    }
+
+    pub(crate) fn earliest(&self) -> Option<Slot> {
+        let firsts = self.first_relative.into_iter().chain(self.first_absolute);
+        firsts.min_by_key(|(deadline, ..)| self.resolve(*deadline)).map(|(at, ranked, hash)| (at, rank(ranked), hash))
     }
 
     fn find_first(&mut self) {
@@ -133,6 +138,14 @@ impl Deadlines {
         };
         let (relative, absolute) = (first_from(0).filter(|first| first.0 < ABSOLUTE), first_from(ABSOLUTE));
         (self.first_relative, self.first_absolute) = (relative, absolute);
+    }
+}
+
+/// Converts a deadline to the clock of `now_ms`.
+pub(crate) fn resolve(deadline: u64, day_offset_ms: Option<i64>) -> u64 {
+    match deadline.checked_sub(ABSOLUTE) {
+        Some(day_ms) => day_ms.saturating_sub_signed(day_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
+        None => deadline,
     }
 }
 

@@ -56,7 +56,7 @@
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
 //! and persistence follow from the keyspace's methods.
 //!
-//! # Differences from Redis 7.0.15
+//! # Differences from Redis 8.8
 //!
 //! `tests/keyspace/differential.rs` compares replies with a real server byte for byte. These differences are intended:
 //!
@@ -64,7 +64,7 @@
 //!   `long double`: on x86 it shows rounding errors from the 19th digit on.
 //! - `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` with a negative count return at most 2²⁰ elements and 512 MiB.
 //! - A score of `-0` is stored as `0`. Redis does that only in small sorted sets.
-//! - `OBJECT ENCODING` names the encoding that Redis would choose for the current contents. `OBJECT FREQ` is at most
+//! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` is at most
 //!   3, and `OBJECT IDLETIME` is an error.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
 //! - `SETRANGE`, `SETBIT` and `APPEND` answer OOM if the string alone would exceed both `maxmemory` and 1 MiB.
@@ -77,6 +77,10 @@
 //! - Trimming a stream with `~` treats each `stream-node-max-entries` added entries as a node, whatever their size.
 //! - The names of groups and consumers have at most
 //!   1,024 bytes. A change of a group also fails a `WATCH` on its stream.
+//! - A set has no order unless it is a small one of integers. A hash keeps its order when its fields get deadlines.
+//! - A field that has expired counts as missing in `HSET` and `HDEL`, as in Valkey.
+//! - `LSET` refuses every index that is out of range.
+//! - A condition such as `IFEQ` always needs the right to read the key.
 //! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
 
 #![forbid(unsafe_code)]

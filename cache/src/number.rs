@@ -82,12 +82,20 @@ fn split_sign(text: &str) -> (i8, &str) {
     (if text.starts_with('-') { -1 } else { 1 }, text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
-/// Calls `use_text` with what C's `%.17g` prints.
+/// Calls `use_text` with the fewest digits that give the same number again. Redis' rules decide about the exponent.
 pub(crate) fn with_float_text(value: f64, use_text: impl FnOnce(&[u8])) {
-    if value.abs() < 1e17 && (value as i64 as f64).to_bits() == value.to_bits() {
+    if value.abs() <= (i64::MAX / 2) as f64 && (value as i64 as f64).to_bits() == value.to_bits() {
         return use_text(&Digits::new(value as i64));
     }
-    use_text(float_text(value, 17).as_bytes());
+    let scientific = format!("{value:e}");
+    let Some((mantissa, Ok(exponent))) = scientific.split_once('e').map(|(left, right)| (left, right.parse::<i32>()))
+    else {
+        return use_text(scientific.to_lowercase().as_bytes());
+    };
+    // The power of ten of the last digit.
+    let last = exponent + 1 - mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
+    let is_plain = if last < 0 { last > -7 || exponent.abs() < 4 } else { last < 8 };
+    use_text(if is_plain { value.to_string() } else { format!("{mantissa}e{exponent:+}") }.as_bytes());
 }
 
 /// What C's `%g` prints with this many significant digits.
@@ -122,6 +130,14 @@ pub(crate) struct Decimal {
     exponent: i32,
 }
 
+/// How a sum is rounded that lies halfway between two results.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Ties {
+    /// Adding a number and subtracting it again gives 0.
+    ToEven,
+    AwayFromZero,
+}
+
 impl Operand {
     pub(crate) fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok().filter(|text| text.len() < 5 * 1024)?;
@@ -136,14 +152,14 @@ impl Operand {
     }
 
     /// Returns the text of the sum, unless it is infinite.
-    pub(crate) fn add(self, other: Self) -> Option<String> {
+    pub(crate) fn add(self, other: Self, ties: Ties) -> Option<String> {
         let (Self::Finite(a), Self::Finite(b)) = (self, other) else { return None };
         let (mut coarse, fine) = if a.exponent > b.exponent { (a, b) } else { (b, a) };
         while coarse.exponent > fine.exponent && coarse.mantissa.abs() < MANTISSA_FULL {
             coarse = Decimal { mantissa: coarse.mantissa * 10, exponent: coarse.exponent - 1 };
         }
-        coarse.mantissa += fine.round(coarse.exponent).mantissa;
-        coarse.round(coarse.exponent.max(-17)).in_range().map(|sum| sum.to_string())
+        coarse.mantissa += fine.round(coarse.exponent, ties).mantissa;
+        coarse.round(coarse.exponent.max(-17), ties).in_range().map(|sum| sum.to_string())
     }
 }
 
@@ -164,9 +180,13 @@ impl Decimal {
         Self { mantissa: mantissa * i128::from(sign), exponent }.in_range()
     }
 
-    fn round(self, exponent: i32) -> Self {
-        let unit = 10i128.checked_pow(exponent.abs_diff(self.exponent));
-        Self { mantissa: unit.map_or(0, |unit| (self.mantissa + self.mantissa.signum() * unit / 2) / unit), exponent }
+    fn round(self, exponent: i32, ties: Ties) -> Self {
+        let Some(unit) = 10i128.checked_pow(exponent.abs_diff(self.exponent)) else {
+            return Self { mantissa: 0, exponent };
+        };
+        let (sign, rounded) = (self.mantissa.signum(), (self.mantissa.abs() + unit / 2) / unit);
+        let is_tie = self.mantissa.abs() % unit == unit / 2 && unit > 1;
+        Self { mantissa: sign * if is_tie && ties == Ties::ToEven { rounded & !1 } else { rounded }, exponent }
     }
 
     fn in_range(self) -> Option<Self> {
@@ -204,8 +224,8 @@ mod tests {
     }
 
     #[test]
-    fn scores_print_as_in_c() {
-        let cases = [(0.1, "0.10000000000000001"), (1e17, "1e+17"), (1e-5, "1.0000000000000001e-05"), (-0.0, "-0")];
+    fn scores_print_as_in_redis() {
+        let cases = [(0.1, "0.1"), (1e17, "100000000000000000"), (5e18, "5e+18"), (3e-5, "0.00003"), (1e-7, "1e-7")];
         for (value, expected) in cases.into_iter().chain([(f64::NEG_INFINITY, "-inf"), (100.5, "100.5")]) {
             with_float_text(value, |text| assert_eq!(text, expected.as_bytes()));
         }
@@ -213,12 +233,17 @@ mod tests {
 
     #[test]
     fn decimal_sums_are_exact_to_17_places() {
-        let add = |a: &str, b: &str| Operand::parse(a.as_bytes()).unwrap().add(Operand::parse(b.as_bytes()).unwrap());
+        let add = |a: &str, b: &str| {
+            Operand::parse(a.as_bytes()).unwrap().add(Operand::parse(b.as_bytes()).unwrap(), Ties::ToEven)
+        };
         assert_eq!(add("1000.1", "0.1").unwrap(), "1000.2");
         assert_eq!(add("5.0e3", "2e2").unwrap(), "5200");
         assert_eq!(add("0.25", "-0.3").unwrap(), "-0.05");
         assert_eq!(add("0", "-1e-30").unwrap(), "0");
         assert_eq!(add("1e-4000", "1e20").unwrap(), "100000000000000000000");
+        for x in ["0.024390243902439025", "0.024390243902439035"] {
+            assert_eq!(add(&add("0", x).unwrap(), &format!("-{x}")).unwrap(), "0");
+        }
         assert_eq!(add("9e4931", "9e4931"), None);
     }
 }

@@ -54,15 +54,16 @@ impl Clients {
         let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
         let Err(denial) = login.check(command, args) else { return Ok(()) };
         self.log_denial(conn, command, denial);
-        let action = match denial {
-            Denial::Command => &format!("run the '{}' command", command.name),
-            Denial::Key(..) => "access one of the keys used as arguments",
-            Denial::Channel(..) => "access one of the channels used as arguments",
-            Denial::SortOption(option) => {
-                return Err(format!("ERR {option} option of SORT denied due to insufficient ACL permissions."));
+        Err(match denial {
+            Denial::Command => {
+                format!("NOPERM User {} has no permissions to run the '{}' command", conn.user(), command.name)
             }
-        };
-        Err(format!("NOPERM this user has no permissions to {action}"))
+            Denial::Key(..) => "NOPERM No permissions to access a key".into(),
+            Denial::Channel(..) => "NOPERM No permissions to access a channel".into(),
+            Denial::SortOption(option) => {
+                format!("ERR {option} option of SORT denied due to insufficient ACL permissions.")
+            }
+        })
     }
 
     /// A failed attempt leaves the connection with the user that it had.
@@ -124,15 +125,21 @@ impl Clients {
         self.retry_unsent_calls();
     }
 
-    /// Otherwise clients without credentials could occupy all connections forever.
-    pub(crate) fn close_anonymous(&mut self) {
+    /// Closes the connections that do not log in, which could otherwise occupy all places, and applies `timeout`.
+    pub(crate) fn close_unused(&mut self) {
         if self.router.time.now < self.next_sweep {
             return;
         }
         self.next_sweep = self.router.time.now.after(Nanos::from_secs(1));
         let (now, mut overdue) = (self.router.time.now, Vec::new());
+        let timeout = Nanos::from_secs(self.router.settings.tuning.idle_timeout_s);
         for conn in self.connections.values_mut().flatten() {
-            if conn.login.is_some() {
+            if !conn.is_idle() || self.activity.monitors.contains(&conn.id) {
+                conn.needed_at = now;
+            }
+            if timeout > Nanos::ZERO && now.since(conn.active_at.max(conn.needed_at)) > timeout {
+                overdue.push(conn.id);
+            } else if conn.login.is_some() {
                 conn.had_login_at = now;
             } else if now.since(conn.had_login_at) >= LOGIN_WAIT {
                 overdue.push(conn.id);

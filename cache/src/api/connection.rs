@@ -23,6 +23,8 @@ pub(crate) struct Connection {
     /// The last sweep that found a login, or else `opened_at`.
     pub(super) had_login_at: Nanos,
     pub(super) active_at: Nanos,
+    /// The last sweep that found it waiting for a reply or a message, or else `opened_at`.
+    pub(super) needed_at: Nanos,
 
     /// Starts at the first command that has no reply yet.
     pub(super) input: BytesMut,
@@ -53,6 +55,8 @@ pub(crate) struct Connection {
     pub(super) last_command: &'static str,
     /// Set by `READONLY`: the cluster port forwards reads instead of redirecting them.
     pub(super) readonly: bool,
+    /// Set by `CLIENT NO-EVICT`.
+    pub(super) is_evicted_last: bool,
     pub(super) tracker: Option<TrackerId>,
 
     pub(super) multi: Option<Multi>,
@@ -105,6 +109,7 @@ impl Connection {
             opened_at: now,
             had_login_at: now,
             active_at: now,
+            needed_at: now,
             input: BytesMut::new(),
             input_capacity: 0,
             input_ended: false,
@@ -126,6 +131,7 @@ impl Connection {
             library_version: String::new(),
             last_command: "NULL",
             readonly: false,
+            is_evicted_last: false,
             tracker: None,
             multi: None,
             watches: Vec::new(),
@@ -151,6 +157,11 @@ impl Connection {
             }
             _ => false,
         }
+    }
+
+    /// Whether it expects nothing from the server.
+    pub(super) fn is_idle(&self) -> bool {
+        self.progress.is_ready() && self.subscriptions.is_empty() && self.output.is_empty() && self.unsent_bytes == 0
     }
 
     /// Whether it waits for another client or for the end of a pause.

@@ -62,7 +62,7 @@ impl Clients {
     fn close_largest(&mut self, bytes_max: u64) {
         while self.client_bytes > bytes_max {
             let holders = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
-            let Some(largest) = holders.max_by_key(|conn| conn.blame()) else { return };
+            let Some(largest) = holders.max_by_key(|conn| (!conn.is_evicted_last, conn.blame())) else { return };
             self.counters.evicted_clients += 1;
             self.with_connection(largest.id, |clients, conn| {
                 clients.close(conn, Flow::Abort);

@@ -123,6 +123,7 @@ impl Clients {
     }
 
     pub(crate) fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
+        self.counters.input_bytes += bytes.len() as u64;
         self.with_connection(id, |clients, conn| {
             // A pipeline may follow `AUTH`. Reading pauses while the password is checked.
             let is_anonymous = conn.login.is_none() && conn.progress.is_ready();
@@ -146,6 +147,7 @@ impl Clients {
             return open;
         }
         *buffer = mem::take(&mut conn.output);
+        self.counters.output_bytes += buffer.len() as u64;
         conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() };
         conn.recount(&mut self.client_bytes);
         if conn.flow == Flow::Open { open } else { conn.flow }
@@ -244,6 +246,7 @@ impl Clients {
 
     pub(crate) fn tick(&mut self) {
         self.copies.tick(self.router.time.now);
+        self.figures.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
         self.tick_trackers();
         self.announce_master();
         self.for_each_call(Self::check_deadline);

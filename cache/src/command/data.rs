@@ -5,11 +5,11 @@ use super::{Command, Flags, Group, commands};
 use crate::families::expiry::TimeUnit::{AtMilli, AtSecond, Millis, Seconds};
 use crate::families::geo::Form;
 use crate::families::sets::Operator::{Difference, Intersection, Union};
-use crate::families::streams::{entries, groups, pending, read, xinfo};
+use crate::families::streams::{entries, groups, pending, read, removal, xinfo};
 use crate::families::zset_ranges::By::{Lex, Rank, Score};
 use crate::families::{
-    bits, counters, dump, expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort, strings,
-    zset_algebra, zset_ranges, zsets,
+    bits, counters, dump, expiry, field_expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort,
+    strings, zset_algebra, zset_ranges, zsets,
 };
 use crate::value::Side::{Left, Right};
 
@@ -26,6 +26,10 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "mget" -2 [READONLY FAST] ALL => strings::mget();
         "mset" -3 [WRITE DENYOOM] PAIRS => strings::mset();
         "msetnx" -3 [WRITE DENYOOM] PAIRS => strings::msetnx();
+        "msetex" -4 [WRITE DENYOOM] Keys::CountedPairs => strings::msetex();
+        "delex" -2 [WRITE FAST] FIRST => strings::delex();
+        "delifeq" 3 [WRITE FAST; RW] FIRST => strings::delifeq();
+        "digest" 2 [READONLY FAST] FIRST => strings::digest();
         "append" 3 [WRITE DENYOOM FAST] FIRST => strings::append();
         "strlen" 2 [READONLY FAST; ANY] FIRST => strings::strlen();
         "getrange" 4 [READONLY] FIRST => strings::getrange();
@@ -93,6 +97,18 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "hrandfield" -2 [READONLY] FIRST => hashes::hrandfield();
         "hscan" -3 [READONLY] FIRST => hashes::hscan();
         "hlen" 2 [READONLY FAST; ANY] FIRST => hashes::hlen();
+        "hexpire" -6 [WRITE FAST] FIRST => field_expiry::hexpire(Seconds);
+        "hpexpire" -6 [WRITE FAST] FIRST => field_expiry::hexpire(Millis);
+        "hexpireat" -6 [WRITE FAST] FIRST => field_expiry::hexpire(AtSecond);
+        "hpexpireat" -6 [WRITE FAST] FIRST => field_expiry::hexpire(AtMilli);
+        "httl" -5 [READONLY FAST] FIRST => field_expiry::httl(Seconds);
+        "hpttl" -5 [READONLY FAST] FIRST => field_expiry::httl(Millis);
+        "hexpiretime" -5 [READONLY FAST] FIRST => field_expiry::httl(AtSecond);
+        "hpexpiretime" -5 [READONLY FAST] FIRST => field_expiry::httl(AtMilli);
+        "hpersist" -5 [WRITE FAST] FIRST => field_expiry::hpersist();
+        "hgetdel" -5 [WRITE FAST; RW] FIRST => field_expiry::hgetdel();
+        "hgetex" -5 [WRITE FAST; RW] FIRST => field_expiry::hgetex();
+        "hsetex" -6 [WRITE DENYOOM FAST] FIRST => field_expiry::hsetex();
     },
     commands! { List:
         "lpush" -3 [WRITE DENYOOM FAST] FIRST => lists::push(Left);
@@ -101,14 +117,14 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "rpushx" -3 [WRITE DENYOOM FAST] FIRST => lists::pushx(Right);
         "lpop" -2 [WRITE FAST; RW] FIRST => lists::pop(Left);
         "rpop" -2 [WRITE FAST; RW] FIRST => lists::pop(Right);
-        "blpop" -3 [WRITE NOSCRIPT BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Left);
-        "brpop" -3 [WRITE NOSCRIPT BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Right);
+        "blpop" -3 [WRITE BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Left);
+        "brpop" -3 [WRITE BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Right);
         "lmpop" -4 [WRITE; RW] Keys::Counted(1) => lists::lmpop();
         "blmpop" -5 [WRITE BLOCKING; RW] Keys::Counted(2) => lists::lmpop();
         "lmove" 5 [WRITE DENYOOM; RW W] FIRST_TWO => lists::lmove();
-        "blmove" 6 [WRITE DENYOOM NOSCRIPT BLOCKING; RW W] FIRST_TWO => lists::lmove();
+        "blmove" 6 [WRITE DENYOOM BLOCKING; RW W] FIRST_TWO => lists::lmove();
         "rpoplpush" 3 [WRITE DENYOOM; RW W] FIRST_TWO => lists::rpoplpush();
-        "brpoplpush" 4 [WRITE DENYOOM NOSCRIPT BLOCKING; RW W] FIRST_TWO => lists::rpoplpush();
+        "brpoplpush" 4 [WRITE DENYOOM BLOCKING; RW W] FIRST_TWO => lists::rpoplpush();
         "lindex" 3 [READONLY] FIRST => lists::lindex();
         "lset" 4 [WRITE DENYOOM] FIRST => lists::lset();
         "linsert" 5 [WRITE DENYOOM] FIRST => lists::linsert();
@@ -143,12 +159,12 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "zrem" -3 [WRITE FAST] FIRST => zsets::zrem();
         "zscore" 3 [READONLY FAST] FIRST => zsets::zscore();
         "zmscore" -3 [READONLY FAST] FIRST => zsets::zmscore();
-        "zrank" 3 [READONLY FAST] FIRST => zsets::rank(Left);
-        "zrevrank" 3 [READONLY FAST] FIRST => zsets::rank(Right);
+        "zrank" -3 [READONLY FAST] FIRST => zsets::rank(Left);
+        "zrevrank" -3 [READONLY FAST] FIRST => zsets::rank(Right);
         "zpopmin" -2 [WRITE FAST; RW] FIRST => zsets::pop(Left);
         "zpopmax" -2 [WRITE FAST; RW] FIRST => zsets::pop(Right);
-        "bzpopmin" -3 [WRITE NOSCRIPT BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Left);
-        "bzpopmax" -3 [WRITE NOSCRIPT BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Right);
+        "bzpopmin" -3 [WRITE BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Left);
+        "bzpopmax" -3 [WRITE BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Right);
         "zmpop" -4 [WRITE; RW] Keys::Counted(1) => zsets::zmpop();
         "bzmpop" -5 [WRITE BLOCKING; RW] Keys::Counted(2) => zsets::zmpop();
         "zrandmember" -2 [READONLY] FIRST => zsets::zrandmember();
@@ -203,7 +219,9 @@ pub(super) static COMMANDS: &[&[Command]] = &[
     commands! { Stream:
         "xadd" -5 [WRITE DENYOOM FAST] FIRST => entries::xadd();
         "xtrim" -4 [WRITE] FIRST => entries::xtrim();
-        "xdel" -3 [WRITE FAST] FIRST => entries::xdel();
+        "xdel" -3 [WRITE FAST] FIRST => removal::xdel();
+        "xdelex" -5 [WRITE FAST] FIRST => removal::xdelex();
+        "xackdel" -6 [WRITE FAST] FIRST => removal::xackdel();
         "xlen" 2 [READONLY FAST; ANY] FIRST => entries::xlen();
         "xrange" -4 [READONLY] FIRST => entries::xrange();
         "xrevrange" -4 [READONLY] FIRST => entries::xrange();

@@ -50,10 +50,12 @@ impl Keyspace {
             self.begin_notices(event_of(call.command));
         }
         let (start, protocol) = (out.buffer.len(), out.protocol());
+        let mut replies = Writer::new(out.buffer, protocol);
+        replies.follows_redis_7_0 = self.follows_redis_7_0;
         let mut cx = Context {
             rng: self.rng,
             db: self.view(call.db, call.now_ms, if call.command.is_write() { Access::Write } else { Access::Read }),
-            out: Writer::new(out.buffer, protocol),
+            out: replies,
             command: call.command.kind(),
             may_block: !call.in_multi,
             outcome: Outcome::Done,
@@ -138,14 +140,16 @@ fn event_of(command: &Command) -> Option<Event> {
     let name = match command.name {
         "sort" => return Some(('l', "sortstore")),
         "fill.set" => return Some(('$', "set")),
-        "xack" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => return None,
-        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "bitop" => "set",
+        "xack" | "xackdel" | "xdelex" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => {
+            return None;
+        }
+        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "msetex" | "bitop" => "set",
         "incr" | "decr" | "decrby" => "incrby",
         "bitfield" => "setbit",
         "pfmerge" => "pfadd",
         "lpushx" => "lpush",
         "rpushx" => "rpush",
-        "hmset" | "hsetnx" => "hset",
+        "hmset" | "hsetnx" | "hsetex" => "hset",
         "georadius" | "georadiusbymember" => "georadiusstore",
         "xgroup|create" => "xgroup-create",
         "xgroup|setid" => "xgroup-setid",

@@ -10,6 +10,8 @@ pub(super) enum Keys {
     Range(i32, i32, i32),
     /// The argument at this position is the number of keys that follow it.
     Counted(usize),
+    /// The first argument is the number of keys that follow it, each with a value.
+    CountedPairs,
     /// A destination, then counted keys.
     StoreCounted,
     /// The first argument, and the one after `STORE`.
@@ -20,12 +22,57 @@ pub(super) enum Keys {
     Streams { for_group: bool },
 }
 
+/// Where a run of keys is, in the terms of Redis' key specifications.
+#[derive(Clone, Copy)]
+pub(crate) struct KeySpec {
+    /// The search begins after this word, which is looked for from `position` on. Without one, it begins there.
+    pub(crate) keyword: Option<&'static str>,
+    pub(crate) position: i32,
+    pub(crate) extent: Extent,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Extent {
+    /// `last` counts from the first key, or from the end if it is negative. A `limit` of 2 means half of the rest.
+    Range { last: i32, step: i32, limit: i32 },
+    /// A count comes first.
+    Counted { step: i32 },
+    /// Only `COMMAND GETKEYS` can tell.
+    Unknown,
+}
+
 impl Keys {
+    /// With `splits_first`, the first key of a range has a specification of its own.
+    pub(super) fn specs(self, splits_first: bool) -> Vec<KeySpec> {
+        let at = |position, extent| KeySpec { keyword: None, position, extent };
+        let range = |first, last: i32, step| {
+            at(first, Extent::Range { last: if last < 0 { last } else { last - first }, step, limit: 0 })
+        };
+        let after =
+            |keyword, position: usize| KeySpec { keyword: Some(keyword), position: position as i32, ..range(0, 0, 1) };
+        match self {
+            Self::Range(0, ..) => vec![],
+            Self::Range(first, last, step) if splits_first => {
+                vec![range(first, first, 1), range(first + 1, last, step)]
+            }
+            Self::Range(first, last, step) => vec![range(first, last, step)],
+            Self::Counted(position) => vec![at(position as i32, Extent::Counted { step: 1 })],
+            Self::CountedPairs => vec![at(1, Extent::Counted { step: 2 })],
+            Self::StoreCounted => vec![range(1, 1, 1), at(2, Extent::Counted { step: 1 })],
+            Self::Sort => vec![range(1, 1, 1), at(0, Extent::Unknown)],
+            Self::Radius(from) => vec![range(1, 1, 1), after("STORE", from), after("STOREDIST", from)],
+            Self::Streams { for_group } => {
+                let extent = Extent::Range { last: -1, step: 1, limit: 2 };
+                vec![KeySpec { extent, ..after("STREAMS", if for_group { 4 } else { 1 }) }]
+            }
+        }
+    }
+
     /// The keys whose positions do not depend on the arguments.
     pub(super) fn range(self) -> (i32, i32, i32) {
         match self {
             Self::Range(first, last, step) => (first, last, step),
-            Self::Counted(_) | Self::Streams { .. } => (0, 0, 0),
+            Self::Counted(_) | Self::CountedPairs | Self::Streams { .. } => (0, 0, 0),
             Self::StoreCounted | Self::Sort | Self::Radius(_) => (1, 1, 1),
         }
     }
@@ -39,16 +86,19 @@ impl Keys {
         let (first, last, step) = self.range();
         let last = if last < 0 { args.len().saturating_add_signed(last as isize) } else { last as usize };
         let fixed = args.get(first.max(1) as usize..=last).unwrap_or_default();
-        let counted = |at: usize| args.get(at + 1..)?.get(..parse_int(args.get(at)?)?.try_into().ok()?);
+        let width = if matches!(self, Self::CountedPairs) { 2 } else { 1 };
+        let count = |at: usize| usize::try_from(parse_int(args.get(at)?)?).ok()?.checked_mul(width);
+        let counted = |at: usize| args.get(at + 1..)?.get(..count(at)?);
         let movable = match self {
             Self::Range(..) => None,
             Self::Counted(at) => counted(at),
+            Self::CountedPairs => counted(1),
             Self::StoreCounted => counted(2),
             Self::Sort => destination(args, 2),
             Self::Radius(at) => destination(args, at),
             Self::Streams { .. } => self.stream_read(args).map(|read| read.keys),
         };
-        fixed.iter().step_by(step.max(1) as usize).chain(movable.unwrap_or_default()).copied()
+        fixed.iter().step_by(step.max(1) as usize).chain(movable.unwrap_or_default().iter().step_by(width)).copied()
     }
 }
 

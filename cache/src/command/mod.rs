@@ -15,6 +15,7 @@ pub(crate) use category::Category;
 pub use execute::Call;
 pub use flags::Flags;
 use keys::Keys;
+pub(crate) use keys::{Extent, KeySpec};
 pub(crate) use rights::Rights;
 
 use crate::error::Error;
@@ -245,7 +246,8 @@ fn unknown_command(args: &[&[u8]]) -> Error {
         quoted.extend([b"'", excerpt(arg, room), b"' "].concat());
     }
     let name = excerpt(args.first().copied().unwrap_or_default(), QUOTED_MAX);
-    Error::join(&[b"ERR unknown command '", name, b"', with args beginning with: ", &quoted])
+    let lead = if args.len() > 1 { "', with args beginning with: " } else { "'" };
+    Error::join(&[b"ERR unknown command '", name, lead.as_bytes(), &quoted])
 }
 
 /// What C's `%.*s` prints.

@@ -1,7 +1,7 @@
 //! What a user must be allowed to do with each key of a command.
 
 use super::Command;
-use super::keys::{Keys, options};
+use super::keys::{KeySpec, Keys, options};
 use crate::families::args::keyword;
 
 /// Redis' `%R` and `%W`. Reading means that stored data is returned or copied.
@@ -27,11 +27,24 @@ impl Command {
     pub(crate) fn keys_with_rights<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Rights)> {
         let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
         let rights = match self.name {
-            "set" if has_option(3, b"get") => &[Rights::RW],
+            // A condition tells what the value is.
+            "set" if ["get", "ifeq", "ifne", "ifdeq", "ifdne"].iter().any(|it| has_option(3, it.as_bytes())) => {
+                &[Rights::RW]
+            }
+            "delex" if args.len() > 2 => &[Rights::RW],
             "bitfield" if !has_option(2, b"set") && !has_option(2, b"incrby") => &[Rights::R],
             _ => self.rights,
         };
         self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
+    }
+
+    /// The key specifications of `COMMAND INFO`, each with its flags.
+    pub(crate) fn key_specs(&self) -> Vec<(KeySpec, Vec<&'static str>)> {
+        let rights = self.rights.iter().chain(self.rights.last().into_iter().cycle());
+        let flags =
+            |index, rights| if self.group() == "pubsub" { vec!["not_key"] } else { self.key_flags(index, rights) };
+        let specs = self.keys.specs(self.rights.len() > 1).into_iter().zip(rights).enumerate();
+        specs.map(|(index, (spec, rights))| (spec, flags(index, *rights))).collect()
     }
 
     /// What `COMMAND GETKEYSANDFLAGS` says about key number `index`, which needs `rights`.
@@ -42,6 +55,7 @@ impl Command {
             ("del" | "unlink", _) => ("RM", Some("delete")),
             ("setnx" | "msetnx", _) | ("renamenx", 1) => ("OW", Some("insert")),
             ("set" | "mset" | "copy" | "rename" | "sort" | "bitop", _) if !rights.read => ("OW", Some("update")),
+            ("hsetex", _) => ("RW", Some("update")),
             _ if has("store setex georadius") => ("OW", Some("update")),
             (_, 1) if has("move push") => ("RW", Some("insert")),
             _ if has("pop del rem trim rename lmove smove destroy autoclaim") => ("RW", Some("delete")),

@@ -14,14 +14,17 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "reset" 1 [NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY] NONE;
         "select" 2 [LOADING STALE FAST] NONE;
         "wait" 3 [NOSCRIPT] NONE;
+        "waitaof" 4 [NOSCRIPT] NONE;
     },
     commands! { Server:
         "acl" -2 [] NONE, ACL;
         "command" -1 [LOADING STALE CONNECTION] NONE, COMMAND;
         "config" -2 [] NONE, CONFIG;
         "info" -1 [LOADING STALE DANGEROUS] NONE;
+        "lastsave" 1 [LOADING STALE FAST ADMIN] NONE;
         "latency" -2 [] NONE, LATENCY;
         "lolwut" -1 [READONLY FAST] NONE;
+        "module" -2 [] NONE, MODULE;
         "monitor" 1 [ADMIN NOSCRIPT LOADING STALE] NONE;
         "slowlog" -2 [] NONE, SLOWLOG;
         "time" 1 [LOADING STALE FAST] NONE;
@@ -103,6 +106,7 @@ const CLIENT: &[Command] = commands! { Connection:
     "client|info" 2 [NOSCRIPT LOADING STALE] NONE;
     "client|kill" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|list" -2 [ADMIN NOSCRIPT LOADING STALE] NONE;
+    "client|no-evict" 3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|resume" -2 [NOSCRIPT LOADING STALE] NONE;
     "client|pause" -3 [ADMIN NOSCRIPT LOADING STALE] NONE;
     "client|reply" 3 [NOSCRIPT LOADING STALE] NONE;
@@ -117,8 +121,8 @@ const CLIENT: &[Command] = commands! { Connection:
 const COMMAND: &[Command] = commands! { Server:
     "command|count" 2 [LOADING STALE CONNECTION] NONE;
     "command|docs" -2 [LOADING STALE CONNECTION] NONE;
-    "command|getkeys" -4 [LOADING STALE CONNECTION] NONE;
-    "command|getkeysandflags" -4 [LOADING STALE CONNECTION] NONE;
+    "command|getkeys" -3 [LOADING STALE CONNECTION] NONE;
+    "command|getkeysandflags" -3 [LOADING STALE CONNECTION] NONE;
     "command|help" 2 [LOADING STALE CONNECTION] NONE;
     "command|info" -2 [LOADING STALE CONNECTION] NONE;
     "command|list" -2 [LOADING STALE CONNECTION] NONE;
@@ -142,6 +146,11 @@ const FUNCTION: &[Command] = commands! { Scripting:
     "function|load" -3 [WRITE DENYOOM NOSCRIPT] NONE;
     "function|restore" -3 [WRITE DENYOOM NOSCRIPT] NONE;
     "function|stats" 2 [NOSCRIPT ALLOW_BUSY] NONE;
+};
+
+const MODULE: &[Command] = commands! { Server:
+    "module|help" 2 [LOADING STALE] NONE;
+    "module|list" 2 [ADMIN NOSCRIPT] NONE;
 };
 
 const SCRIPT: &[Command] = commands! { Scripting:
@@ -183,12 +192,14 @@ const CLUSTER: &[Command] = commands! { Cluster:
     "cluster|countkeysinslot" 3 [STALE] NONE;
     "cluster|getkeysinslot" 4 [STALE] NONE;
     "cluster|help" 2 [LOADING STALE] NONE;
-    "cluster|info" 2 [STALE] NONE;
-    "cluster|keyslot" 3 [STALE] NONE;
-    "cluster|myid" 2 [STALE] NONE;
-    "cluster|nodes" 2 [STALE] NONE;
-    "cluster|shards" 2 [STALE] NONE;
-    "cluster|slots" 2 [STALE] NONE;
+    "cluster|info" 2 [LOADING STALE] NONE;
+    "cluster|keyslot" 3 [LOADING STALE] NONE;
+    "cluster|myid" 2 [LOADING STALE] NONE;
+    "cluster|myshardid" 2 [LOADING STALE] NONE;
+    "cluster|nodes" 2 [LOADING STALE] NONE;
+    "cluster|replicas" 3 [ADMIN LOADING STALE] NONE;
+    "cluster|shards" 2 [LOADING STALE] NONE;
+    "cluster|slots" 2 [LOADING STALE] NONE;
 };
 
 /// Unlike in Redis, these and `ROLE` are not in `@admin`: ordinary users need them to connect.

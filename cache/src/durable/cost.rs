@@ -193,7 +193,7 @@ impl<'a> Estimate<'a> {
             }
             "append" | "strlen" | "getbit" | "bitfield_ro" | "exists" | "touch" | "type" | "ttl" | "pttl" | "mset"
             | "msetnx" | "setnx" | "setex" | "psetex" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
-            | "xadd" | "restore" => 0,
+            | "msetex" | "xadd" | "restore" => 0,
             "pfadd" | "pfcount" | "pfmerge" => self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum(),
             "linsert" | "lpos" => first().search_cost(),
             "srandmember" | "hrandfield" | "zrandmember" => {
@@ -232,7 +232,7 @@ impl<'a> Estimate<'a> {
             // The command limits itself while it decodes. This only keeps it out of the member's turn.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
-            "del" | "unlink" | "getdel" => 0,
+            "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,
             // They copy what remains if that is less.
             "ltrim" | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => {
                 let (size, removed) = (self.first().size, self.touched(self.first()).len);
@@ -485,7 +485,8 @@ pub(crate) fn removal_cost(keyspace: &Keyspace, entry: &Entry) -> u64 {
 pub(super) fn only_removes(command: &Command) -> bool {
     match command.name {
         "del" | "unlink" | "getdel" | "flushdb" | "flushall" | "hdel" | "srem" | "zrem" | "lrem" | "ltrim" | "xdel"
-        | "xtrim" | "xack" | "xgroup|destroy" | "xgroup|delconsumer" => true,
+        | "delex" | "delifeq" | "hgetdel" | "xdelex" | "xackdel" | "xtrim" | "xack" | "xgroup|destroy"
+        | "xgroup|delconsumer" => true,
         name => name.starts_with("zremrange") || name.contains("pop") && !name.ends_with("push"),
     }
 }

@@ -145,7 +145,9 @@ impl Durable {
 
     /// Estimates [`Self::expire`] in the unit of [`Budget`].
     pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
-        self.keyspace.expired(now_ms).take(keys_max).map(|entry| removal_cost(&self.keyspace, entry)).sum()
+        let fields = if self.keyspace.has_expired_fields(now_ms) { keys_max as u64 } else { 0 };
+        let keys = self.keyspace.expired(now_ms).take(keys_max).map(|entry| removal_cost(&self.keyspace, entry));
+        keys.sum::<u64>().saturating_add(fields.saturating_mul(KEY))
     }
 
     /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
@@ -295,7 +297,7 @@ impl Loader {
 
 impl Batch {
     /// The version of what commands do. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 4;
+    pub const REVISION: u32 = 5;
     /// The first revision whose work is limited.
     const BOUNDED: u32 = 4;
 

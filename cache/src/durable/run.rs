@@ -266,6 +266,7 @@ impl Run {
         // Each command has its own seed, so a skipped read does not shift the choices of a later write.
         keyspace.rng = Rng(self.seeds.next());
         (keyspace.stream_node_entries, keyspace.has_blocked) = (self.batch.stream_node_entries, self.batch.has_blocked);
+        keyspace.follows_redis_7_0 = self.batch.revision < 5;
         match (command, call) {
             (Err(error), _) => out.error(error),
             (Ok(command), _) if command.name == "select" => select(args, &self.batch, &mut self.selected, &mut out),

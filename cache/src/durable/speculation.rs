@@ -61,8 +61,7 @@ impl Speculation {
     pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
         // Somebody may have seen such a key expired although the scripts have not, or may yet see it although they have.
         let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);
-        let is_disputed =
-            |entry: &Entry| self.commits() && keyspace.expiry(entry).is_some_and(|at| disputed.contains(&at));
+        let is_disputed = |entry: &Entry| self.commits() && keyspace.expires_within(entry, &disputed);
         let is_unchanged = |read: &Watch| {
             keyspace.value_version(database(read.db), &read.key, self.now_ms) == read.version
                 && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
@@ -71,9 +70,13 @@ impl Speculation {
             && (!self.commits() || self.day_offset_ms == keyspace.day_offset_ms().unwrap_or(0))
             && self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed())
             && self.reads.iter().all(is_unchanged)
-            && self
-                .digest
-                .is_none_or(|seen| seen == keyspace.digest() && !keyspace.expired(disputed.end).any(is_disputed))
+            && self.digest.is_none_or(|seen| {
+                seen == keyspace.digest()
+                    && !keyspace
+                        .expired(disputed.end)
+                        .chain(keyspace.with_expired_fields(disputed.end))
+                        .any(is_disputed)
+            })
     }
 
     /// Answers a request without commands. A commit that fails must go through the log, where the leader sees it.

@@ -51,13 +51,13 @@ pub(crate) fn setbit(cx: &mut Context, args: Args) -> Result {
 /// `BITCOUNT key [first last [BYTE | BIT]]`
 pub(crate) fn bitcount(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
-    let Some(string) = cx.db.string(key)? else { return cx.reply(|out| out.int(0)) };
     let (first, last) = match options.0 {
         [] => (0, -1),
         [first, last] | [first, last, _] => (int(first)?, int(last)?),
         _ => return Err(Error::SYNTAX),
     };
-    let bits = if last < first && first < 0 { 0..0 } else { bit_range(first, last, unit(options.0.get(2))?, string) };
+    let (unit, string) = (unit(options.0.get(2))?, cx.db.string(key)?.unwrap_or_default());
+    let bits = if last < first && first < 0 { 0..0 } else { bit_range(first, last, unit, string) };
     let bytes = string.get(bits.start / 8..bits.end.div_ceil(8)).unwrap_or_default();
     let outside = (bits.start / 8 * 8..bits.start).chain(bits.end..bits.end.next_multiple_of(8));
     let ones: usize = bytes.iter().map(|byte| byte.count_ones() as usize).sum();
@@ -69,12 +69,12 @@ pub(crate) fn bitcount(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn bitpos(cx: &mut Context, args: Args) -> Result {
     let ([key, bit], Options(options)) = leading(args)?;
     let bit @ 0..=1 = int(bit)? else { return Err(Error::new("ERR The bit argument must be 1 or 0.")) };
-    let Some(string) = cx.db.string(key)? else { return cx.reply(|out| out.int(-bit)) };
     if options.len() > 3 {
         return Err(Error::SYNTAX);
     }
     let index = |at: usize, default| options.get(at).map_or(Ok(default), |arg| int(arg));
     let (first, unit, last) = (index(0, 0)?, unit(options.get(2))?, index(1, -1)?);
+    let Some(string) = cx.db.string(key)? else { return cx.reply(|out| out.int(-bit)) };
     let bits = bit_range(first, last, unit, string);
     let bytes = string.iter().enumerate().take(bits.end.div_ceil(8)).skip(bits.start / 8);
     let candidates = bytes.filter(|(_, byte)| **byte != if bit == 1 { 0 } else { u8::MAX });

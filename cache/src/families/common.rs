@@ -41,6 +41,7 @@ pub(super) struct Scan<'a> {
     count: usize,
     pattern: Option<&'a [u8]>,
     pub(super) type_name: Option<&'a [u8]>,
+    pub(super) only_names: bool,
 }
 
 impl<'a> Scan<'a> {
@@ -48,19 +49,30 @@ impl<'a> Scan<'a> {
         let number = if cursor.is_empty() { Some(0) } else { String::from_utf8_lossy(cursor).parse::<i128>().ok() };
         let number = number.filter(|number| number.unsigned_abs() <= u64::MAX.into());
         let cursor = number.ok_or(Error::new("ERR invalid cursor"))? as u32;
-        Ok(Self { cursor, count: 10, pattern: None, type_name: None })
+        Ok(Self { cursor, count: 10, pattern: None, type_name: None, only_names: false })
     }
 
-    pub(super) fn with(mut self, mut options: Options<'a>, accepts_type: bool) -> Result<Self> {
+    pub(super) fn with(mut self, mut options: Options<'a>, command: &str) -> Result<Self> {
         while let Some(option) = options.keyword() {
+            if *option == *b"novalues" {
+                if command != "hscan" {
+                    return Err(Error::new("ERR NOVALUES option can only be used in HSCAN"));
+                }
+                self.only_names = true;
+                continue;
+            }
             match (&*option, options.value()?) {
                 (b"count", count) if int(count)? > 0 => self.count = int(count)? as usize,
                 (b"match", pattern) => self.pattern = Some(pattern),
-                (b"type", name) if accepts_type => self.type_name = Some(name),
+                (b"type", name) if command == "scan" => self.type_name = Some(name),
                 _ => return Err(Error::SYNTAX),
             }
         }
         Ok(self)
+    }
+
+    pub(super) fn write_empty(out: &mut Writer) {
+        out.raw(b"*2\r\n$1\r\n0\r\n*0\r\n");
     }
 
     /// Writes the reply up to the cursor and returns the matching items. Redis returns a small collection whole,
@@ -84,8 +96,8 @@ pub(super) fn scan<T: Variant>(cx: &mut Context, args: Args, reply: impl FnOnce(
     let ([key, cursor], options) = leading(args)?;
     let scan = Scan::at(cursor)?;
     match cx.db.get(key)? {
-        Some(collection) => reply(&mut cx.out, collection, scan.with(options, false)?),
-        None => cx.out.raw(b"*2\r\n$1\r\n0\r\n*0\r\n"),
+        Some(collection) => reply(&mut cx.out, collection, scan.with(options, cx.command.name)?),
+        None => Scan::write_empty(&mut cx.out),
     }
     Ok(())
 }
@@ -108,6 +120,10 @@ impl Draw {
             [_] => Ok(Self { count: Some(count), with_values: true }),
             _ => Err(Error::SYNTAX),
         }
+    }
+
+    pub(super) fn repeats(&self) -> bool {
+        self.count.is_some_and(i64::is_negative)
     }
 
     pub(super) fn reply_missing(&self, out: &mut Writer) {

@@ -5,14 +5,15 @@ use super::strings::DURABLE_BYTES_MAX;
 use super::{Args, Context};
 use crate::classes::Class;
 use crate::error::{Error, Result};
-use crate::rdb::{Decoder, Encoder, Limits};
+use crate::rdb::{Decoder, Encoder, Limits, Target};
 use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
-    cx.out.or_null(cx.db.entry(key), |out, entry| {
+    cx.db.entry(key);
+    cx.out.or_null(cx.db.peek(key), |out, entry| {
         let mut payload = Encoder::default();
-        payload.value(entry);
+        payload.value(entry, cx.db.clocks());
         out.bulk(&payload.finish());
     });
     Ok(())
@@ -38,12 +39,13 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     }
     let ttl_ms = u64::try_from(int(ttl)?).or(Err(Error::new("ERR Invalid TTL value, must be >= 0")))?;
     let payload_bytes = payload.len();
-    let payload = Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
+    let payload = Decoder::open(payload).filter(|payload| payload.is_of_redis_7_0() || !cx.db.follows_redis_7_0());
+    let payload = payload.ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
     let string_bytes = if cx.db.class() == Class::Durable { DURABLE_BYTES_MAX } else { BULK_BYTES_MAX };
     // Only decoding tells what a compressed payload expands to.
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
-    let Some(value) = payload.value(cx.db.hasher(), limits) else {
+    let Some(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
         let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });

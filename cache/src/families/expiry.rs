@@ -15,6 +15,17 @@ pub(crate) enum TimeUnit {
 }
 
 impl TimeUnit {
+    /// The unit that an option such as `EX` stands for.
+    pub(super) fn of_option(option: &[u8]) -> Option<Self> {
+        match option {
+            b"ex" => Some(Self::Seconds),
+            b"px" => Some(Self::Millis),
+            b"exat" => Some(Self::AtSecond),
+            b"pxat" => Some(Self::AtMilli),
+            _ => None,
+        }
+    }
+
     /// Converts `time`, which must be at least `min`, to a deadline.
     pub(super) fn deadline(self, cx: &Context, time: &[u8], min: i64) -> Result<u64> {
         self.deadline_at(cx.db.clocks(), cx.db.now_ms, int(time)?, min).ok_or_else(|| invalid_time(cx.command.name))
@@ -27,11 +38,11 @@ impl TimeUnit {
         (time >= min).then(|| if self.is_absolute() { clocks.absolute(deadline) } else { deadline })
     }
 
-    const fn is_absolute(self) -> bool {
+    pub(super) const fn is_absolute(self) -> bool {
         matches!(self, Self::AtSecond | Self::AtMilli)
     }
 
-    fn scale(self, now_ms: u64) -> (u64, u64) {
+    pub(super) fn scale(self, now_ms: u64) -> (u64, u64) {
         match self {
             Self::Seconds => (1000, now_ms),
             Self::Millis => (1, now_ms),

@@ -86,7 +86,7 @@ pub(crate) fn randomkey(cx: &mut Context, _: Args) -> Result {
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
     let ([cursor], options) = leading(args)?;
-    let scan = Scan::at(cursor)?.with(options, true)?;
+    let scan = Scan::at(cursor)?.with(options, "scan")?;
     let has_type = |entry: &Entry| scan.type_name.is_none_or(|name| *keyword(name) == *entry.type_name().as_bytes());
     let mut entries = scan.page(&mut cx.out, cx.db.table(), None);
     entries.retain(|entry| has_type(entry) && cx.db.is_listed(entry));

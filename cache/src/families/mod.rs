@@ -10,6 +10,7 @@ mod common;
 pub(crate) mod counters;
 pub(crate) mod dump;
 pub(crate) mod expiry;
+pub(crate) mod field_expiry;
 pub(crate) mod fills;
 pub(crate) mod geo;
 pub(crate) mod hashes;
@@ -56,7 +57,7 @@ pub(crate) struct CommandKind {
 pub enum Outcome {
     /// Exactly one reply was written. It may be an error.
     Done,
-    /// Nothing has changed. Run the command again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one
+    /// No data has changed, although a stream may have noted its consumer. Run the command again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one
     /// of its keys, or reply with a null array at the timeout. If anything was written, it is the request to use from
     /// now on.
     Blocked {

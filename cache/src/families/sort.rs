@@ -107,6 +107,9 @@ impl<'a> Sort<'a> {
         if self.alpha {
             return Some(Weight::Text(text));
         }
+        if matches!(text, Some([] | [0, ..])) && !db.follows_redis_7_0() {
+            return None;
+        }
         Some(Weight::Number(parse_lenient_float(text.unwrap_or_default())?, element))
     }
 }
@@ -129,7 +132,10 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
     let (prefix, rest) = split_once(pattern, b"*")?;
     let entry = |suffix| db.peek_undeclared(&[prefix, element, suffix].concat());
     let value = match split_once(rest, b"->") {
-        Some((suffix, field @ [_, ..])) => entry(suffix)?.downcast::<Hash>().ok()?.get(field),
+        Some((suffix, field @ [_, ..])) => {
+            let field = entry(suffix)?.downcast::<Hash>().ok()?.field(field)?;
+            db.clocks().is_live(field.deadline(), db.now_ms).then(|| field.value())
+        }
         _ => entry(rest)?.string().ok(),
     };
     // Once the work is used up, the caller's next `spend` fails too.

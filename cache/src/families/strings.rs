@@ -1,12 +1,13 @@
 //! String commands.
 
-use super::args::{Options, absolute, exactly, index_range, int, leading, pairs};
+use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
 use super::common::write_bounded;
 use super::expiry::{TimeUnit, invalid_time};
 use super::{Args, Context};
 use crate::classes::Class;
 use crate::error::{Error, Result};
 use crate::keyspace::{Entry, Keyspace};
+use crate::number::parse_int;
 use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
@@ -15,12 +16,18 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// `SET key value [NX | XX] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
+/// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
     let ([key, value], options) = leading(args)?;
     let options = SetOptions::parse(options.0)?;
+    match options.condition {
+        Some(_) if cx.db.follows_redis_7_0() => return Err(Error::SYNTAX),
+        Some(Condition(test, _)) => test.pay(cx, key)?,
+        None => {}
+    }
     let deadline = options.expiry.deadline(cx, key)?;
-    let allowed = options.must_exist.is_none_or(|must_exist| must_exist == cx.db.entry(key).is_some());
+    let allowed = options.is_unconditional() || options.allows(cx.db.entry(key).map(Entry::string))?;
     match (options.returns_old, allowed) {
         (true, _) => cx.out.optional(cx.db.string(key)?),
         (false, true) => cx.out.ok(),
@@ -51,6 +58,36 @@ pub(crate) fn getdel(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
     cx.out.optional(cx.db.string(key)?);
     cx.db.delete(key);
+    Ok(())
+}
+
+/// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
+pub(crate) fn delex(cx: &mut Context, args: Args) -> Result {
+    let (key, allowed) = match *args {
+        [key] => (key, true),
+        [key, option, operand] => {
+            let Some(entry) = cx.db.peek(key) else { return cx.reply(|out| out.int(0)) };
+            let value = entry.string().or(Err(NOT_STRING))?;
+            let test = Test::of_option(&keyword(option)).ok_or(NO_CONDITION)?;
+            test.pay(cx, key)?;
+            (key, Condition(test, operand).holds(value)?)
+        }
+        _ => return Err(Error::arity(cx.command.name)),
+    };
+    cx.out.int((allowed && cx.db.delete(key)).into());
+    Ok(())
+}
+
+/// Valkey's `DELIFEQ key value`.
+pub(crate) fn delifeq(cx: &mut Context, args: Args) -> Result {
+    let [key, value] = exactly(args)?;
+    cx.out.int((cx.db.string(key)? == Some(value) && cx.db.delete(key)).into());
+    Ok(())
+}
+
+pub(crate) fn digest(cx: &mut Context, args: Args) -> Result {
+    let [key] = exactly(args)?;
+    cx.out.or_null(cx.db.string(key)?, |out, value| out.bulk(digest_of(value).as_bytes()));
     Ok(())
 }
 
@@ -91,6 +128,31 @@ pub(crate) fn msetnx(cx: &mut Context, args: Args) -> Result {
     }
     cx.out.int(all_missing.into());
     Ok(())
+}
+
+/// `MSETEX count key value ... [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+pub(crate) fn msetex(cx: &mut Context, args: Args) -> Result {
+    let ([count], mut options) = leading(args)?;
+    let count = parse_int(count).filter(|count| (1..=i32::MAX.into()).contains(count));
+    let pairs = options.values(2 * count.ok_or(Error::new("ERR invalid numkeys value"))? as usize);
+    let pairs = pairs.or(Err(Error::new("ERR wrong number of key-value pairs")))?.as_chunks().0;
+    let options = SetOptions::parse(options.0)?;
+    if options.returns_old || options.condition.is_some() {
+        return Err(Error::SYNTAX);
+    }
+    let deadlines = pairs.iter().map(|[key, _]| options.expiry.deadline(cx, key)).collect::<Result<Vec<_>>>()?;
+    let allowed = options.must_exist.is_none_or(|must| pairs.iter().all(|[key, _]| must == cx.db.entry(key).is_some()));
+    for ([key, value], deadline) in pairs.iter().zip(deadlines).filter(|_| allowed) {
+        // The two events come in the opposite order of those of `SET`.
+        if options.sets_time() {
+            cx.db.report_as(('g', "expire"));
+        }
+        cx.db.set(key, value, deadline);
+        if options.sets_time() {
+            cx.db.notify(('$', "set"), key);
+        }
+    }
+    cx.reply(|out| out.int(allowed.into()))
 }
 
 pub(crate) fn strlen(cx: &mut Context, args: Args) -> Result {
@@ -144,7 +206,8 @@ pub(super) fn write_at(cx: &mut Context, key: &[u8], offset: usize, bytes: &[u8]
 /// What follows the value of a `SET`.
 pub(crate) struct SetOptions<'a> {
     /// `XX` or `NX`.
-    pub(crate) must_exist: Option<bool>,
+    must_exist: Option<bool>,
+    condition: Option<Condition<'a>>,
     pub(crate) returns_old: bool,
     pub(crate) expiry: Expiry<'a>,
 }
@@ -153,22 +216,82 @@ impl<'a> SetOptions<'a> {
     #[inline]
     pub(crate) fn parse(options: Args<'a>) -> Result<Self> {
         let (mut must_exist, mut returns_old, mut expiry) = (None, false, Expiry::Unspecified);
-        let mut options = Options(options);
+        let (mut options, mut condition) = (Options(options), None);
         while let Some(option) = options.keyword() {
             match &*option {
                 b"nx" if must_exist != Some(true) => must_exist = Some(false),
                 b"xx" if must_exist != Some(false) => must_exist = Some(true),
                 b"get" => returns_old = true,
                 b"persist" => return Err(Error::SYNTAX),
-                other => expiry = expiry.followed_by(other, &mut options)?,
+                other => match Test::of_option(other) {
+                    None => expiry = expiry.followed_by(other, &mut options)?,
+                    Some(test) if must_exist.is_none() && condition.is_none_or(|Condition(old, _)| old == test) => {
+                        condition = Some(Condition(test, options.value()?));
+                    }
+                    Some(_) => return Err(Error::SYNTAX),
+                },
             }
         }
-        Ok(Self { must_exist, returns_old, expiry })
+        Ok(Self { must_exist, condition, returns_old, expiry })
+    }
+
+    #[inline]
+    fn is_unconditional(&self) -> bool {
+        self.must_exist.is_none() && self.condition.is_none()
+    }
+
+    /// Whether the value is stored. `old` is `None` for a missing key, and an error for a value that is no string.
+    pub(crate) fn allows(&self, old: Option<Result<&[u8]>>) -> Result<bool> {
+        match (self.condition, old) {
+            (_, old) if self.must_exist == Some(old.is_none()) => Ok(false),
+            (None, _) => Ok(true),
+            (Some(Condition(test, _)), None) => Ok(!test.wants_equal),
+            (Some(condition), Some(old)) => condition.holds(old?),
+        }
     }
 
     pub(crate) fn sets_time(&self) -> bool {
         matches!(self.expiry, Expiry::Time(..))
     }
+}
+
+/// A test of the stored string, and the value or the digest that it is compared with.
+#[derive(Clone, Copy)]
+struct Condition<'a>(Test, &'a [u8]);
+
+#[derive(Clone, Copy, PartialEq)]
+struct Test {
+    wants_equal: bool,
+    by_digest: bool,
+}
+
+impl Condition<'_> {
+    fn holds(self, value: &[u8]) -> Result<bool> {
+        let is_equal = match self {
+            Self(Test { by_digest: false, .. }, operand) => operand == value,
+            Self(_, digest) if digest.len() == 16 => digest.eq_ignore_ascii_case(digest_of(value).as_bytes()),
+            _ => return Err(Error::new("ERR must be exactly 16 hexadecimal characters")),
+        };
+        Ok(is_equal == self.0.wants_equal)
+    }
+}
+
+impl Test {
+    /// A digest reads the whole value, however short the request is.
+    fn pay(self, cx: &Context, key: &[u8]) -> Result {
+        let value = cx.db.peek(key).filter(|_| self.by_digest).and_then(|entry| entry.string().ok());
+        cx.db.spend(value.map_or(0, |value| value.len() as u64 / 2))
+    }
+
+    fn of_option(option: &[u8]) -> Option<Self> {
+        let is_test = matches!(option, b"ifeq" | b"ifne" | b"ifdeq" | b"ifdne");
+        is_test.then(|| Self { wants_equal: option.ends_with(b"eq"), by_digest: option.starts_with(b"ifd") })
+    }
+}
+
+/// XXH3, as in Redis, so that a client can compute it.
+fn digest_of(value: &[u8]) -> String {
+    format!("{:016x}", twox_hash::XxHash3_64::oneshot(value))
 }
 
 /// The expiry option of `SET` or `GETEX`.
@@ -186,11 +309,7 @@ impl<'a> Expiry<'a> {
         let next = match option {
             b"keepttl" => Self::Keep,
             b"persist" => Self::Persist,
-            b"ex" => Self::Time(TimeUnit::Seconds, options.value()?),
-            b"px" => Self::Time(TimeUnit::Millis, options.value()?),
-            b"exat" => Self::Time(TimeUnit::AtSecond, options.value()?),
-            b"pxat" => Self::Time(TimeUnit::AtMilli, options.value()?),
-            _ => return Err(Error::SYNTAX),
+            _ => Self::Time(TimeUnit::of_option(option).ok_or(Error::SYNTAX)?, options.value()?),
         };
         match (self, next) {
             (Self::Time(old, _), Self::Time(new, _)) if old == new => Ok(next),
@@ -222,6 +341,8 @@ impl<'a> Expiry<'a> {
     }
 }
 
+const NOT_STRING: Error = Error::new("ERR Key should be of string type if conditions are specified");
+const NO_CONDITION: Error = Error::new("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
 /// A durable string is one row, and a row must fit into a frame of a snapshot.
 pub(crate) const DURABLE_BYTES_MAX: usize = 32 << 20;
 /// A string may grow to this size even under a lower `maxmemory`.

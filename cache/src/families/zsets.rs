@@ -1,6 +1,6 @@
 //! Sorted-set commands on single members and on either end. See also `zset_ranges.rs` and `zset_algebra.rs`.
 
-use super::args::{exactly, key_and_count, keyword, leading};
+use super::args::{key_and_count, keyword, leading};
 use super::common::{self, Draw, MultiPop};
 use super::{Args, Context};
 use crate::error::{Error, Result};
@@ -60,11 +60,26 @@ pub(crate) fn zmscore(cx: &mut Context, args: Args) -> Result {
     zscore(cx, args)
 }
 
+/// `ZRANK key member [WITHSCORE]`
 pub(crate) fn rank(cx: &mut Context, args: Args, side: Side) -> Result {
-    let [key, name] = exactly(args)?;
-    let Some(set) = cx.db.get::<SortedSet>(key)? else { return cx.reply(Writer::null) };
-    let rank = set.rank(name).map(|rank| if side == Side::Left { rank } else { set.len() - 1 - rank });
-    cx.out.or_null(rank, Writer::count);
+    let (key, name, with_score) = match *args {
+        [key, name] => (key, name, false),
+        [key, name, option] if option.eq_ignore_ascii_case(b"withscore") => (key, name, true),
+        [_, _, _] => return Err(Error::SYNTAX),
+        _ => return Err(Error::arity(cx.command.name)),
+    };
+    let set = cx.db.get::<SortedSet>(key)?;
+    let rank =
+        set.and_then(|set| set.rank(name).map(|rank| if side == Side::Left { rank } else { set.len() - 1 - rank }));
+    match rank.zip(set.filter(|_| with_score).and_then(|set| set.score(name))) {
+        Some((rank, score)) => {
+            cx.out.array(2);
+            cx.out.count(rank);
+            cx.out.double(score);
+        }
+        None if with_score => cx.out.null_array(),
+        None => cx.out.or_null(rank, Writer::count),
+    }
     Ok(())
 }
 

@@ -69,6 +69,12 @@ impl Entry {
         }
     }
 
+    /// See [`Hash::first_deadlines`](crate::value::Hash::first_deadlines). Other types have none.
+    #[inline]
+    pub(crate) fn field_deadlines(&self) -> [Option<u64>; 2] {
+        if let Some(Value::Hash(hash)) = self.value() { hash.first_deadlines() } else { [None; 2] }
+    }
+
     pub(crate) fn string(&self) -> Result<&[u8]> {
         match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => {

@@ -25,6 +25,8 @@ pub(super) struct Ledger {
     /// Counts changes. It supplies versions and collection ids.
     pub(super) counter: u64,
     pub(super) deadlines: Deadlines,
+    /// The [first deadlines](Entry::field_deadlines) of each hash.
+    pub(super) field_deadlines: Deadlines,
     pub(super) volatile: PerDatabase<u64>,
     /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
     tombstones: Vec<u64>,
@@ -55,11 +57,17 @@ pub(super) struct Footprint {
     bytes: u64,
     block_len: usize,
     deadline: Option<u64>,
+    field_deadlines: [Option<u64>; 2],
 }
 
 impl Footprint {
     pub(super) fn of(entry: &Entry) -> Self {
-        Self { bytes: entry.bytes(), block_len: entry.block().map_or(0, <[u8]>::len), deadline: entry.deadline() }
+        Self {
+            bytes: entry.bytes(),
+            block_len: entry.block().map_or(0, <[u8]>::len),
+            deadline: entry.deadline(),
+            field_deadlines: entry.field_deadlines(),
+        }
     }
 }
 
@@ -150,6 +158,11 @@ impl Ledger {
             self.volatile[db] += u64::from(after.deadline.is_some());
             self.volatile[db] -= u64::from(before.deadline.is_some());
             self.deadlines.update(db, hash, before.deadline, after.deadline);
+        }
+        for (before, after) in before.field_deadlines.into_iter().zip(after.field_deadlines) {
+            if before != after {
+                self.field_deadlines.update(db, hash, before, after);
+            }
         }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! 1. Every change to an entry is reported to the ledger.
 //! 2. No collection is empty.
-//! 3. A key past its deadline is invisible, whether or not it has been removed yet.
+//! 3. A key or a field past its deadline is invisible, whether or not it has been removed yet. As in Redis, such a
+//!    field still counts in the length of its hash, and keeps the key in existence.
 //! 4. In the durable class a read changes nothing that a later write can observe.
 
 mod changes;
@@ -26,9 +27,10 @@ mod victims;
 mod view;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::hint::black_box;
 use std::mem;
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 
 use bytes::Bytes;
 
@@ -48,11 +50,13 @@ pub(crate) use notices::{Event, Notice};
 pub(crate) use saved::{Figures, RowLoader};
 pub(crate) use share::Intake;
 use share::Share;
-pub(crate) use view::View;
+pub(crate) use view::{LiveHash, View};
 
 use crate::classes::{Classes, DATABASES, TABLES};
+use crate::deadlines::Slot;
 use crate::hash::{Hasher, Rng};
 use crate::table::{Item, Place, Table};
+use crate::value::Hash;
 
 /// Redis' default `stream-node-max-entries`.
 pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
@@ -74,6 +78,8 @@ pub struct Keyspace {
     pub(crate) stream_node_entries: u32,
     /// See [`Batch::has_blocked`](crate::Batch::has_blocked).
     pub(crate) has_blocked: bool,
+    /// The running command was logged before [revision](crate::Batch::REVISION) 5, and must do what it did then.
+    pub(crate) follows_redis_7_0: bool,
     pub(crate) rng: Rng,
     /// A script has called the running command.
     pub(crate) in_script: bool,
@@ -85,7 +91,7 @@ pub struct Keyspace {
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
-    /// The latest deadline of a key that was hidden because it had expired.
+    /// The latest deadline of a key or a field that was hidden because it had expired.
     pub(crate) hidden_deadline: Cell<Option<u64>>,
 }
 
@@ -157,6 +163,7 @@ impl Keyspace {
             notices: Notices::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
             has_blocked: false,
+            follows_redis_7_0: false,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
             bytes_max: 0,
@@ -201,20 +208,51 @@ impl Keyspace {
         true
     }
 
-    /// Removes up to `keys_max` expired keys, earliest deadline first.
+    /// Removes up to `keys_max` expired keys, and as many expired fields, earliest deadline first.
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
         for _ in 0..keys_max {
             let Some((db, place)) = self.ledger.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_expired(db, place);
         }
+        let mut fields_left = keys_max;
+        while fields_left > 0
+            && self.has_expired_fields(now_ms)
+            && let Some(slot) = self.ledger.field_deadlines.earliest()
+        {
+            fields_left -= self.expire_fields_at(slot, self.ledger.deadlines.ranges(0..now_ms), fields_left).max(1);
+        }
     }
 
-    /// Removes the key if it has expired.
+    #[inline]
+    pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
+        self.ledger.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
+    }
+
+    /// Removes up to `fields_max` fields with these deadlines from a hash in the index, and returns their number.
+    fn expire_fields_at(
+        &mut self,
+        (deadline, db, hash): Slot,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+        fields_max: usize,
+    ) -> usize {
+        let table = &self.databases[db];
+        let place = table.find(hash, |entry| entry.field_deadlines().contains(&Some(deadline)));
+        let entry = &table[place.expect("every deadline belongs to a hash")];
+        let (key, names) = (entry.name().to_vec(), field_names(entry, ranges, fields_max));
+        // At time 0 the key itself has not expired.
+        self.view(db, 0, Access::Write).remove_expired_fields(&key, &names);
+        names.len()
+    }
+
+    /// Removes the key if it has expired, and otherwise some of its fields that have.
     pub(crate) fn expire_key(&mut self, db: u8, key: &[u8], now_ms: u64) {
         if let Ok(place) = self.databases[db].search(self.hasher.short(key), key)
             && self.is_expired(&self.databases[db][place], now_ms)
         {
             self.discard_expired(db, place);
+        } else if let Some(entry) = self.stored(db, key) {
+            let names = field_names(entry, self.ledger.deadlines.ranges(0..now_ms), SETTLED_FIELDS_MAX);
+            self.view(db, now_ms, Access::Write).remove_expired_fields(key, &names);
         }
     }
 
@@ -226,7 +264,7 @@ impl Keyspace {
 
     /// The time from which [`Self::expire`] has work.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.ledger.deadlines.next_expiry()
+        self.ledger.deadlines.next_expiry().into_iter().chain(self.ledger.field_deadlines.next_expiry()).min()
     }
 
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
@@ -266,13 +304,15 @@ impl Keyspace {
     /// If an invariant is broken, which is a bug in this crate.
     pub fn check_invariants(&self) {
         for db in 0..TABLES {
-            let (mut bytes, mut volatile) = (0, 0);
+            let (mut bytes, mut volatile, mut firsts) = (0, 0, BTreeSet::new());
             for entry in self.databases[db].iter() {
                 assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
                 assert!(entry.version <= self.ledger.counter, "a later change could repeat a key's version");
                 bytes += entry.bytes();
                 volatile += u64::from(entry.deadline().is_some());
+                firsts.extend(entry.field_deadlines().into_iter().flatten().map(|at| (at, entry.hash())));
             }
+            assert!(self.ledger.field_deadlines.of_table(db, usize::MAX).eq(firsts), "the index of fields is wrong");
             assert_eq!(self.ledger.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
             assert_eq!(self.ledger.volatile[db], volatile, "the deadlines of database {db} are miscounted");
         }
@@ -360,6 +400,11 @@ impl Keyspace {
         })
     }
 
+    /// Iterates over the hashes from which [`Self::expire`] would remove fields, and perhaps some neighbours.
+    pub(crate) fn with_expired_fields(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
+        self.ledger.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
+    }
+
     pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
         View { keyspace: self, number: db, now_ms, access }
     }
@@ -412,11 +457,7 @@ impl Keyspace {
     }
 
     fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {
-        let expired = self.is_expired(entry, now_ms);
-        if expired {
-            self.hidden_deadline.update(|latest| latest.max(self.expiry(entry)));
-        }
-        !expired
+        self.is_live(entry.deadline(), now_ms)
     }
 
     fn key<'a>(&self, name: &'a [u8]) -> Key<'a> {
@@ -489,5 +530,13 @@ impl<T> IndexMut<u8> for PerDatabase<T> {
     }
 }
 
+/// Returns up to `count` fields whose deadlines are in these ranges.
+fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, count: usize) -> Vec<Vec<u8>> {
+    let Ok(hash) = entry.downcast::<Hash>() else { return Vec::new() };
+    ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
+}
+
 /// A few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;
+/// Any further ones stay hidden until a sweep.
+const SETTLED_FIELDS_MAX: usize = 1024;

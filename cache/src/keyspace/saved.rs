@@ -130,6 +130,7 @@ impl Keyspace {
             work_max: self.work_max,
             day_offset_ms: self.ledger.deadlines.day_offset_ms,
         } = figures.clone();
+        self.ledger.field_deadlines.day_offset_ms = figures.day_offset_ms;
         self.ledger.bytes = self.ledger.database_bytes.0.iter().sum();
     }
 

@@ -1,7 +1,10 @@
 //! The two clocks of a keyspace. `now_ms` measures elapsed time. The time of day differs from it by an offset.
 
+use std::ops::Range;
+
 use super::{Entry, Keyspace};
 use crate::deadlines::{ABSOLUTE, find};
+use crate::value::Hash;
 
 impl Keyspace {
     /// Sets the time of day minus `now_ms`. If it goes back, the keys that would return are removed first.
@@ -16,12 +19,19 @@ impl Keyspace {
     fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
         let before = ABSOLUTE | self.day_ms(now_ms);
         let is_first = self.ledger.deadlines.day_offset_ms.replace(offset_ms).is_none();
+        self.ledger.field_deadlines.day_offset_ms = Some(offset_ms);
         let after = ABSOLUTE | self.day_ms(now_ms);
         while let Some(slot) =
             (!is_first && after < before).then(|| self.ledger.deadlines.within(after..before).next()).flatten()
         {
             let (db, place) = find(&self.databases.0, slot);
             self.discard_expired(db, place);
+        }
+        while !is_first
+            && after < before
+            && let Some(slot) = { self.ledger.field_deadlines.within(ABSOLUTE..before).next() }
+        {
+            self.expire_fields_at(slot, Some(ABSOLUTE..before), usize::MAX);
         }
     }
 
@@ -47,6 +57,31 @@ impl Keyspace {
     /// The last `now_ms` at which the entry exists.
     pub(crate) fn expiry(&self, entry: &Entry) -> Option<u64> {
         entry.deadline().map(|deadline| self.resolve(deadline))
+    }
+
+    /// The last `now_ms` at which the entry exists with all its fields.
+    pub(crate) fn first_expiry(&self, entry: &Entry) -> Option<u64> {
+        entry.field_deadlines().into_iter().chain([entry.deadline()]).flatten().map(|at| self.resolve(at)).min()
+    }
+
+    /// Whether the last `now_ms` of the entry, or of one of its fields, is in `span`.
+    pub(crate) fn expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
+        self.expiry(entry).is_some_and(|at| span.contains(&at)) || self.field_expires_within(entry, span)
+    }
+
+    pub(crate) fn field_expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
+        let ranges = self.ledger.deadlines.ranges(span.clone());
+        entry.downcast().is_ok_and(|hash: &Hash| ranges.into_iter().any(|range| hash.expiring(range).next().is_some()))
+    }
+
+    /// Whether a client may see something with this deadline. If not, it notes that the reply depends on the time.
+    #[inline]
+    pub(crate) fn is_live(&self, deadline: Option<u64>, now_ms: u64) -> bool {
+        let passed = deadline.map(|deadline| self.resolve(deadline)).filter(|expiry| *expiry < now_ms);
+        if passed.is_some() {
+            self.hidden_deadline.update(|latest| latest.max(passed));
+        }
+        passed.is_none()
     }
 
     pub(crate) fn is_expired(&self, entry: &Entry, now_ms: u64) -> bool {

@@ -17,6 +17,7 @@ use super::{Entry, Keyspace};
 use crate::classes::DATABASES;
 use crate::partition::{Chunk, SlotSet, StepResult};
 use crate::table::Item;
+use crate::value::{Field, Value};
 
 /// A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
@@ -91,7 +92,9 @@ impl Keyspace {
         let Some(mut outflow) = self.ledger.outflow.take_if(|outflow| outflow.unsent.is_empty()) else { return (0, 0) };
         if is_ending && !mem::replace(&mut outflow.is_ending, true) {
             // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
-            for (_, db, hash) in self.ledger.deadlines.expired(now_ms) {
+            for (_, db, hash) in
+                self.ledger.deadlines.expired(now_ms).chain(self.ledger.field_deadlines.expired(now_ms))
+            {
                 self.databases[db].scan(hash, 1).0.into_iter().for_each(|entry| outflow.key_changed(db, entry));
             }
         }
@@ -165,6 +168,10 @@ impl Keyspace {
         if let Some(collection) = entry.and_then(Entry::collection) {
             collection.rows(&mut |row| rows.push([row.name, row.value.unwrap_or_default()]));
         }
+        if let Some(Value::Hash(hash)) = entry.and_then(Entry::value).filter(|_| self.has_expired_fields(now_ms)) {
+            rows.retain(|[name, _]| self.is_live(hash.field(name).and_then(Field::deadline), now_ms));
+        }
+        let entry = entry.filter(|entry| entry.collection().is_none() || !rows.is_empty());
         rows.sort_unstable();
         Transferred { db: db.into(), key, record: entry.map(Record::of), elements: rows.into_flattened() }
     }

@@ -11,13 +11,39 @@ use crate::error::{Error, Result};
 use crate::fill::{Claim, FillToken};
 use crate::hash::Hasher;
 use crate::table::{Item, Place, Table};
-use crate::value::{Edit, Value, Variant};
+use crate::value::{Edit, Field, Hash, Value, Variant};
 
 pub(crate) struct View<'a> {
     pub(super) keyspace: &'a mut Keyspace,
     pub(crate) number: u8,
     pub(crate) now_ms: u64,
     pub(super) access: Access,
+}
+
+/// A hash without the fields that have expired.
+#[derive(Clone, Copy)]
+pub(crate) struct LiveHash<'a> {
+    pub(crate) stored: &'a Hash,
+    pub(crate) clocks: &'a Keyspace,
+    now_ms: u64,
+}
+
+impl<'a> LiveHash<'a> {
+    pub(crate) fn shows(self, field: &Field) -> bool {
+        self.clocks.is_live(field.deadline(), self.now_ms)
+    }
+
+    pub(crate) fn field(self, name: &[u8]) -> Option<&'a Field> {
+        self.stored.field(name).filter(|field| self.shows(field))
+    }
+
+    pub(crate) fn get(self, name: &[u8]) -> Option<&'a [u8]> {
+        self.field(name).map(Field::value)
+    }
+
+    pub(crate) fn ordered(self) -> Vec<&'a Field> {
+        self.stored.ordered().into_iter().filter(|field| self.shows(field)).collect()
+    }
 }
 
 impl View<'_> {
@@ -43,6 +69,10 @@ impl View<'_> {
 
     pub(crate) fn has_blocked(&self) -> bool {
         self.keyspace.has_blocked
+    }
+
+    pub(crate) fn follows_redis_7_0(&self) -> bool {
+        self.keyspace.follows_redis_7_0
     }
 
     /// The limit of the keyspace, or 0.
@@ -99,6 +129,44 @@ impl View<'_> {
     }
 
     pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
+        self.visit(key).map(|place| &self.table()[place])
+    }
+
+    pub(crate) fn hash(&mut self, key: &[u8]) -> Result<Option<LiveHash<'_>>> {
+        let stored = self.visit(key).map(|place| self.table()[place].downcast()).transpose()?;
+        Ok(stored.map(|stored| LiveHash { stored, clocks: self.keyspace, now_ms: self.now_ms }))
+    }
+
+    /// Like [`Self::edit`], for a change to the named fields. Those that have expired are removed first.
+    pub(crate) fn edit_fields<'n, R>(
+        &mut self,
+        key: &[u8],
+        names: impl IntoIterator<Item = &'n [u8]>,
+        change: impl FnOnce(&mut Edit<'_, Hash>) -> R,
+    ) -> Result<R> {
+        if self.keyspace.has_expired_fields(self.now_ms)
+            && let Some(hash) = self.hash(key)?
+        {
+            let has_expired = |name: &&[u8]| hash.stored.field(name).is_some_and(|field| !hash.shows(field));
+            let expired: Vec<_> = names.into_iter().filter(has_expired).collect();
+            self.remove_expired_fields(key, &expired);
+        }
+        self.edit(key, change)
+    }
+
+    pub(super) fn remove_expired_fields(&mut self, key: &[u8], names: &[impl AsRef<[u8]>]) {
+        let Some(entry) = self.peek(key).filter(|_| !names.is_empty()) else { return };
+        let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
+        let running = mem::replace(&mut self.keyspace.notices.current, event);
+        let removed = self.edit::<Hash, _>(key, |hash| names.iter().for_each(|name| _ = hash.remove(name.as_ref())));
+        debug_assert!(removed.is_ok(), "only a hash has fields");
+        self.keyspace.notices.current = running;
+        self.keyspace.ledger.note_no_writer();
+    }
+
+    /// Finds a key for a command, and counts the hit or the miss.
+    #[inline]
+    fn visit(&mut self, key: &[u8]) -> Option<Place> {
         let place = self.find(key);
         if self.access == Access::Read {
             self.keyspace.counters.hits += u64::from(place.is_some());
@@ -107,7 +175,7 @@ impl View<'_> {
                 self.notify(('m', "keymiss"), key);
             }
         }
-        Some(&self.table()[place?])
+        place
     }
 
     pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
@@ -404,6 +472,7 @@ impl View<'_> {
         let ledger = &mut keyspace.ledger;
         let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), ledger.database_bytes[db]);
         ledger.garbage.databases.push((db, table, ledger.deadlines.take_table(db)));
+        ledger.field_deadlines.take_table(db);
         ledger.garbage.bytes += bytes;
         ledger.bytes -= bytes;
         (ledger.database_bytes[db], ledger.volatile[db]) = (0, 0);

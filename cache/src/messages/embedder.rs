@@ -247,6 +247,10 @@ pub struct Counters {
     pub connections: u64,
     /// Commands answered.
     pub commands: u64,
+    /// Bytes that clients have sent.
+    pub input_bytes: u64,
+    /// Bytes for clients that the embedder has taken.
+    pub output_bytes: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
     /// Reads answered from a near copy.

@@ -82,6 +82,8 @@ pub struct Tuning {
     /// 0: nothing is sampled.
     pub(crate) latency_threshold_ms: u64,
     pub(crate) stream_node_entries: u32,
+    /// 0: idle connections stay open.
+    pub(crate) idle_timeout_s: u64,
     pub(crate) encodings: BTreeMap<&'static str, i64>,
 }
 
@@ -93,6 +95,7 @@ impl Default for Tuning {
             acl_log_entries_max: 128,
             latency_threshold_ms: 0,
             stream_node_entries: STREAM_NODE_ENTRIES,
+            idle_timeout_s: 0,
             encodings: BTreeMap::new(),
         }
     }

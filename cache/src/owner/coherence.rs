@@ -161,7 +161,7 @@ impl Owner {
         let key = lendable_key(call.command, call.args).filter(|_| !self.must_hold(call.command, call.args))?;
         let entry = self.keyspace.stored(call.db, key);
         let ttl_ms = entry
-            .and_then(|entry| self.keyspace.expiry(entry))
+            .and_then(|entry| self.keyspace.first_expiry(entry))
             .map_or(u64::MAX, |deadline| deadline.saturating_sub(time.unix_ms));
         if ttl_ms == 0 || entry.is_some_and(|entry| entry.bytes() > VALUE_BYTES_MAX as u64) {
             return None;

@@ -9,11 +9,15 @@ mod values;
 
 use std::borrow::Cow;
 
-pub(crate) use values::Limits;
+pub(crate) use values::{Limits, Target};
 
 /// Builds a payload.
 #[derive(Debug, Default)]
-pub(crate) struct Encoder(Vec<u8>);
+pub(crate) struct Encoder {
+    bytes: Vec<u8>,
+    /// Only this needs a later version than that of Redis 7.0.
+    has_field_deadlines: bool,
+}
 
 /// Reads the body of a payload. A method returns `None` if the bytes are malformed.
 #[derive(Clone, Debug)]
@@ -21,41 +25,49 @@ pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
     /// How many more bytes decompression may produce.
     room: usize,
+    /// Redis and Valkey give different meanings to the same type numbers.
+    version: u16,
 }
 
 impl Encoder {
     pub(crate) fn byte(&mut self, byte: u8) {
-        self.0.push(byte);
+        self.bytes.push(byte);
     }
 
     pub(crate) fn length(&mut self, length: u64) {
         match length {
             ..0x40 => self.byte(length as u8),
-            0x40..0x4000 => self.0.extend((0x4000 | length as u16).to_be_bytes()),
-            0x4000..=0xffff_ffff => self.0.extend([0x80].into_iter().chain((length as u32).to_be_bytes())),
-            _ => self.0.extend([0x81].into_iter().chain(length.to_be_bytes())),
+            0x40..0x4000 => self.bytes.extend((0x4000 | length as u16).to_be_bytes()),
+            0x4000..=0xffff_ffff => self.bytes.extend([0x80].into_iter().chain((length as u32).to_be_bytes())),
+            _ => self.bytes.extend([0x81].into_iter().chain(length.to_be_bytes())),
         }
     }
 
     pub(crate) fn string(&mut self, string: &[u8]) {
         self.length(string.len() as u64);
-        self.0.extend_from_slice(string);
+        self.bytes.extend_from_slice(string);
     }
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
-        self.0.extend(VERSION.to_le_bytes());
-        self.0.extend(crc64(&self.0).to_le_bytes());
-        self.0
+        self.bytes.extend(if self.has_field_deadlines { REDIS_7_4 } else { REDIS_7_0 }.to_le_bytes());
+        self.bytes.extend(crc64(&self.bytes).to_le_bytes());
+        self.bytes
     }
 }
 
 impl<'a> Decoder<'a> {
-    /// Returns `None` if the checksum is wrong or the version is later than that of Redis 7.0.
+    /// Returns `None` if the checksum is wrong or the version is unknown.
     pub(crate) fn open(payload: &'a [u8]) -> Option<Self> {
         let (checked, checksum) = payload.split_last_chunk()?;
         let (body, version) = checked.split_last_chunk()?;
-        (u16::from_le_bytes(*version) <= VERSION && u64::from_le_bytes(*checksum) == crc64(checked))
-            .then_some(Self { rest: body, room: INFLATED_BYTES_MAX })
+        let version = u16::from_le_bytes(*version);
+        (matches!(version, 0..=REDIS_8_8 | VALKEY_9) && u64::from_le_bytes(*checksum) == crc64(checked))
+            .then_some(Self { rest: body, room: INFLATED_BYTES_MAX, version })
+    }
+
+    /// Whether Redis 7.0 knows the payload's version.
+    pub(crate) fn is_of_redis_7_0(&self) -> bool {
+        self.version <= REDIS_7_0
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -106,6 +118,10 @@ impl<'a> Decoder<'a> {
     }
 }
 
+fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
+}
+
 fn digits(value: i64) -> Cow<'static, [u8]> {
     Cow::Owned(value.to_string().into_bytes())
 }
@@ -139,7 +155,12 @@ fn crc64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0, |crc, byte| table[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
 }
 
-const VERSION: u16 = 10;
+// The versions of the format.
+const REDIS_7_0: u16 = 10;
+const REDIS_7_4: u16 = 12;
+const REDIS_8_8: u16 = 14;
+const VALKEY_9: u16 = 80;
+
 const INFLATED_BYTES_MAX: usize = 512 << 20;
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ impl<'a> Packed<'a> {
             Packing::Ziplist => framed(10)?,
             Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8))?,
         };
-        Some(Self { input: Decoder { rest, room: 0 }, packing, width: first })
+        Some(Self { input: Decoder { rest, room: 0, version: 0 }, packing, width: first })
     }
 
     pub(super) fn is_empty(&self) -> bool {

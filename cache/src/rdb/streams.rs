@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::packed::{ListpackWriter, Packed, Packing};
-use super::{Decoder, Encoder, Limits};
+use super::values::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
+use super::{Decoder, Encoder, Limits, require};
 use crate::resp::{Parser, Protocol, Writer};
 use crate::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};
 
@@ -51,16 +52,16 @@ impl Encoder {
         self.length(group.cursor.read.unwrap_or(-1).cast_unsigned());
         self.length(group.pending.len() as u64);
         for (id, delivery) in &group.pending {
-            self.0.extend(id.0.to_be_bytes());
-            self.0.extend(delivery.at_ms.to_le_bytes());
+            self.bytes.extend(id.0.to_be_bytes());
+            self.bytes.extend(delivery.at_ms.to_le_bytes());
             self.length(delivery.count.cast_unsigned());
         }
         self.length(group.consumers.len() as u64);
         for (name, consumer) in &group.consumers {
             self.string(name);
-            self.0.extend(consumer.seen_ms.to_le_bytes());
+            self.bytes.extend(consumer.seen_ms.to_le_bytes());
             self.length(consumer.pending.len() as u64);
-            self.0.extend(consumer.pending.iter().flat_map(|id| id.0.to_be_bytes()));
+            self.bytes.extend(consumer.pending.iter().flat_map(|id| id.0.to_be_bytes()));
         }
     }
 
@@ -71,8 +72,8 @@ impl Encoder {
 }
 
 impl Decoder<'_> {
-    /// Streams have had counters since Redis 7.0.
-    pub(super) fn stream(&mut self, has_counters: bool, limits: Limits) -> Option<Stream> {
+    /// Each later type adds to the one before.
+    pub(super) fn stream(&mut self, tag: u8, limits: Limits) -> Option<Stream> {
         let mut value = Stream::default();
         let stream = &mut Edit::new(&mut value, false);
         for _ in 0..self.length()? {
@@ -81,20 +82,33 @@ impl Decoder<'_> {
         }
         let (found, length) = (stream.header(), self.count()?);
         let mut header = Header { last_id: self.id()?, ..found };
-        if has_counters {
+        if tag >= STREAM {
             (_, header.deleted_id, header.added) = (self.id()?, self.id()?, self.count()?);
         }
         require(length == found.added && header.added >= length && header.last_id >= found.last_id)?;
         stream.set_header(header);
         for _ in 0..self.length()? {
-            self.group(stream, has_counters, limits)?;
+            self.group(stream, tag, limits)?;
+        }
+        if tag >= STREAM_WITH_PRODUCERS {
+            self.skip_producers()?;
         }
         Some(value)
     }
 
-    fn group(&mut self, stream: &mut Edit<'_, Stream>, has_counters: bool, limits: Limits) -> Option<()> {
+    /// Skips the recent IDs by which `XADD ... IDMP` finds duplicates.
+    fn skip_producers(&mut self) -> Option<()> {
+        let _limits = self.id()?;
+        for _ in 0..self.length()? {
+            self.string()?;
+            (0..self.length()?).try_for_each(|_| self.string().and_then(|_| self.id()).map(drop))?;
+        }
+        self.id().map(|_counters| ())
+    }
+
+    fn group(&mut self, stream: &mut Edit<'_, Stream>, tag: u8, limits: Limits) -> Option<()> {
         let (group, last_id) = (self.name()?, self.id()?);
-        let read = if has_counters { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
+        let read = if tag >= STREAM { self.length()?.try_into().ok() } else { stream.added_until(last_id) };
         require(!stream.groups().contains_key(&group) && stream.bytes() <= limits.value_bytes)?;
         stream.set_cursor(&group, Cursor { last_id, read });
         let mut pending = BTreeMap::new();
@@ -103,14 +117,23 @@ impl Decoder<'_> {
         }
         for _ in 0..self.length()? {
             let consumer = self.name()?;
-            stream.touch_consumer(&group, &consumer, self.time()?)?;
+            let seen_ms = self.time()?;
+            let active_ms =
+                if tag < STREAM_WITH_ACTIVITY { None } else { i64::from_le_bytes(self.array()?).try_into().ok() };
+            stream.touch_consumer(&group, &consumer, seen_ms, active_ms)?;
             for _ in 0..self.length()? {
                 let (id, (at_ms, count)) = pending.remove_entry(&u128::from_be_bytes(self.array()?))?;
                 stream.deliver(&group, Id(id), Delivery { consumer: Arc::clone(&consumer), at_ms, count })?;
             }
             require(stream.bytes() <= limits.value_bytes)?;
         }
-        require(pending.is_empty())
+        // `XNACK` leaves entries pending without a consumer. Here they belong to the one with the empty name.
+        for _ in 0..if tag < STREAM_WITH_NACKS { 0 } else { self.length()? } {
+            let (id, (at_ms, count)) = pending.remove_entry(&u128::from_be_bytes(self.array()?))?;
+            stream.touch_consumer(&group, b"", 0, None)?;
+            stream.deliver(&group, Id(id), Delivery { consumer: Arc::default(), at_ms, count })?;
+        }
+        require(pending.is_empty() && stream.bytes() <= limits.value_bytes)
     }
 
     fn id(&mut self) -> Option<Id> {
@@ -155,10 +178,6 @@ fn read_node(stream: &mut Edit<'_, Stream>, first: Id, bytes: &[u8], limits: Lim
         }
     }
     Some(())
-}
-
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
 }
 
 // The flags of an entry.

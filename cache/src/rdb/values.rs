@@ -1,12 +1,12 @@
 //! Values in a payload. The encoder uses the plain form of each type, which Redis converts while it loads.
 
 use super::packed::{Packed, Packing};
-use super::{Decoder, Encoder};
+use super::{Decoder, Encoder, REDIS_7_0, VALKEY_9, require};
 use crate::hash::Hasher;
-use crate::keyspace::Entry;
+use crate::keyspace::{Entry, Keyspace};
 use crate::number::parse_lenient_float;
 use crate::table::Item;
-use crate::value::{Collection, Edit, Side, Value};
+use crate::value::{Collection, Edit, Hash, Side, Value, Variant};
 
 /// Compression and shared field names let a short payload describe a huge value.
 #[derive(Clone, Copy)]
@@ -17,8 +17,17 @@ pub(crate) struct Limits {
     pub(crate) value_bytes: usize,
 }
 
+/// The keyspace that a value is decoded for.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) clocks: &'a Keyspace,
+    pub(crate) hasher: Hasher,
+    pub(crate) limits: Limits,
+}
+
 impl Encoder {
-    pub(crate) fn value(&mut self, entry: &Entry) {
+    /// Like Redis, it includes fields that have expired but are not removed yet.
+    pub(crate) fn value(&mut self, entry: &Entry, clocks: &Keyspace) {
         match entry.value() {
             None | Some(Value::String(_)) => {
                 self.byte(STRING);
@@ -32,6 +41,7 @@ impl Encoder {
                 self.begin(SET, set);
                 set.iter().for_each(|member| self.string(member));
             }
+            Some(Value::Hash(hash)) if hash.first_deadlines() != [None; 2] => self.expiring_hash(hash, clocks),
             Some(Value::Hash(hash)) => {
                 self.begin(HASH, hash);
                 hash.ordered()
@@ -43,13 +53,26 @@ impl Encoder {
                 self.begin(ZSET, set);
                 for member in set.iter().rev() {
                     self.string(member.name());
-                    self.0.extend(member.score.to_le_bytes());
+                    self.bytes.extend(member.score.to_le_bytes());
                 }
             }
             Some(Value::Stream(stream)) => {
                 self.byte(STREAM);
                 self.stream(stream);
             }
+        }
+    }
+
+    fn expiring_hash(&mut self, hash: &Hash, clocks: &Keyspace) {
+        let base_ms = hash.first_deadlines().into_iter().flatten().map(|at| clocks.day_ms(at)).min().unwrap_or(0);
+        self.has_field_deadlines = true;
+        self.byte(EXPIRING_HASH);
+        self.bytes.extend(base_ms.to_le_bytes());
+        self.length(hash.len() as u64);
+        for field in hash.ordered() {
+            self.length(field.deadline().map_or(0, |at| clocks.day_ms(at) - base_ms + 1));
+            self.string(field.name());
+            self.string(field.value());
         }
     }
 
@@ -60,13 +83,25 @@ impl Encoder {
 }
 
 impl Decoder<'_> {
-    /// Reads any value that Redis 4.0 to 7.0 writes, except those of modules.
-    pub(crate) fn value(mut self, hasher: Hasher, limits: Limits) -> Option<Value> {
+    /// Reads any value that Redis 4.0 to 8.8 or Valkey 9 writes, except arrays and those of modules.
+    pub(crate) fn value(mut self, target: Target<'_>) -> Option<Value> {
+        let Target { hasher, limits, .. } = target;
         self.room = limits.string_bytes;
         let tag = self.byte()?;
+        let last_tag = match self.version {
+            ..=REDIS_7_0 => STREAM,
+            VALKEY_9 => VALKEY_EXPIRING_HASH,
+            _ => STREAM_WITH_NACKS,
+        };
+        require(tag <= last_tag)?;
         let (type_name, packing) = match tag {
             STRING => return Some(Value::String(self.string()?.into_owned())),
-            STREAM | OLD_STREAM => return self.stream(tag == STREAM, limits).map(Value::Stream),
+            OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY | STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS => {
+                return self.stream(tag, limits).map(Value::Stream);
+            }
+            VALKEY_EXPIRING_HASH if self.version == VALKEY_9 => return self.expiring_hash(tag, target),
+            EXPIRING_HASH | EXPIRING_HASH_LISTPACK => return self.expiring_hash(tag, target),
+            SET_LISTPACK => ("set", Some(Packing::Listpack)),
             LIST => ("list", None),
             SET => ("set", None),
             HASH => ("hash", None),
@@ -95,6 +130,40 @@ impl Decoder<'_> {
         }
         (value.collection()?.len() > 0).then_some(value)
     }
+
+    /// Deadlines are times of day. Fields that have expired are kept, and go with the next sweep.
+    fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Option<Value> {
+        let mut value = Hash::empty(hasher);
+        let hash = &mut Edit::new(Hash::of_mut(&mut value)?, false);
+        let mut add = |name: &[u8], text: &[u8], day_ms: Option<i64>| {
+            let deadline = day_ms.map(|ms| clocks.absolute(ms.max(0).cast_unsigned()));
+            require(name.len() + text.len() <= limits.string_bytes && hash.insert(name, text, deadline))?;
+            require(hash.bytes() <= limits.value_bytes)
+        };
+        if tag == VALKEY_EXPIRING_HASH {
+            for _ in 0..self.length()? {
+                add(&self.string()?, &self.string()?, Some(i64::from_le_bytes(self.array()?)).filter(|ms| *ms != -1))?;
+            }
+        } else if tag == EXPIRING_HASH {
+            let base_ms = u64::from_le_bytes(self.array()?);
+            for _ in 0..self.length()? {
+                let day_ms = match self.length()? {
+                    0 => None,
+                    after => Some(base_ms.checked_add(after - 1)?.try_into().ok()?),
+                };
+                add(&self.string()?, &self.string()?, day_ms)?;
+            }
+        } else {
+            // It should be the earliest deadline, but Redis 8.8 does not keep it up to date.
+            self.array::<8>()?;
+            let bytes = self.string()?;
+            let mut packed = Packed::open(&bytes, Packing::Listpack)?;
+            while !packed.is_empty() {
+                add(&packed.string()?, &packed.string()?, Some(packed.int()?).filter(|ms| *ms != 0))?;
+            }
+        }
+        (value.collection()?.len() > 0).then_some(value)
+    }
 }
 
 fn unpack(value: &mut Value, mut packed: Packed<'_>, limits: Limits) -> Option<()> {
@@ -115,7 +184,7 @@ fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) 
     match value {
         Value::List(list) => Edit::new(list, false).push(Side::Right, name),
         Value::Set(set) => _ = Edit::new(set, false).insert(name),
-        Value::Hash(hash) => _ = Edit::new(hash, false).insert(name, text),
+        Value::Hash(hash) => _ = Edit::new(hash, false).insert(name, text, None),
         Value::SortedSet(set) if !score.is_nan() => Edit::new(set, false).insert(name, score),
         _ => {}
     }
@@ -136,7 +205,14 @@ const OLD_STREAM: u8 = 15;
 const HASH_LISTPACK: u8 = 16;
 const ZSET_LISTPACK: u8 = 17;
 const LIST_LISTPACKS: u8 = 18;
-const STREAM: u8 = 19;
+pub(super) const STREAM: u8 = 19;
+const SET_LISTPACK: u8 = 20;
+pub(super) const STREAM_WITH_ACTIVITY: u8 = 21;
+const VALKEY_EXPIRING_HASH: u8 = 22;
+const EXPIRING_HASH: u8 = 24;
+const EXPIRING_HASH_LISTPACK: u8 = 25;
+pub(super) const STREAM_WITH_PRODUCERS: u8 = 26;
+pub(super) const STREAM_WITH_NACKS: u8 = 27;
 /// A node of a list that is one large element instead of a listpack.
 const PLAIN_NODE: u64 = 1;
 
@@ -145,7 +221,12 @@ mod tests {
     use super::*;
 
     fn decode(rest: &[u8], string_bytes: usize, value_bytes: usize) -> Option<Value> {
-        Decoder { rest, room: 0 }.value(Hasher(1), Limits { string_bytes, value_bytes })
+        let limits = Limits { string_bytes, value_bytes };
+        Decoder { rest, room: 0, version: REDIS_7_0 }.value(Target {
+            clocks: &Keyspace::new(1),
+            hasher: Hasher(1),
+            limits,
+        })
     }
 
     #[test]

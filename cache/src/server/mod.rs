@@ -261,7 +261,7 @@ impl Server {
             router.groups().for_each(|group| router.tick_links(group, is_listening));
             self.clients.tick();
         }
-        self.clients.close_anonymous();
+        self.clients.close_unused();
     }
 
     /// Lets the owners and the connections take turns until both have to wait.

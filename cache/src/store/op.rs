@@ -81,7 +81,10 @@ impl Operation for Op {
             }
             STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
             EVICT => Self::Evict(Message::decode(field)?),
-            TXN | REDIS_TXN | PREPARE | WRITEBACK => Self::Txn(Message::decode(field)?),
+            TXN | REDIS_TXN | PREPARE | WRITEBACK => match Txn::decode(field)? {
+                txn if txn.revision > Some(Batch::REVISION) => return Err(CommandError::Unknown { op: number }),
+                txn => Self::Txn(txn),
+            },
             FINISH => Self::Finish(Message::decode(field)?),
             EXPIRE => Self::Expire(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),

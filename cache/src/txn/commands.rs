@@ -209,14 +209,10 @@ impl Txn {
             commands: commands.into(),
             multi: true,
             bytes_max: self.bytes_max,
-            revision: REVISION,
+            revision: self.revision.unwrap_or(4),
             stream_node_entries: crate::keyspace::STREAM_NODE_ENTRIES,
             ..Batch::default()
         };
         Some((batch, positions))
     }
 }
-
-/// The [`Batch::REVISION`] of the commands in a transaction.
-const REVISION: u32 = 4;
-const _: () = assert!(REVISION == Batch::REVISION, "logged transactions keep their revision, so they need a field");

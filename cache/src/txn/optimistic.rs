@@ -62,6 +62,9 @@ pub struct Writeback {
     success: Writes,
     #[prost(message, required, tag = "4")]
     failure: Writes,
+    /// The time at which the steps ran.
+    #[prost(uint64, tag = "9")]
+    now_ms: u64,
 }
 
 /// What one branch does in one group.
@@ -180,6 +183,7 @@ impl Optimistic {
         }
         let (mut scratch, now_ms) = (self.load(copies, stamp)?, stamp.now_ms);
         let mut before = BTreeMap::new();
+        self.writebacks.values_mut().for_each(|writeback| writeback.now_ms = now_ms);
         for read in self.writebacks.values_mut().flat_map(|writeback| &mut writeback.reads) {
             let version = scratch.keyspace().value_version(read.db as u8, &read.key, now_ms);
             // It may have expired since its replica's last entry. The group must then find it expired too.
@@ -233,7 +237,11 @@ impl Writeback {
     pub(super) fn check(&self, txn: &Txn, held: bool, keyspace: &Keyspace, now_ms: u64) -> Result<(), TxnError> {
         let is_unchanged = |read: &Watch| {
             let db = txn.in_class(read.db, Class::Durable);
-            db.is_some_and(|db| keyspace.value_version(db, &read.key, now_ms) == read.version)
+            // A field that expires leaves the version as it is, until it is removed.
+            let between = self.now_ms.min(now_ms)..self.now_ms.max(now_ms);
+            let is_disputed =
+                |db| keyspace.stored(db, &read.key).is_some_and(|it| keyspace.field_expires_within(it, &between));
+            db.is_some_and(|db| keyspace.value_version(db, &read.key, now_ms) == read.version && !is_disputed(db))
         };
         if !self.reads.iter().all(is_unchanged) {
             return Err(TxnError::Stale);

@@ -142,7 +142,7 @@ impl<'a> Overlay<'a> {
     ) -> Result<SetOutcome, Error> {
         let (options, found) = (SetOptions::parse(options)?, self.find(db, key));
         let deadline = options.expiry.deadline_at(self.keyspace, self.now_ms, "set", || found?.deadline)?;
-        let is_stored = options.must_exist.is_none_or(|must_exist| must_exist == found.is_some());
+        let is_stored = options.allows(string_of(found).transpose())?;
         match (options.returns_old, is_stored) {
             (true, _) => out.optional(string_of(found)?),
             (false, true) => out.ok(),

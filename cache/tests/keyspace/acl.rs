@@ -1,7 +1,9 @@
-//! Gives the same random ACL rules to a server and to `redis-server` 7.0, and compares what they allow.
+//! Gives the same random ACL rules to a server and to `redis-server` 8.8, and compares what they allow. The server also
+//! says where the keys of each command are.
 
 use std::sync::Arc;
 
+use triune_cache::Command;
 use triune_cache::acl::{Rules, User, Users};
 use triune_cache::server::{self, Clock, ConnectionId, Effect, Input, Reading, Server, UserRequest, UserResult};
 
@@ -10,7 +12,7 @@ use crate::grammar::Grammar;
 use crate::{Client, request, seeds};
 
 #[test]
-#[ignore = "needs redis-server 7.0"]
+#[ignore = "needs redis-server 8.8"]
 fn random_rules_allow_the_same_commands_as_in_redis() {
     let (mut redis, mut server) = (Redis::start("acl"), Server::new(Default::default(), &Stopped));
     let (id, mut failures) = (server.connect(server::Client::default()), Vec::new());
@@ -33,7 +35,9 @@ fn random_rules_allow_the_same_commands_as_in_redis() {
                 let words = grammar.draw(rule);
                 // A malformed command has no definite keys. In Redis, `%R~*` does not match the empty key.
                 let is_valid = rule == "other" || !Client::new(1).call(&words).starts_with(b"-ERR");
-                if is_valid && !words.contains(&String::new()) {
+                // Here a test of the stored value always needs the right to read.
+                let tests_value = words.iter().any(|word| word.to_lowercase().starts_with("if"));
+                if is_valid && !tests_value && !words.contains(&String::new()) {
                     compare("ACL DRYRUN u", words);
                 }
             }
@@ -42,10 +46,29 @@ fn random_rules_allow_the_same_commands_as_in_redis() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Redis 7.0 rewrites command rules, and has a flag for `RESTORE` that changes the length of a list.
+#[test]
+#[ignore = "needs redis-server 8.8"]
+fn key_specifications_have_the_positions_that_redis_gives() {
+    let (mut redis, mut server) = (Redis::start("specs"), Server::new(Default::default(), &Stopped));
+    let id = server.connect(server::Client::default());
+    let positions = |reply: Vec<String>| {
+        let fields = ["index", "keyword", "startfrom", "lastkey", "keystep", "limit", "keynumidx", "firstkey"];
+        let pairs = reply.array_windows().filter(|[name, _]| fields.contains(&&name[1..]));
+        pairs.map(|pair| pair.concat()).collect::<Vec<_>>()
+    };
+    for command in Command::all().filter(|command| command.name != "delifeq" && !command.name.contains('.')) {
+        let words = ["COMMAND", "INFO", command.name].map(String::from);
+        let ours = positions(call(&mut server, id, &words));
+        assert!(ours == positions(redis.call(&words)), "{}: {ours:?}", command.name);
+    }
+}
+
+/// Redis rewrites command rules. Its category of arrays and its flag for `RESTORE` change the lengths of lists.
 fn comparable(mut reply: Vec<String>) -> Vec<String> {
-    reply.retain(|item| !item.starts_with('*') && item.get(2..6) != Some("@all") && !item.ends_with("-payload"));
-    reply
+    reply.retain(|item| {
+        !item.starts_with('*') && item.get(2..6) != Some("@all") && !item.ends_with("-payload") && item != "\"array"
+    });
+    reply.into_iter().map(|item| item.replace(" sanitize-payload", "")).collect()
 }
 
 struct Stopped;

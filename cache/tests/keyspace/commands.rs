@@ -139,3 +139,32 @@ fn a_damaged_hyperloglog_is_refused() {
         }
     }
 }
+
+#[test]
+fn a_field_exists_up_to_its_deadline_and_the_last_one_takes_the_key_with_it() {
+    let mut client = Client::new(1);
+    client.run("HSETEX h PX 1400 FIELDS 3 a 1 b 2 c 3; HSETEX h PX 9000 FIELDS 1 d 4; HINCRBY h a 4; RENAME h g");
+    assert_eq!(client.run("HTTL g FIELDS 2 a x; HPEXPIRETIME g FIELDS 1 a"), "*2 :2 :-2 *1 :2400");
+    client.now_ms = 2_400;
+    assert_eq!((client.run("HGET g a").as_str(), client.keyspace.next_expiry()), ("$1 5", Some(2_401)));
+    client.now_ms = 2_401;
+    assert_eq!(
+        client.run("HGETALL g; HSCAN g 0 NOVALUES; HRANDFIELD g -2"),
+        "*2 $1 d $1 4 *2 $1 0 *1 $1 d *2 $1 d $1 d"
+    );
+    assert_eq!(client.run("RPUSH l g; SORT l BY none GET *->a GET *->d; DEL l"), ":1 *2 $-1 $1 4 :1");
+    assert_eq!(client.run("HEXISTS g a; HPERSIST g FIELDS 1 a; HLEN g"), ":0 *1 :-2 :3");
+    for left in [":2", ":1", ":1"] {
+        client.keyspace.expire(2_401, 1);
+        assert_eq!(client.run("HLEN g"), left);
+    }
+    client.keyspace.check_invariants();
+    client.keyspace.expire(10_001, 1);
+    assert_eq!((client.run("DBSIZE").as_str(), client.keyspace.next_expiry()), (":0", None));
+}
+
+#[test]
+fn a_lock_is_released_only_by_its_holder() {
+    let commands = "SET k me; DELIFEQ k you; DELIFEQ k me; DELIFEQ k me; RPUSH k me; DELIFEQ k me";
+    assert!(Client::new(1).run(commands).starts_with("+OK :0 :1 :0 :1 -WRONGTYPE"));
+}

@@ -1,4 +1,4 @@
-//! Sends the same random commands to a keyspace and to `redis-server` 7.0, and compares the replies byte for byte.
+//! Sends the same random commands to a keyspace and to `redis-server` 8.8, and compares the replies byte for byte.
 //!
 //! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance or on its clock.
 //! `TRIUNE_CACHE_SEEDS` sets the length of the run.
@@ -16,7 +16,7 @@ use crate::grammar::Grammar;
 use crate::{Client, request, seeds, slices};
 
 #[test]
-#[ignore = "needs redis-server 7.0"]
+#[ignore = "needs redis-server 8.8"]
 fn random_commands_get_the_replies_of_redis() {
     let mut pair =
         Pair { ours: Client::new(0), replica: None, redis: Redis::start("replies"), succeeded: BTreeSet::new() };
@@ -27,7 +27,7 @@ fn random_commands_get_the_replies_of_redis() {
     {
         assert!(
             pair.succeeded.contains(command.name)
-                || matches!(command.name, "dump" | "restore")
+                || matches!(command.name, "dump" | "restore" | "delifeq")
                 || command.name.starts_with("fill."),
             "{} never succeeded",
             command.name
@@ -36,12 +36,14 @@ fn random_commands_get_the_replies_of_redis() {
 }
 
 #[test]
-#[ignore = "needs redis-server 7.0"]
+#[ignore = "needs redis-server 8.8"]
 fn the_command_table_equals_that_of_redis() {
     let mut redis = Redis::start("table");
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
     let differs = |name: &str| {
-        matches!(name, "client|setinfo" | "client|resume" | "role")
+        matches!(name, "client|setinfo" | "client|resume" | "role" | "delifeq" | "wait" | "waitaof" | "lastsave")
+            // Redis refuses them when its memory is full.
+            || matches!(name, "subscribe" | "psubscribe" | "ssubscribe")
             || name.starts_with("fill.")
             || name.starts_with("sentinel")
             || ["kv.", "mq.", "txn.", "source."].iter().any(|family| name.starts_with(family))
@@ -59,7 +61,7 @@ fn the_command_table_equals_that_of_redis() {
 }
 
 #[test]
-#[ignore = "needs redis-server 7.0"]
+#[ignore = "needs redis-server 8.8"]
 fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
     let (mut ours, mut redis) = (Client::new(1), Redis::start("hll"));
     let set =
@@ -79,25 +81,99 @@ fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
 }
 
 #[test]
-#[ignore = "needs redis-server 7.0"]
+#[ignore = "needs redis-server 8.8"]
 fn values_move_to_redis_and_back_through_dump_and_restore() {
     let (mut ours, mut redis, mut grammar) = (Client::new(1), Redis::start("dump"), Grammar::new(1));
-    let restore = |reply: Vec<String>| {
-        let payload = reply[0].chars().skip(1).map(|byte| byte as u8).collect::<Vec<_>>();
-        ["RESTORE".into(), "copy".into(), "0".into(), payload, "REPLACE".into()]
-    };
+    ours.now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     // Only a listpack keeps the order of a hash.
     redis.call(&["CONFIG", "SET", "sanitize-dump-payload", "yes", "hash-max-listpack-value", "10000"]);
     for _ in seeds(40) {
         (0..300).for_each(|_| drop(ours.call(&grammar.command())));
         for key in strings(&read_reply(&mut &*ours.call(&["KEYS", "*"]))) {
-            let payload = ours.call(&["DUMP", key]);
-            assert_eq!(redis.call(&restore(read_reply(&mut &*payload))), ["+OK"], "{key}");
-            assert_eq!(ours.call(&restore(redis.call(&["DUMP", "copy"]))), b"+OK\r\n", "{key}");
-            assert!(ours.call(&["DUMP", "copy"]) == payload, "{key} has changed");
+            let before = contents(&mut |words| read_reply(&mut &*ours.call(words)), key);
+            assert_eq!(redis.call(&restore(&read_reply(&mut &*ours.call(&["DUMP", key])))), ["+OK"], "{key}");
+            assert_eq!(ours.call(&restore(&redis.call(&["DUMP", "copy"]))), b"+OK\r\n", "{key}");
+            assert!(contents(&mut |words| read_reply(&mut &*ours.call(words)), "copy") == before, "{key} has changed");
         }
     }
 }
+
+#[test]
+#[ignore = "needs redis-server 8.8 and valkey-server 9.1"]
+fn the_payloads_of_redis_and_valkey_are_restored() {
+    for product in ["redis", "valkey"] {
+        let (mut ours, mut theirs) = (Client::new(1), Redis::start_program(product, &installed(product)));
+        theirs.call(&["CONFIG", "SET", "set-max-listpack-entries", "128"]);
+        let mut types = BTreeSet::new();
+        for mut grammar in seeds(40).map(Grammar::new) {
+            (0..300).for_each(|_| drop(theirs.call_in_multi(&grammar.command())));
+            ours.now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+            for key in strings(&theirs.call(&["KEYS", "*"])) {
+                let request = restore(&theirs.call(&["DUMP", key]));
+                types.insert(request[3][0]);
+                assert_eq!(ours.call(&request), b"+OK\r\n", "{product}: {key}");
+                let restored = contents(&mut |words| read_reply(&mut &*ours.call(words)), "copy");
+                let original = contents(&mut |words| theirs.call(words), key);
+                assert!(Leeway::Scores.allows(&restored, &original), "{product}: {restored:?} is not {original:?}");
+            }
+        }
+        let new_types: &[u8] = if product == "redis" { &[20, 24, 25, 27] } else { &[20, 21, 22] };
+        assert!(new_types.iter().all(|tag| types.contains(tag)), "{product} has only sent the types {types:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs redis-server 8.8"]
+fn a_restored_stream_keeps_the_entries_that_no_consumer_holds() {
+    let (mut ours, mut redis) = (Client::new(1), Redis::start("nack"));
+    let setup = "XADD s IDMP p i * a 1; XADD s * b 2; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >";
+    let replies: Vec<_> = setup.split("; ").map(|line| redis.call(&Vec::from_iter(line.split(' ')))).collect();
+    let first = strings(&replies[0])[0];
+    assert_eq!(redis.call(&["XNACK", "s", "g", "FAIL", "IDS", "1", first]), [":1"]);
+    assert_eq!(ours.call(&restore(&redis.call(&["DUMP", "s"]))), b"+OK\r\n");
+    assert!(ours.run("XAUTOCLAIM copy g d 1 0 JUSTID").ends_with(&format!("*1 $15 {first} *0")));
+}
+
+/// Turns the reply of `DUMP` into a request that restores the key `copy`.
+fn restore(reply: &[String]) -> [Vec<u8>; 5] {
+    let payload = reply[0].chars().skip(1).map(|byte| byte as u8).collect();
+    ["RESTORE".into(), "copy".into(), "0".into(), payload, "REPLACE".into()]
+}
+
+/// Reads a value in a form that does not depend on its encoding or on the time.
+fn contents(call: &mut dyn FnMut(&[&str]) -> Vec<String>, key: &str) -> Vec<String> {
+    let sorted = |reply: Vec<String>| BTreeSet::from_iter(strings(&reply).into_iter().map(str::to_owned));
+    match &*call(&["TYPE", key])[0] {
+        "+string" => call(&["GET", key]),
+        "+list" => call(&["LRANGE", key, "0", "-1"]),
+        "+zset" => call(&["ZRANGE", key, "0", "-1", "WITHSCORES"]),
+        "+set" => sorted(call(&["SMEMBERS", key])).iter().map(|member| format!("+{member}")).collect(),
+        "+hash" => Vec::from_iter(sorted(call(&["HKEYS", key])).iter().flat_map(|name| {
+            [vec![format!("+{name}")], call(&["HGET", key, name]), call(&["HPEXPIRETIME", key, "FIELDS", "1", name])]
+                .concat()
+        })),
+        _ => {
+            let mut reply = call(&["XRANGE", key, "-", "+"]);
+            for group in call(&["XINFO", "GROUPS", key]).split(|item| item == "\"name").skip(1) {
+                // The lag is derived.
+                reply.extend_from_slice(&group[..9]);
+                reply.extend(call(&["XPENDING", key, &group[0][1..]]));
+            }
+            reply
+        }
+    }
+}
+
+/// They describe `XADD ... IDMP` and `XNACK`.
+const NOT_IN_XINFO: [&str; 7] = [
+    "\"idmp-duration",
+    "\"idmp-maxsize",
+    "\"pids-tracked",
+    "\"iids-tracked",
+    "\"iids-added",
+    "\"iids-duplicates",
+    "\"nacked-count",
+];
 
 struct Pair {
     ours: Client,
@@ -109,6 +185,8 @@ struct Pair {
 
 pub(crate) enum Leeway {
     None,
+    /// The last of 17 digits may differ, if both mean the same number.
+    Scores,
     Order,
     /// Only types and counts must be equal.
     Choice,
@@ -135,8 +213,12 @@ impl Pair {
 
     fn compare(&mut self, words: &[String]) -> Result<(), String> {
         let command = Command::resolve(&slices(words)).ok();
-        let is_hashed =
-            || matches!(strings(&self.redis.call(&["OBJECT", "ENCODING", &words[1]]))[..], ["hashtable" | "skiplist"]);
+        let is_hashed = || {
+            matches!(
+                strings(&self.redis.call(&["OBJECT", "ENCODING", &words[1]]))[..],
+                ["hashtable" | "skiplist" | "listpackex"]
+            )
+        };
         let Some(leeway) = Leeway::of(command.map_or("", |command| command.name), words, is_hashed) else {
             return Ok(());
         };
@@ -170,7 +252,14 @@ impl Pair {
     fn call_ours(&mut self, words: &[String]) -> Vec<u8> {
         let Some(replica) = &mut self.replica else { return self.ours.call(words) };
         let (resp3, stamp) = (self.ours.protocol == Protocol::Resp3, Stamp { now_ms: self.ours.now_ms, seed: 1 });
-        let batch = Batch { db: 8, resp3, multi: true, commands: request(words).into(), ..Batch::default() };
+        let batch = Batch {
+            db: 8,
+            resp3,
+            multi: true,
+            commands: request(words).into(),
+            revision: Batch::REVISION,
+            ..Batch::default()
+        };
         replica.state.apply(&batch, stamp, true).bytes
     }
 }
@@ -189,6 +278,8 @@ impl Leeway {
             _ if has("junk") && (name.ends_with("float") || name.contains("lex") || has("BYLEX")) => return None,
             // Redis saturates this value to the maximum.
             "bitfield" if has("SAT") && has("-9223372036854775808") => return None,
+            // See `findings/redis-lset-truncates-its-index.sh`.
+            "lset" if has("-9223372036854775808") || has("9223372036854775807") => return None,
             "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Self::Order,
             "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Self::Order,
             "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Self::Choice,
@@ -196,14 +287,15 @@ impl Leeway {
             _ if name.starts_with("geo") && has("ANY") => Self::Choice,
             _ if name.starts_with("geor") || name == "geosearch" => {
                 if has("ASC") || has("DESC") || has("COUNT") {
-                    Self::None
+                    Self::Scores
                 } else {
                     Self::Order
                 }
             }
             "xpending" | "xinfo|consumers" | "xinfo|stream" => Self::Times,
-            "ttl" | "expiretime" => Self::Clock(60),
-            "pttl" | "pexpiretime" => Self::Clock(60_000),
+            "ttl" | "expiretime" | "httl" | "hexpiretime" => Self::Clock(60),
+            "pttl" | "pexpiretime" | "hpttl" | "hpexpiretime" => Self::Clock(60_000),
+            _ if name.starts_with('z') || name.starts_with("bz") || name == "geopos" => Self::Scores,
             _ => Self::None,
         })
     }
@@ -212,13 +304,21 @@ impl Leeway {
         if ours == theirs {
             return true;
         }
+        if let (Self::Times, Some(at)) = (self, theirs.iter().position(|item| NOT_IN_XINFO.contains(&&**item))) {
+            let leaves =
+                |reply: &[String]| Vec::from_iter(reply.iter().filter(|it| !it.starts_with(['*', '%'])).cloned());
+            return self.allows(&leaves(ours), &leaves(&[&theirs[..at], &theirs[at + 2..]].concat()));
+        }
         let positive = |reply: &[String]| reply[0].strip_prefix(':')?.parse::<u64>().ok();
         match (self, positive(ours), positive(theirs)) {
             (Self::Clock(tolerance), Some(ours), Some(theirs)) => ours.abs_diff(theirs) <= *tolerance,
+            (Self::Clock(_), ..) if ours.len() == theirs.len() && ours.len() > 1 => {
+                ours.chunks(1).zip(theirs.chunks(1)).all(|(ours, theirs)| self.allows(ours, theirs))
+            }
             (Self::Times, ..) if ours.len() == theirs.len() => (0..ours.len()).all(|at| {
                 let label = &ours[at.saturating_sub(1)];
                 // In a pending entry, the time precedes the number of deliveries.
-                let is_time = matches!(&**label, "\"idle" | "\"seen-time")
+                let is_time = matches!(&**label, "\"idle" | "\"inactive" | "\"seen-time" | "\"active-time")
                     || ours.get(at + 1).is_some_and(|next| next.starts_with(':'));
                 label.starts_with("\"radix-tree")
                     || Self::Clock(if is_time { 60_000 } else { 0 }).allows(&ours[at..=at], &theirs[at..=at])
@@ -227,18 +327,17 @@ impl Leeway {
         }
     }
 
-    fn normalize<'a>(&self, reply: &'a [String]) -> Vec<&'a str> {
-        let normal = |item: &'a String| match item.as_str() {
-            _ if matches!(self, Self::Choice) && item.starts_with(['"', ',']) => &item[..1],
-            // How Redis prints these scores depends on the history of the sorted set.
-            _ if matches!(self, Self::Order)
-                && item[1..].parse().is_ok_and(|n: f64| (1e17..5e18).contains(&n.abs())) =>
+    fn normalize(&self, reply: &[String]) -> Vec<String> {
+        let normal = |item: &String| match (item.split_at(1), item[1..].parse::<f64>()) {
+            ((kind @ ("\"" | ","), _), _) if matches!(self, Self::Choice) => kind.to_owned(),
+            ((kind @ ("\"" | ","), "-0"), _) => format!("{kind}0"),
+            // Redis does not always find the fewest digits, and its `ZSCAN` does not try.
+            ((kind @ ("\"" | ","), digits), Ok(number))
+                if (digits.len() > 16 || digits.contains(['.', 'e'])) && matches!(self, Self::Scores | Self::Order) =>
             {
-                "large"
+                format!("{kind}{number:e}")
             }
-            "\"-0" => "\"0",
-            ",-0" => ",0",
-            item => item,
+            _ => item.clone(),
         };
         let mut items: Vec<_> = reply.iter().map(normal).collect();
         if matches!(self, Self::Order) {
@@ -256,10 +355,16 @@ pub(crate) struct Redis {
 
 impl Redis {
     pub(crate) fn start(name: &str) -> Self {
+        Self::start_program(name, &installed("redis"))
+    }
+
+    fn start_program(name: &str, program: &str) -> Self {
         let path = std::env::temp_dir().join(format!("triune-redis-{name}-{}", process::id()));
-        let mut command = process::Command::new("redis-server");
+        let mut command = process::Command::new(program);
+        // Only a set of integers has an order here.
+        command.args(["--set-max-listpack-entries", "0"]);
         command.args(["--port", "0", "--save", "", "--unixsocket"]).arg(&path).env("LC_ALL", "C");
-        let mut server = command.stdout(Stdio::piped()).spawn().expect("redis-server is in PATH");
+        let mut server = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(server.stdout.take().unwrap()).lines();
         assert!(log.any(|line| line.unwrap().contains("to accept connections")), "redis-server did not start");
         let socket = BufReader::new(UnixStream::connect(&path).unwrap());
@@ -280,6 +385,14 @@ impl Redis {
         self.call(words);
         self.call(&["EXEC"]).split_off(1)
     }
+}
+
+/// Returns the path of the server of `redis` or `valkey`.
+fn installed(product: &str) -> String {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/install-redis");
+    let output = process::Command::new(script).arg(product).stderr(Stdio::inherit()).output().unwrap();
+    assert!(output.status.success(), "{product} could not be installed");
+    format!("{}/{product}-server", String::from_utf8(output.stdout).unwrap().trim())
 }
 
 impl Drop for Redis {

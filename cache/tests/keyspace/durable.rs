@@ -165,6 +165,32 @@ fn a_step_of_the_time_of_day_moves_only_what_was_given_as_a_time_of_day() {
 }
 
 #[test]
+fn fields_expire_by_the_log_and_stay_expired_when_the_time_of_day_goes_back() {
+    let mut replica = Replica::default();
+    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    replica.run("HSETEX h PX 100 FIELDS 1 relative 1; HSETEX h PXAT 51200 FIELDS 1 early 1; HSET h lasting 1");
+    replica.restart();
+    replica.state.set_day_offset(STAMP.now_ms, 50_000);
+    assert_eq!(replica.run("HPTTL h FIELDS 2 relative early"), "*2 :100 :200");
+    let mut read = |field| replica.state.read(&batch(&format!("HGET h {field}")), 1_101, &mut Budget(10_000)).is_some();
+    assert_eq!(["relative", "early"].map(&mut read), [false, true], "only the log may say that a field has expired");
+    replica.state.set_day_offset(STAMP.now_ms, 59_000);
+    replica.state.set_day_offset(STAMP.now_ms, 0);
+    assert_eq!(replica.run("HKEYS h"), "*2 $8 relative $7 lasting");
+    replica.state.expire(Stamp { now_ms: 1_101, seed: 1 }, 9);
+    replica.restart();
+    assert_eq!(replica.state.keyspace().next_expiry(), None);
+}
+
+#[test]
+fn an_entry_of_revision_4_gets_the_replies_that_it_got_then() {
+    let mut replica = Replica::default();
+    let old = Batch { revision: 4, ..batch("SET k new IFNE old; ZINCRBY z 0.1 m") };
+    assert_eq!(readable(&replica.state.apply(&old, STAMP, true).bytes), "-ERR syntax error $19 0.10000000000000001");
+    assert_eq!(replica.run("SET k new IFNE old"), "+OK");
+}
+
+#[test]
 fn a_watch_survives_a_restart_and_notices_a_key_that_came_and_went() {
     let mut replica = Replica::default();
     let watch = Watch { db: 8, key: "k".into(), version: replica.state.keyspace().version(8, b"k", 0) };

@@ -82,7 +82,7 @@ impl Run {
             let name = command.map_or("", |command| command.name);
             let Some(leeway) = Leeway::of(name, &words, || true) else { continue };
             let blocks = command.is_some_and(|command| command.flags.contains(Flags::BLOCKING));
-            let is_exact = matches!(leeway, Leeway::None);
+            let is_exact = matches!(leeway, Leeway::None | Leeway::Scores);
             match self.rng.below(20) {
                 _ if name == "spop" => return steps.into_iter().chain([(words, leeway)]).collect(),
                 // Works around `findings/redis-sort-fails-after-range-error.sh`.
@@ -110,7 +110,7 @@ impl Run {
         }
         let (mut shown, mut popped) = (Vec::new(), None);
         for (words, leeway) in steps {
-            let [ours, theirs] = self.clients.each_mut().map(|client| read_reply(&mut client.0));
+            let [ours, theirs] = self.clients.each_mut().map(|client| without_activity(read_reply(&mut client.0)));
             shown.push(format!("{:.100}", words.join(" ")));
             if !leeway.allows(&ours, &theirs) {
                 return Err(difference(&shown[shown.len().saturating_sub(2)..].join("; "), &ours, &theirs));
@@ -176,6 +176,16 @@ impl Socket {
         self.0.get_mut().write_all(&request(words)).unwrap();
         read_reply(&mut self.0)
     }
+}
+
+/// `DUMP` writes streams for Redis 7.0, which does not know when a consumer was last active.
+fn without_activity(mut reply: Vec<String>) -> Vec<String> {
+    for at in 1..reply.len() {
+        if matches!(&*reply[at - 1], "\"inactive" | "\"active-time") {
+            reply[at] = ":0".into();
+        }
+    }
+    reply
 }
 
 fn exact(line: &str) -> Step {

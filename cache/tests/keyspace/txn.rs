@@ -129,9 +129,12 @@ fn memory_commands_do_what_they_do_in_multi() {
     for seed in seeds(2) {
         let (mut grammar, mut rng) = (Grammar::new(seed), Rng::new(seed));
         grammar
-            .define("command", "GET <key> | SET <key> % <option>* | SET <key> % <option>* | DEL <key>+ | unlink <key>");
+            .define("command", "GET <key> | SET <key> % <option>* | SET <key> 1 <option>* | DEL <key>+ | unlink <key>");
         grammar.define("key", "a | b | c | list");
-        grammar.define("option", "NX | XX | GET | KEEPTTL | PX % | PX % | EX 2 | EX 0 | PXAT 1 | EXAT 999999");
+        grammar.define(
+            "option",
+            "NX | XX | GET | IFEQ 1 | IFNE 1 | KEEPTTL | PX % | PX % | EX 2 | EX 0 | PXAT 1 | EXAT 999999",
+        );
         let [mut expected, mut memory] = [Client::new(1), Client::new(1)];
         for _ in 0..500 {
             let (resp3, elapsed_ms) = (rng.coin(), rng.below(900));

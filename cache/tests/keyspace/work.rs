@@ -198,11 +198,13 @@ fn a_large_value_expires_in_one_short_turn() {
 fn trimming_most_of_a_stream_keeps_its_groups() {
     let (mut replica, mut old) = (Replica::default(), Replica::default());
     let entries = "XADD x * f v;".repeat(3_000);
-    let commands = format!("{entries} XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 2 STREAMS x >; XTRIM x MAXLEN 3");
-    replica.run(&commands);
-    old.state.apply(&Batch { revision: 3, ..batch(&commands) }, STAMP, true);
+    let commands = format!("{entries} XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 2 STREAMS x >");
+    replica.run(&format!("{commands}; XTRIM x MAXLEN 3"));
+    old.run(&commands);
+    // Small steps remove the entries one by one.
+    (0..6).rev().for_each(|step| drop(old.run(&format!("XTRIM x MAXLEN {}", 500 * step + 3))));
     replica.restart();
-    let read = Batch { revision: 3, ..batch("XINFO STREAM x FULL; MEMORY USAGE x") };
+    let read = batch("XINFO STREAM x FULL; MEMORY USAGE x");
     assert_eq!(replica.state.apply(&read, STAMP, true), old.state.apply(&read, STAMP, true));
 }
 

@@ -9,7 +9,7 @@ use triune_cache::{Command, End, Flags, Replies};
 use crate::cluster::{Cluster, Conn};
 
 const NO_AUTH: &str = "-NOAUTH Authentication required.";
-const NO_KEY: &str = "-NOPERM this user has no permissions to access one of the keys used as arguments";
+const NO_KEY: &str = "-NOPERM No permissions to access a key";
 const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.";
 const EVERYTHING: &str = "~* &* +@all";
 

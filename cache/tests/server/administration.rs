@@ -152,3 +152,42 @@ fn rules_may_name_commands_that_only_redis_has() {
     cluster.check(conn, "ACL SETUSER app +@all -debug -SHUTDOWN", "");
     assert!(matches!(cluster.effects.pop(), Some((_, Effect::User(..)))));
 }
+
+#[test]
+fn timeout_closes_only_the_connections_that_expect_nothing() {
+    let mut cluster = Cluster::new();
+    let [admin, _idle, blocked, subscriber] = [0; 4].map(|member| cluster.connect(member));
+    call(&mut cluster, blocked, "BLPOP list 0");
+    call(&mut cluster, subscriber, "SUBSCRIBE news");
+    cluster.check(admin, "CONFIG SET timeout 2", "+OK");
+    for clients in [4, 4, 3] {
+        let info = call(&mut cluster, admin, "MULTI;INFO stats;EXEC");
+        assert!(info.contains("pubsub_channels:1 "), "{info}");
+        assert_eq!(call(&mut cluster, admin, "CLIENT LIST").matches("addr=").count(), 2 * clients);
+        cluster.advance(1_700);
+    }
+    let young = cluster.connect(0);
+    cluster.check(young, "CLIENT KILL MAXAGE 9;CLIENT KILL MAXAGE 3 SKIPME no", ":0 :3");
+}
+
+#[test]
+fn waitaof_tells_whether_the_database_is_on_disk() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    assert!(call(&mut cluster, conn, "WAITAOF 1 0 0").starts_with("-ERR"));
+    cluster.check(conn, "WAITAOF 0 0 0;SELECT 8;WAITAOF 1 0 0;MODULE LIST", "*2 :0 :0 +OK *2 :1 :0 *0");
+}
+
+#[test]
+fn a_field_that_expires_is_notified_and_its_near_copy_ends() {
+    let mut cluster = Cluster::new();
+    let (conn, subscriber) = (cluster.connect(1), cluster.connect(2));
+    call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Khg;SUBSCRIBE __keyspace@0__:h");
+    cluster.check(conn, "HSETEX h PX 150 FIELDS 1 f v", ":1");
+    (0..20).for_each(|_| cluster.check(conn, "HGET h f", "$1 v"));
+    cluster.advance(160);
+    cluster.check(conn, "HGET h f", "$-1");
+    cluster.advance(200);
+    let events = ["$4 hset", "$7 hexpire", "$8 hexpired", "$3 del"];
+    cluster.expect(subscriber, &events.map(|event| format!("*3 $7 message $16 __keyspace@0__:h {event}")).join(" "));
+}

@@ -4,6 +4,7 @@ import itertools
 import sys
 
 import redis
+from redis.cache import CacheConfig
 
 port, cluster_port = map(int, sys.argv[1:])
 
@@ -17,6 +18,11 @@ def keeps_values(client, value):
 
 with redis.RedisCluster("127.0.0.1", cluster_port) as cluster:
     assert keeps_values(cluster, b"cluster")
+
+with redis.Redis("127.0.0.1", port, 8, protocol=3, cache_config=CacheConfig()) as caching:
+    caching.hset("py:hash", "field", "value")
+    assert caching.hexpire("py:hash", 100, "field") == [1] and caching.hget("py:hash", "field") == b"value"
+    assert caching.get_cache().size == 1
 
 memory, durable = (redis.Redis("127.0.0.1", port, db) for db in (0, 8))
 subscriber = memory.pubsub()

@@ -94,7 +94,7 @@ fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> 
         Err(Denial::Channel(_, channel)) => [b"access the '", channel, b"' channel"],
         Err(Denial::SortOption(option)) => [b"use the '", option.as_bytes(), b"' option"],
     };
-    out.bulk(&[b"This user has no permissions to ", action.concat().as_slice()].concat());
+    out.bulk(&[b"User ", name, b" has no permissions to ", action.concat().as_slice()].concat());
     Ok(())
 }
 

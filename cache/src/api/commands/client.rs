@@ -1,7 +1,8 @@
 //! `CLIENT`. It sees the connections of this member only.
 
+use triune_transport::Nanos;
+
 use super::{SYNTAX, keyword};
-use crate::acl::Users;
 use crate::api::Clients;
 use crate::api::connection::Connection;
 use crate::api::progress::Stop;
@@ -18,6 +19,7 @@ enum Filter<'a> {
     Remote(&'a [u8]),
     Local(&'a [u8]),
     User(&'a [u8]),
+    OpenedBy(Option<Nanos>),
 }
 
 pub(super) fn run(
@@ -54,6 +56,10 @@ pub(super) fn run(
             let id = clients.tracking.redirection(conn);
             conn.reply().int(id);
         }
+        ("no-evict", [switch]) if matches!(&*keyword(switch), "on" | "off") => {
+            conn.is_evicted_last = keyword(switch) == "on";
+            conn.reply().ok();
+        }
         ("reply", [mode]) => conn.set_reply_mode(mode)?,
         ("pause", [ms]) => clients.pause_clients(conn, ms, b"all")?,
         ("pause", [ms, mode]) => clients.pause_clients(conn, ms, mode)?,
@@ -74,7 +80,7 @@ pub(super) fn run(
             _ => conn.reply().ok(),
         },
         ("kill", _) => {
-            let count = kill(clients, conn, &kill_filters(&clients.users, id, operands)?);
+            let count = kill(clients, conn, &kill_filters(clients, id, operands)?);
             conn.reply().count(count);
         }
         _ => return Err(SYNTAX.into()),
@@ -127,11 +133,12 @@ impl Filter<'_> {
             Self::Remote(addr) => *addr == conn.client.remote.as_bytes(),
             Self::Local(addr) => *addr == conn.client.local.as_bytes(),
             Self::User(name) => *name == conn.user().as_bytes(),
+            Self::OpenedBy(time) => Some(conn.opened_at) <= *time,
         }
     }
 }
 
-fn kill_filters<'a>(users: &Users, own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>>, Stop> {
+fn kill_filters<'a>(clients: &Clients, own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>>, Stop> {
     let (pairs, []) = operands.as_chunks() else { return Err(SYNTAX.into()) };
     let (mut filters, mut skip_me) = (Vec::new(), true);
     for [option, value] in pairs {
@@ -140,10 +147,15 @@ fn kill_filters<'a>(users: &Users, own_id: u64, operands: &[&'a [u8]]) -> Result
             ("type", _) => filters.push(Filter::of_type(value)?),
             ("addr", _) => filters.push(Filter::Remote(value)),
             ("laddr", _) => filters.push(Filter::Local(value)),
-            ("user", _) if !users.by_name.contains_key(&*String::from_utf8_lossy(value)) => {
+            ("user", _) if !clients.users.by_name.contains_key(&*String::from_utf8_lossy(value)) => {
                 return Err(format!("ERR No such user '{}'", printable(value)).into());
             }
             ("user", _) => filters.push(Filter::User(value)),
+            ("maxage", _) => {
+                let age_s = parse_int(value).filter(|age_s| *age_s > 0).ok_or("ERR maxage should be greater than 0")?;
+                let age_ns = age_s.cast_unsigned().saturating_mul(1_000_000_000);
+                filters.push(Filter::OpenedBy(clients.router.time.now.0.checked_sub(age_ns).map(Nanos)));
+            }
             ("skipme", answer @ ("yes" | "no")) => skip_me = answer == "yes",
             _ => return Err(SYNTAX.into()),
         }

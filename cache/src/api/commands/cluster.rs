@@ -6,6 +6,7 @@ use triune_transport::NodeId;
 use super::{integer_field, text_field};
 use crate::api::connection::Connection;
 use crate::api::progress::Stop;
+use crate::error::printable;
 use crate::messages::Mode;
 use crate::partition::Span;
 use crate::router::{Node, Router};
@@ -23,6 +24,23 @@ pub(super) fn run(router: &Router, conn: &mut Connection, subcommand: &str, oper
     match (subcommand, operands) {
         ("keyslot", [key]) => out.int(slot(key).into()),
         ("myid", _) => out.bulk(name(router.settings.node).as_bytes()),
+        // A shard is named after its master.
+        ("myshardid", _) => {
+            let is_own = |master: &Master<'_>| master.nodes.iter().any(|node| node.id == router.settings.node);
+            out.bulk(
+                name(masters(router).into_iter().find(is_own).map_or(router.settings.node, |it| it.id)).as_bytes(),
+            );
+        }
+        ("replicas", [id]) => {
+            let is_named = |node: NodeId| name(node).as_bytes() == *id;
+            match masters(router).iter().find(|master| master.nodes.iter().any(|node| is_named(node.id))) {
+                Some(master) if is_named(master.id) => {
+                    out.bulks(node_lines(router, master).lines().skip(1).collect::<Vec<_>>())
+                }
+                Some(_) => return Err("ERR The specified node is not a master".into()),
+                None => return Err(format!("ERR Unknown node {}", printable(id)).into()),
+            }
+        }
         ("info", _) => out.verbatim(cluster_info(router).as_bytes()),
         ("nodes", _) => {
             out.verbatim(masters(router).iter().map(|master| node_lines(router, master)).collect::<String>().as_bytes())

@@ -8,7 +8,7 @@ use super::{REDIS_VERSION, integer_field};
 use crate::api::Clients;
 use crate::api::connection::Connection;
 use crate::api::progress::Stop;
-use crate::messages::{Action, DurableRequest, FIRST, Mode, Reply, Usage};
+use crate::messages::{Action, DurableRequest, FIRST, Kind, Mode, Reply, Usage};
 use crate::{Batch, Class, DATABASES};
 
 /// What `INFO` remembers between its calls.
@@ -16,15 +16,29 @@ use crate::{Batch, Class, DATABASES};
 pub(crate) struct Figures {
     started: Nanos,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
-    reset_totals: [u64; 7],
+    reset_totals: [u64; 9],
     /// The last known figures of the two classes.
     memory_usage: Usage,
     durable_usage: Usage,
+    /// The highest `used_memory` at a tick or an `INFO`.
+    peak_bytes: u64,
+    /// The time and the count of commands at which the current second began.
+    rate_base: (Nanos, u64),
+    commands_per_s: u64,
 }
 
 impl Figures {
     pub(crate) fn new(started: Nanos) -> Self {
-        Self { started, ..Self::default() }
+        Self { started, rate_base: (started, 0), ..Self::default() }
+    }
+
+    /// `own_bytes` is what this member holds apart from the durable class.
+    pub(crate) fn sample(&mut self, now: Nanos, commands: u64, own_bytes: u64) {
+        self.peak_bytes = self.peak_bytes.max(own_bytes);
+        let (since, before) = self.rate_base;
+        if let elapsed_ms @ 1000.. = now.since(since).as_millis() {
+            (self.commands_per_s, self.rate_base) = ((commands - before) * 1000 / elapsed_ms, (now, commands));
+        }
     }
 
     fn total(&self, figure: impl Fn(&Usage) -> u64) -> u64 {
@@ -38,6 +52,7 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8
     if all || ["memory", "stats", "keyspace"].into_iter().any(asks_for) {
         refresh_usage(clients, conn)?;
     }
+    clients.figures.peak_bytes = clients.figures.peak_bytes.max(used_memory(clients));
     let long = LONG_SECTIONS.into_iter().filter(|name| [name, "all", "everything"].into_iter().any(asks_for));
     let names = SECTIONS.into_iter().filter(|name| all || asks_for(name)).chain(long);
     let sections: Vec<_> = names.map(|name| format!("# {name}\r\n{}", section(clients, conn, name))).collect();
@@ -53,6 +68,7 @@ pub(super) fn describe_memory(clients: &mut Clients, conn: &mut Connection, subc
     match subcommand {
         "stats" => {
             let fields = [
+                ("peak.allocated", clients.figures.peak_bytes.max(total)),
                 ("total.allocated", total),
                 ("clients.normal", clients.client_bytes),
                 ("cluster.links", clients.router.link_bytes),
@@ -83,10 +99,12 @@ pub(super) fn reset_statistics(clients: &mut Clients, conn: &mut Connection) -> 
     Ok(())
 }
 
-fn totals(clients: &Clients) -> [(&'static str, u64); 7] {
+fn totals(clients: &Clients) -> [(&'static str, u64); 9] {
     [
         ("total_connections_received", clients.counters.connections),
         ("total_commands_processed", clients.counters.commands),
+        ("total_net_input_bytes", clients.counters.input_bytes),
+        ("total_net_output_bytes", clients.counters.output_bytes),
         ("expired_keys", clients.figures.total(|usage| usage.expired)),
         ("evicted_keys", clients.figures.total(|usage| usage.evicted)),
         ("evicted_clients", clients.counters.evicted_clients),
@@ -137,6 +155,7 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
     let uptime_s = clients.router.time.now.since(clients.figures.started).as_millis() / 1000;
     let [trackers, tracked_keys, tracked_items, prefixes] = clients.tracking.counts();
     let process = || clients.router.settings.process_usage.map(|read| read()).unwrap_or_default();
+    let topics = |wanted| clients.subscribers.keys().filter(|(kind, _)| *kind == wanted).count();
     match name {
         "Server" => lines(&[
             ("redis_version", &REDIS_VERSION),
@@ -161,6 +180,12 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
             ("used_memory_human", &megabytes(used_memory(clients))),
             ("used_memory_dataset", &clients.figures.total(|usage| usage.used_bytes)),
             ("used_memory_rss", &process().resident_bytes),
+            ("used_memory_peak", &clients.figures.peak_bytes),
+            ("used_memory_peak_human", &megabytes(clients.figures.peak_bytes)),
+            (
+                "mem_fragmentation_ratio",
+                &format!("{:.2}", process().resident_bytes as f64 / used_memory(clients).max(1) as f64),
+            ),
             ("mem_clients_normal", &clients.client_bytes),
             ("mem_cluster_links", &clients.router.link_bytes),
             ("lazyfree_pending_objects", &0),
@@ -171,7 +196,13 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
             ("maxmemory_human", &megabytes(clients.router.settings.maxmemory)),
             ("maxmemory_policy", &clients.router.settings.policy),
         ]),
-        "Persistence" => lines(&[("loading", &0), ("aof_enabled", &0)]),
+        "Persistence" => lines(&[
+            ("loading", &0),
+            // Every durable write is saved before its reply.
+            ("rdb_changes_since_last_save", &0),
+            ("rdb_last_save_time", &(clients.router.time.day_ms() / 1000)),
+            ("aof_enabled", &0),
+        ]),
         "CPU" => {
             let usage = process();
             let [system, user] = [usage.system, usage.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));
@@ -183,6 +214,10 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
         "Stats" => {
             totals_since_reset(clients)
                 + &lines(&[
+                    ("instantaneous_ops_per_sec", &clients.figures.commands_per_s),
+                    ("pubsub_channels", &topics(Kind::Channel)),
+                    ("pubsub_patterns", &topics(Kind::Pattern)),
+                    ("pubsubshard_channels", &topics(Kind::Shard)),
                     ("total_error_replies", &clients.activity.statistics.error_replies),
                     ("tracking_total_keys", &tracked_keys),
                     ("tracking_total_items", &tracked_items),

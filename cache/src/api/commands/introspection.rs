@@ -1,7 +1,8 @@
 //! `COMMAND` and the `HELP` subcommands, answered from the command table.
 
-use super::{SYNTAX, keyword, text_field};
+use super::{SYNTAX, integer_field, keyword, text_field};
 use crate::api::progress::Stop;
+use crate::command::{Extent, KeySpec};
 use crate::{Command, Flags, Writer, glob_match};
 
 pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
@@ -100,9 +101,37 @@ fn describe(command: &Command, out: &mut Writer<'_>) {
     let categories = command.categories();
     out.set(categories.len());
     categories.into_iter().for_each(|category| out.simple(category));
-    // No tips and no key specifications. Clients use the positions above, or `COMMAND GETKEYS`.
+    // No tips.
     out.set(0);
-    out.set(0);
+    out.set(command.key_specs().len());
+    command.key_specs().into_iter().for_each(|(spec, flags)| write_key_spec(spec, &flags, out));
     out.array(command.subcommands.len());
     command.subcommands.iter().for_each(|subcommand| describe(subcommand, out));
+}
+
+fn write_key_spec(KeySpec { keyword, position, extent }: KeySpec, flags: &[&str], out: &mut Writer<'_>) {
+    let step = |out: &mut Writer<'_>, name: &str, kind, keyword: Option<&str>, numbers: &[(&str, i32)]| {
+        out.bulk(name.as_bytes());
+        out.map(2);
+        text_field(out, "type", kind);
+        out.bulk(b"spec");
+        out.map(numbers.len() + usize::from(keyword.is_some()));
+        keyword.into_iter().for_each(|word| text_field(out, "keyword", word));
+        numbers.iter().for_each(|(name, number)| integer_field(out, name, (*number).into()));
+    };
+    out.map(3);
+    out.bulk(b"flags");
+    out.set(flags.len());
+    flags.iter().for_each(|flag| out.simple(flag));
+    match (keyword, extent) {
+        (_, Extent::Unknown) => step(out, "begin_search", "unknown", None, &[]),
+        (None, _) => step(out, "begin_search", "index", None, &[("index", position)]),
+        (Some(_), _) => step(out, "begin_search", "keyword", keyword, &[("startfrom", position)]),
+    }
+    let (kind, numbers) = match extent {
+        Extent::Range { last, step, limit } => ("range", vec![("lastkey", last), ("keystep", step), ("limit", limit)]),
+        Extent::Counted { step } => ("keynum", vec![("keynumidx", 0), ("firstkey", 1), ("keystep", step)]),
+        Extent::Unknown => ("unknown", vec![]),
+    };
+    step(out, "find_keys", kind, None, &numbers);
 }

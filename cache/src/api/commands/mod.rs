@@ -86,5 +86,5 @@ pub(super) fn keyword(arg: &[u8]) -> String {
 }
 
 /// Clients choose their code paths by this number.
-const REDIS_VERSION: &str = "7.0.15";
+const REDIS_VERSION: &str = "7.4.0";
 pub(super) const SYNTAX: &str = "ERR syntax error";

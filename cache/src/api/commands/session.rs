@@ -9,7 +9,7 @@ use crate::api::login::Login;
 use crate::api::progress::Stop;
 use crate::error::printable;
 use crate::messages::{Flow, Mode};
-use crate::{Protocol, parse_int};
+use crate::{Class, Protocol, parse_int};
 
 pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
     match (name, operands) {
@@ -35,12 +35,26 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, oper
             integer(replicas).and(integer(timeout_ms))?;
             conn.reply().int(0);
         }
+        ("waitaof", [local, replicas, timeout_ms]) => {
+            let (wants_disk, is_durable) = (integer(local)? != 0, conn.class() == Class::Durable);
+            integer(replicas).and(integer(timeout_ms))?;
+            if wants_disk && !is_durable {
+                return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
+            }
+            let mut out = conn.reply();
+            out.array(2);
+            out.int(is_durable.into());
+            out.int(0);
+        }
+        // Every durable write is saved before its reply.
+        ("lastsave", _) => conn.reply().int((clients.router.time.day_ms() / 1000).cast_signed()),
+        ("module", _) => conn.reply().array(0),
         ("reset", _) => {
             clients.unsubscribe_all(conn);
             clients.tracking.stop(conn);
             conn.unwatch();
             conn.name.clear();
-            conn.reply_mode = ReplyMode::On;
+            (conn.reply_mode, conn.is_evicted_last) = (ReplyMode::On, false);
             clients.activity.monitors.remove(&conn.id);
             conn.login = Login::initial(&clients.users, &conn.client);
             (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, conn.initial_db, false);

@@ -9,7 +9,7 @@ use sphere::Point;
 use super::args::{Options, keyword, leading};
 use super::{Args, Context, zsets};
 use crate::error::{Error, Result};
-use crate::number::{Digits, parse_float, trim_fraction};
+use crate::number::{Digits, parse_float};
 use crate::resp::Writer;
 use crate::value::SortedSet;
 
@@ -81,7 +81,11 @@ fn unit_m(name: &[u8]) -> Result<f64> {
 fn write_point(out: &mut Writer, point: Point) {
     out.array(2);
     for degrees in [point.longitude, point.latitude] {
-        out.formatted_double(trim_fraction(&format!("{degrees:.17}")).as_bytes());
+        if out.follows_redis_7_0 {
+            out.formatted_double(crate::number::trim_fraction(&format!("{degrees:.17}")).as_bytes());
+        } else {
+            out.double(degrees);
+        }
     }
 }
 

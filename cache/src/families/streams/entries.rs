@@ -1,6 +1,6 @@
-//! Adds, lists and removes the entries of a stream.
+//! Adds, lists and trims the entries of a stream.
 
-use super::{COUNTED_MAX, id, ids, range_end, range_start, write_entries, write_id};
+use super::{COUNTED_MAX, id, range_end, range_start, write_entries, write_id};
 use crate::error::{Error, Result};
 use crate::families::args::{Options, exactly, int, keyword, leading};
 use crate::families::{Args, CommandKind, Context};
@@ -83,18 +83,6 @@ pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
     cx.db.edit(change.key, |stream| cx.out.count(change.trim(stream, node_entries)))
 }
 
-pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
-    let ([key], rest) = leading(args)?;
-    let mut ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
-    cx.db.edit::<Stream, _>(key, |stream| {
-        ids.retain(|id| stream.remove(*id));
-        cx.out.count(ids.len());
-        if let Some(deleted_id) = ids.into_iter().max().filter(|id| *id > stream.header().deleted_id) {
-            stream.set_header(Header { deleted_id, ..stream.header() });
-        }
-    })
-}
-
 pub(crate) fn xlen(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
     cx.out.count(cx.db.get::<Stream>(key)?.map_or(0, |stream| stream.entries().len()));
@@ -128,8 +116,12 @@ pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
             _ => return Err(Error::SYNTAX),
         }
     }
+    let follows_redis_7_0 = cx.db.follows_redis_7_0();
     let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
     let old = stream.header();
+    if last_id < old.deleted_id && !follows_redis_7_0 {
+        return Err(Error::new("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
+    }
     let header =
         Header { last_id, deleted_id: deleted_id.unwrap_or(old.deleted_id), added: added.unwrap_or(old.added) };
     if stream.entries().keys().next_back() > Some(&last_id) {

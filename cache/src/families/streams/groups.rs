@@ -6,13 +6,13 @@ use crate::families::args::{Options, exactly, int, leading};
 use crate::families::object::lines;
 use crate::families::{Args, Context};
 use crate::resp::Writer;
-use crate::value::{Cursor, Stream, short_name};
+use crate::value::{Cursor, Id, Stream, short_name};
 
 /// `CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
 pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
     let (creates_stream, read) = parse_options(subcommand, options, true)?;
-    let empty = Stream::default();
+    let (empty, is_clamped) = (Stream::default(), !cx.db.follows_redis_7_0());
     let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
     let (name, header) = (short_name(name)?, stream.header());
     let last_id = if start == b"$" { header.last_id } else { id(start)? };
@@ -21,7 +21,7 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
     }
     cx.db.edit::<Stream, _>(key, |stream| {
         stream.set_header(header);
-        stream.set_cursor(name, Cursor { last_id, read });
+        stream.set_cursor(name, cursor(stream, last_id, read, is_clamped));
     })?;
     cx.reply(Writer::ok)
 }
@@ -30,10 +30,11 @@ pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
 pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
     let ([subcommand, key, name, start], options) = leading(args)?;
     let (_, read) = parse_options(subcommand, options, false)?;
+    let is_clamped = !cx.db.follows_redis_7_0();
     let stream = cx.db.get(key)?.ok_or(NO_KEY)?;
     group_of(stream, key, name)?;
     let last_id = if start == b"$" { stream.header().last_id } else { bound(start, 0)? };
-    cx.db.edit::<Stream, _>(key, |stream| stream.set_cursor(name, Cursor { last_id, read }))?;
+    cx.db.edit::<Stream, _>(key, |stream| stream.set_cursor(name, cursor(stream, last_id, read, is_clamped)))?;
     cx.reply(Writer::ok)
 }
 
@@ -47,7 +48,7 @@ pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
     let ([_, key, group, name], now_ms) = (exactly(args)?, cx.db.now_ms);
     let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
     if is_new {
-        edit_group(&mut cx.db, key, group, |stream| stream.touch_consumer(group, name, now_ms))?;
+        edit_group(&mut cx.db, key, group, |stream| stream.touch_consumer(group, name, now_ms, None))?;
     }
     cx.reply(|out| out.int(is_new.into()))
 }
@@ -60,6 +61,11 @@ pub(crate) fn delconsumer(cx: &mut Context, args: Args) -> Result {
 
 pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
     lines(cx, HELP)
+}
+
+/// A group cannot have read more than was added.
+fn cursor(stream: &Stream, last_id: Id, read: Option<i64>, is_clamped: bool) -> Cursor {
+    Cursor { last_id, read: read.map(|read| if is_clamped { read.min(stream.header().added) } else { read }) }
 }
 
 /// Returns `MKSTREAM` and `ENTRIESREAD`.

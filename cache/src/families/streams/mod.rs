@@ -4,6 +4,7 @@ pub(crate) mod entries;
 pub(crate) mod groups;
 pub(crate) mod pending;
 pub(crate) mod read;
+pub(crate) mod removal;
 pub(crate) mod xinfo;
 
 use super::{Args, CommandKind};
@@ -19,7 +20,7 @@ pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream) -> O
         "xadd" | "xtrim" => entries::trimmed(command, args, stream)?,
         "xrange" | "xrevrange" => entries::selected(command, args, stream)?,
         "xread" | "xreadgroup" => return read::selected(command, args, stream),
-        "xlen" | "xdel" | "xack" | "xclaim" | "xsetid" => args.len(),
+        "xlen" | "xdel" | "xdelex" | "xackdel" | "xack" | "xclaim" | "xsetid" => args.len(),
         "xgroup|create" | "xgroup|createconsumer" | "xgroup|setid" => args.len(),
         "xinfo|stream" if args.len() == 2 => 2,
         "xinfo|groups" => stream.groups().len(),

@@ -25,6 +25,8 @@ struct Claim<'a> {
     /// Also claims entries that are not pending.
     force: bool,
     only_ids: bool,
+    /// The consumer is seen even if it gets nothing, and active only if it gets something.
+    notes_attempt: bool,
     claimed: Vec<Id>,
     /// IDs that were pending although their entries are gone.
     dropped: Vec<Id>,
@@ -94,6 +96,7 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
         if last_id > cursor.last_id {
             stream.set_cursor(group, Cursor { last_id, ..cursor });
         }
+        claim.begin(stream);
         ids.into_iter().for_each(|id| claim.attempt(stream, id));
         claim.write_claimed(&mut cx.out, stream);
     })
@@ -116,6 +119,7 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
     let (pending, attempts) = (&find_group(cx.db.get(key)?, key, group)?.pending, count * ATTEMPTS_PER_ENTRY);
     let mut ids = pending.range(first..).take(attempts + 1).map(|(id, _)| *id).collect::<Vec<_>>().into_iter();
     edit_group(&mut cx.db, key, group, |stream| {
+        claim.begin(stream);
         for id in ids.by_ref().take(attempts) {
             claim.attempt(stream, id);
             if claim.claimed.len() + claim.dropped.len() == count {
@@ -132,7 +136,20 @@ pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
 impl<'a> Claim<'a> {
     fn new(cx: &Context, [group, consumer, idle]: [&'a [u8]; 3]) -> Result<Self> {
         let (consumer, idle_ms_min) = (short_name(consumer)?.into(), number(cx, "min-idle-time", idle)?);
-        Ok(Self { group, consumer, idle_ms_min, now_ms: cx.db.now_ms, ..Self::default() })
+        Ok(Self {
+            group,
+            consumer,
+            idle_ms_min,
+            now_ms: cx.db.now_ms,
+            notes_attempt: !cx.db.follows_redis_7_0(),
+            ..Self::default()
+        })
+    }
+
+    fn begin(&self, stream: &mut Edit<'_, Stream>) {
+        if self.notes_attempt {
+            stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
+        }
     }
 
     fn attempt(&mut self, stream: &mut Edit<'_, Stream>, id: Id) {
@@ -145,7 +162,7 @@ impl<'a> Claim<'a> {
             _ => return,
         };
         if self.claimed.is_empty() {
-            stream.touch_consumer(self.group, &self.consumer, self.now_ms);
+            stream.touch_consumer(self.group, &self.consumer, self.now_ms, self.notes_attempt.then_some(self.now_ms));
         }
         // A client's clock may be ahead, so a time in the future is not an error.
         let at_ms = self.at_ms.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX).min(self.now_ms);

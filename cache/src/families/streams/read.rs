@@ -1,12 +1,12 @@
 //! `XREAD` and `XREADGROUP`.
 //!
 //! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
-//! with that ID in place of `$`.
+//! with that ID in place of `$`. The same holds for `+`, the ID before the last entry.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, edit_group, find_group, id, write_entries, write_id};
+use super::{COUNTED_MAX, INVALID_ID, edit_group, find_group, id, write_entries, write_id};
 use crate::error::{Error, Result};
 use crate::families::args::{int, keyword};
 use crate::families::common::limit_repeats;
@@ -38,6 +38,9 @@ enum Start {
 
 pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let read = Read::parse(args, cx.command.is_write)?;
+    if cx.db.follows_redis_7_0() && read.ids.contains(&b"+".as_slice()) {
+        return Err(INVALID_ID);
+    }
     if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
         for key in read.keys {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
@@ -46,7 +49,7 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
     let starts =
         limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
-    let (mut body, mut served) = (Vec::new(), 0);
+    let (mut body, mut served, is_7_0) = (Vec::new(), 0, cx.db.follows_redis_7_0());
     let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
     for (key, &start) in read.keys.iter().zip(&starts) {
         // The remaining streams keep their entries for the next read.
@@ -55,17 +58,18 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
         }
         let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };
         let ids = read.select(stream, start, usize::MAX).unwrap_or_default();
-        if ids.is_empty() && !matches!(start, Start::Pending(_)) {
-            continue;
+        let is_served = !ids.is_empty() || matches!(start, Start::Pending(_));
+        if is_served {
+            served += 1;
+            if out.protocol() == Protocol::Resp2 {
+                out.array(2);
+            }
+            out.bulk(key);
+            write_entries(out, stream, &ids);
         }
-        served += 1;
-        if out.protocol() == Protocol::Resp2 {
-            out.array(2);
-        }
-        out.bulk(key);
-        write_entries(out, stream, &ids);
-        if let Some(group) = read.group {
-            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, now_ms))?;
+        // Waking up in vain is no new attempt.
+        if let Some(group) = read.group.filter(|_| is_served || !is_7_0 && !cx.db.has_blocked()) {
+            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, (now_ms, is_7_0)))?;
         }
     }
     match (served, cx.out.protocol()) {
@@ -108,7 +112,7 @@ impl<'a, 'b> Read<'a, 'b> {
                 }
                 (b"noack", _) if !for_group => return Err(needs_group("NOACK").into()),
                 (b"noack", _) => read.no_ack = true,
-                (b"streams", _) if rest.len() % 2 == 1 => return Err(UNBALANCED),
+                (b"streams", _) if rest.len() % 2 == 1 => return Err(unbalanced(for_group)),
                 (b"streams", _) => (read.keys, read.ids) = rest.split_at(rest.len() / 2),
                 _ => return Err(Error::SYNTAX),
             }
@@ -126,9 +130,14 @@ impl<'a, 'b> Read<'a, 'b> {
         }
         match (self.group, arg) {
             (None, b"$") => Ok(Start::After(stream.map_or(Id::MIN, |stream| stream.header().last_id))),
+            (None, b"+") => {
+                let last = stream.and_then(|stream| stream.entries().keys().next_back());
+                Ok(Start::After(last.map_or(Id::MIN, |id| Id(id.0 - 1))))
+            }
             (None, b">") => Err(UNDELIVERED_WITHOUT_GROUP),
             (None, _) => id(arg).map(Start::After),
-            (Some(_), b"$") => Err(LAST_WITH_GROUP),
+            (Some(_), b"$") => Err(meaningless_with_group("$")),
+            (Some(_), b"+") => Err(meaningless_with_group("+")),
             (Some(_), _) if arg == b">" || id(arg)? == Id::MAX => Ok(Start::Undelivered),
             (Some(_), _) => id(arg).map(Start::Pending),
         }
@@ -148,11 +157,19 @@ impl<'a, 'b> Read<'a, 'b> {
     }
 
     /// Notes in the group that the consumer has received these entries.
-    fn record(&self, stream: &mut Edit<'_, Stream>, start: Start, ids: &[Id], at_ms: u64) -> Option<()> {
+    fn record(
+        &self,
+        stream: &mut Edit<'_, Stream>,
+        start: Start,
+        ids: &[Id],
+        (at_ms, is_7_0): (u64, bool),
+    ) -> Option<()> {
         let (group, consumer) = (self.group?, Arc::from(self.consumer));
-        stream.touch_consumer(group, self.consumer, at_ms)?;
-        if start == Start::Undelivered {
-            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| stream.advanced(cursor, *id));
+        let has_news = start == Start::Undelivered && !ids.is_empty();
+        stream.touch_consumer(group, self.consumer, at_ms, (has_news && !self.no_ack && !is_7_0).then_some(at_ms))?;
+        if has_news {
+            let advance = if is_7_0 { Stream::advanced_as_in_redis_7_0 } else { Stream::advanced };
+            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| advance(stream, cursor, *id));
             stream.set_cursor(group, cursor);
         }
         for id in ids {
@@ -169,7 +186,7 @@ impl<'a, 'b> Read<'a, 'b> {
     }
 
     fn block(&self, cx: &mut Context, args: Args, starts: &[Start]) -> Result {
-        if cx.may_block && self.timeout_ms.is_some() && self.ids.contains(&b"$".as_slice()) {
+        if cx.may_block && self.timeout_ms.is_some() && self.ids.iter().any(|id| matches!(*id, b"$" | b"+")) {
             cx.out.array(1 + args.len());
             cx.out.bulk(b"xread");
             args.iter().take(args.len() - starts.len()).for_each(|arg| cx.out.bulk(arg));
@@ -182,6 +199,19 @@ impl<'a, 'b> Read<'a, 'b> {
     }
 }
 
+fn meaningless_with_group(id: &str) -> Error {
+    let text = format!(
+        "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+         specifying a proper ID, or use the > ID to get new messages. The {id} ID would just return an empty result set."
+    );
+    text.into()
+}
+
+fn unbalanced(for_group: bool) -> Error {
+    let (name, ids) = if for_group { ("xreadgroup", "an ID or '>'") } else { ("xread", "an ID, '+', or '$'") };
+    format!("ERR Unbalanced '{name}' list of streams: for each stream key {ids} must be specified.").into()
+}
+
 fn timeout_ms(arg: &[u8]) -> Result<u64> {
     let ms = parse_int(arg).ok_or(Error::new("ERR timeout is not an integer or out of range"))?;
     ms.try_into().or(Err(Error::new("ERR timeout is negative")))
@@ -191,11 +221,5 @@ fn timeout_ms(arg: &[u8]) -> Result<u64> {
 const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
 const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
 const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
-const UNBALANCED: Error =
-    Error::new("ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.");
 const UNDELIVERED_WITHOUT_GROUP: Error =
     Error::new("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");
-const LAST_WITH_GROUP: Error = Error::new(
-    "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
-     specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
-);

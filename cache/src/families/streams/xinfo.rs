@@ -64,10 +64,11 @@ pub(crate) fn consumers(cx: &mut Context, args: Args) -> Result {
     let (group, out) = (group_of(cx.db.get(key)?.ok_or(Error::NO_SUCH_KEY)?, key, name)?, &mut cx.out);
     out.array(group.consumers.len());
     for (name, consumer) in &group.consumers {
-        out.map(3);
+        out.map(4);
         field(out, "name").bulk(name);
         field(out, "pending").count(consumer.pending.len());
         field(out, "idle").int(now_ms.saturating_sub(consumer.seen_ms) as i64);
+        field(out, "inactive").int(consumer.active_ms.map_or(-1, |at_ms| now_ms.saturating_sub(at_ms) as i64));
     }
     Ok(())
 }
@@ -91,9 +92,10 @@ fn write_full_group(
     group.pending.iter().take(count).for_each(|pending| write_delivery(out, pending, true, offset_ms));
     field(out, "consumers").array(group.consumers.len());
     for (name, consumer) in &group.consumers {
-        out.map(4);
+        out.map(5);
         field(out, "name").bulk(name);
         field(out, "seen-time").int(offset_ms.saturating_add_unsigned(consumer.seen_ms));
+        field(out, "active-time").int(consumer.active_ms.map_or(-1, |at_ms| offset_ms.saturating_add_unsigned(at_ms)));
         field(out, "pel-count").count(consumer.pending.len());
         field(out, "pending").array(consumer.pending.len().min(count));
         let pending = consumer.pending.iter().take(count).filter_map(|id| group.pending.get_key_value(id));

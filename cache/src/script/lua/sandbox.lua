@@ -208,7 +208,7 @@ string.gfind = string.gmatch
 
 local redis_common = {
   log = native.redis.log, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-  REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000f,
+  REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
 }
 
 globals.redis = proxy(extend(extend(native.redis, redis_common), {

@@ -2,10 +2,10 @@
 //!
 //! Every pending ID is listed twice: in the group, and in the consumer that its delivery names.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Cursor, Delivery, Id, Stream, rows};
+use super::{Consumer, Cursor, Delivery, Id, Stream, rows};
 use crate::value::Edit;
 
 #[derive(Clone, Debug, Default)]
@@ -16,10 +16,11 @@ pub(crate) struct Group {
     pub(crate) consumers: BTreeMap<Arc<[u8]>, Consumer>,
 }
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Consumer {
-    pub(crate) seen_ms: u64,
-    pub(crate) pending: BTreeSet<Id>,
+impl Group {
+    /// Whether the entry is pending or not delivered yet.
+    pub(crate) fn needs(&self, id: Id) -> bool {
+        id > self.cursor.last_id || self.pending.contains_key(&id)
+    }
 }
 
 /// The methods that return an `Option` do nothing if the group or the consumer does not exist.
@@ -46,14 +47,20 @@ impl Edit<'_, Stream> {
         Some(())
     }
 
-    /// Creates the consumer if needed.
-    pub(crate) fn touch_consumer(&mut self, group: &[u8], name: &[u8], now_ms: u64) -> Option<()> {
+    /// Creates the consumer if needed. Without `active_ms`, it keeps the one that it has.
+    pub(crate) fn touch_consumer(
+        &mut self,
+        group: &[u8],
+        name: &[u8],
+        now_ms: u64,
+        active_ms: Option<u64>,
+    ) -> Option<()> {
         let consumer = self.value.groups.get_mut(group)?.consumers.entry(name.into()).or_insert_with(|| {
             self.value.size.add(group.len() + name.len());
             Consumer::default()
         });
-        consumer.seen_ms = now_ms;
-        self.changes.put(|| rows::consumer(group, name, now_ms));
+        (consumer.seen_ms, consumer.active_ms) = (now_ms, active_ms.or(consumer.active_ms));
+        self.changes.put(|| rows::consumer(group, name, consumer));
         Some(())
     }
 
@@ -61,7 +68,7 @@ impl Edit<'_, Stream> {
     pub(crate) fn remove_consumer(&mut self, group: &[u8], name: &[u8]) -> Option<usize> {
         let consumer = self.value.groups.get_mut(group)?.consumers.remove(name)?;
         self.value.size.subtract(group.len() + name.len());
-        self.changes.put(|| rows::consumer(group, name, 0).deleted());
+        self.changes.put(|| rows::consumer(group, name, &consumer).deleted());
         Some(consumer.pending.into_iter().filter_map(|id| self.acknowledge(group, id)).count())
     }
 

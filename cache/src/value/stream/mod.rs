@@ -5,7 +5,7 @@
 mod group;
 mod rows;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -39,6 +39,15 @@ pub(crate) struct Cursor {
     pub(crate) last_id: Id,
     /// The number of entries ever added up to `last_id`, if it is known.
     pub(crate) read: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Consumer {
+    /// When it last tried to read or claim.
+    pub(crate) seen_ms: u64,
+    /// When it last got an entry to acknowledge.
+    pub(crate) active_ms: Option<u64>,
+    pub(crate) pending: BTreeSet<Id>,
 }
 
 #[derive(Clone, Debug)]
@@ -83,18 +92,28 @@ impl Stream {
 
     /// Returns the cursor after the entry `id`, which is the next one, has been delivered.
     pub(crate) fn advanced(&self, cursor: Cursor, id: Id) -> Cursor {
+        let is_contiguous = cursor.last_id >= self.first_id() && !self.has_gap_from(cursor.last_id);
+        let counted = cursor.read.filter(|_| is_contiguous).map(|read| read.saturating_add(1));
+        Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
+    }
+
+    /// Like [`Self::advanced`], but misses gaps just before `id`.
+    pub(crate) fn advanced_as_in_redis_7_0(&self, cursor: Cursor, id: Id) -> Cursor {
         let counted = cursor.read.filter(|_| !self.has_gap_from(id)).map(|read| read.saturating_add(1));
         Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
     }
 
     /// The number of entries after the cursor, if it is known without counting them.
     pub(crate) fn lag(&self, cursor: Cursor) -> Option<i64> {
-        let counted = cursor.read.filter(|_| self.header().added > 0 && !self.has_gap_from(cursor.last_id));
+        if self.entries.is_empty() || cursor.last_id.max(self.header().deleted_id) < self.first_id() {
+            return Some(self.entries.len() as i64);
+        }
+        let counted = cursor.read.filter(|_| !self.has_gap_from(cursor.last_id));
         Some(self.header().added.saturating_sub(counted.or_else(|| self.added_until(cursor.last_id))?))
     }
 
     fn has_gap_from(&self, id: Id) -> bool {
-        !self.entries.is_empty() && self.header().deleted_id >= id.max(self.first_id())
+        !self.entries.is_empty() && self.header().deleted_id >= id.max(Id(1))
     }
 
     /// The number of entries ever added up to `id`. It is known only at the ends of the stream.
@@ -104,7 +123,8 @@ impl Stream {
             return Some(added);
         }
         let trimmed = added - self.entries.len() as i64;
-        (id <= self.first_id() && !self.has_gap_from(id)).then(|| trimmed + i64::from(id == self.first_id()))
+        (id <= self.first_id() && !self.has_gap_from(self.first_id()))
+            .then(|| trimmed + i64::from(id == self.first_id()))
     }
 }
 
@@ -132,7 +152,9 @@ impl Edit<'_, Stream> {
         (self.value.header, self.value.entries) = (old.header, entries);
         for (name, Group { cursor, pending, consumers }) in &old.groups {
             self.set_cursor(name, *cursor);
-            consumers.iter().for_each(|(member, state)| _ = self.touch_consumer(name, member, state.seen_ms));
+            consumers
+                .iter()
+                .for_each(|(member, state)| _ = self.touch_consumer(name, member, state.seen_ms, state.active_ms));
             pending.iter().for_each(|(id, delivery)| _ = self.deliver(name, *id, delivery.clone()));
         }
     }

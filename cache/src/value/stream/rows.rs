@@ -1,6 +1,6 @@
 //! The rows of a stream, as described in `docs/internals/formats-cache.md`. A row sorts after those that it refers to.
 
-use super::{Cursor, Delivery, Header, Id, Stream};
+use super::{Consumer, Cursor, Delivery, Header, Id, Stream};
 use crate::value::{Collection, Edit, Row};
 
 impl Collection for Stream {
@@ -21,7 +21,7 @@ impl Collection for Stream {
         self.entries.iter().for_each(|(id, fields)| visit(entry(*id, fields)));
         for (name, state) in &self.groups {
             visit(group(name, state.cursor));
-            state.consumers.iter().for_each(|(member, state)| visit(consumer(name, member, state.seen_ms)));
+            state.consumers.iter().for_each(|(member, state)| visit(consumer(name, member, state)));
             state.pending.iter().for_each(|(id, state)| visit(delivery(name, *id, state)));
         }
     }
@@ -44,7 +44,8 @@ impl Collection for Stream {
             CONSUMER => {
                 let len = u32::from_be_bytes(take(name)?);
                 let (group, name) = name.split_at_checked(len as usize)?;
-                Edit::new(self, false).touch_consumer(group, name, u64::from_be_bytes(take(value)?))?;
+                let (seen_ms, active_ms) = (u64::from_be_bytes(take(value)?), take(value).map(u64::from_be_bytes));
+                Edit::new(self, false).touch_consumer(group, name, seen_ms, active_ms)?;
             }
             DELIVERY => {
                 let (id, at_ms, count) = (take_id(name)?, u64::from_be_bytes(take(value)?), take_count(value)??);
@@ -68,8 +69,9 @@ pub(super) fn group(name: &[u8], Cursor { last_id, read }: Cursor) -> Row {
     row(&[&[GROUP], name], &[&last_id.0.to_be_bytes(), &read.unwrap_or(-1).to_be_bytes()])
 }
 
-pub(super) fn consumer(group: &[u8], name: &[u8], seen_ms: u64) -> Row {
-    row(&[&[CONSUMER], &(group.len() as u32).to_be_bytes(), group, name], &[&seen_ms.to_be_bytes()])
+pub(super) fn consumer(group: &[u8], name: &[u8], Consumer { seen_ms, active_ms, .. }: &Consumer) -> Row {
+    let times = [&seen_ms.to_be_bytes(), active_ms.map(u64::to_be_bytes).as_slice().as_flattened()].concat();
+    row(&[&[CONSUMER], &(group.len() as u32).to_be_bytes(), group, name], &[&times])
 }
 
 pub(super) fn delivery(group: &[u8], id: Id, Delivery { consumer, at_ms, count }: &Delivery) -> Row {

@@ -280,6 +280,10 @@ impl Leeway {
             "bitfield" if has("SAT") && has("-9223372036854775808") => return None,
             // See `findings/redis-lset-truncates-its-index.sh`.
             "lset" if has("-9223372036854775808") || has("9223372036854775807") => return None,
+            // Redis 8.8 sends two replies: the old value, and then the error about the digest.
+            "set" if has("GET") && words.windows(2).any(|it| it[0].starts_with("IFD") && it[1].len() != 16) => {
+                return None;
+            }
             "keys" | "scan" | "sunion" | "sinter" | "sdiff" => Self::Order,
             "hgetall" | "hkeys" | "hvals" | "hscan" | "smembers" | "sscan" | "zscan" if is_hashed() => Self::Order,
             "randomkey" | "spop" | "srandmember" | "hrandfield" | "zrandmember" => Self::Choice,

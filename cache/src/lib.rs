@@ -39,7 +39,7 @@
 //! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for [`local`] |
-//! | `rdb/` | the payloads of `DUMP` and `RESTORE` |
+//! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
 //! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
 //! | `partition/` | which group holds which slots, and the steps of a move |
 //! | `txn/` | the cache's part of a transaction over several stores |
@@ -52,6 +52,7 @@
 //! | `server/` | [`server::Server`]: passes events to those three, and moves values between owners |
 //! | `store/` | the durable class as a store of `triune-member` (feature `replicated`) |
 //! | `service/` | the thread and the sockets that run the server on a member (feature `server`) |
+//! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
 //!
 //! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
 //! and persistence follow from the keyspace's methods.
@@ -104,6 +105,8 @@ pub mod hosting;
 mod keyspace;
 pub mod local;
 mod messages;
+#[cfg(feature = "server")]
+pub mod migrate;
 mod number;
 mod owner;
 pub mod partition;

@@ -11,6 +11,7 @@
 //! 3. Users and roles are the same on all ports, because the member replicates them.
 
 mod accept;
+pub mod blocking;
 mod client;
 mod connections;
 mod dialer;

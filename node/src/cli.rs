@@ -11,7 +11,11 @@ mod credentials;
 mod dev;
 #[cfg(feature = "kv")]
 mod member;
+#[cfg(feature = "all-stores")]
+mod migrate;
 mod output;
+#[cfg(feature = "all-stores")]
+mod part_file;
 #[cfg(feature = "mq")]
 mod queue;
 mod settings;
@@ -46,6 +50,10 @@ pub fn run() -> ExitCode {
         Action::Backup(options) => client::run(backup::save::run(options)),
         #[cfg(feature = "all-stores")]
         Action::Restore(options) => backup::restore::run(&options).unwrap_or_else(|error| run::start::fail(&error)),
+        #[cfg(feature = "all-stores")]
+        Action::Import(action) => client::run(migrate::import(action)),
+        #[cfg(feature = "all-stores")]
+        Action::Export(action) => migrate::export(action).unwrap_or_else(|error| run::start::fail(&error)),
         Action::Recover(options) => match recover(&options.resolve(), &stores::list()) {
             Ok(report) => {
                 output::print_line(&report.to_string());
@@ -146,6 +154,14 @@ enum Action {
     /// Fill the data directory of a new cluster's member from a backup or an etcd snapshot
     #[cfg(feature = "all-stores")]
     Restore(backup::restore::Options),
+    /// Copy the keys of Redis or Valkey into the cache
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Import(migrate::ImportAction),
+    /// Write the cache to a file for Redis or Valkey
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Export(migrate::ExportAction),
     /// Create a one-member cluster from a stopped member's data, after the majority is permanently lost
     Recover(RecoverOptions),
     /// Measure a server under load

@@ -3,12 +3,18 @@
 //! A payload is a body, two bytes of version, and the CRC64 of both. Anybody can compute the checksum, so the decoder
 //! trusts nothing. The encoder never compresses.
 
+#[cfg(feature = "server")]
+mod file;
 mod packed;
 mod streams;
 mod values;
 
 use std::borrow::Cow;
 
+#[cfg(feature = "server")]
+pub use file::{FileError, Product};
+#[cfg(feature = "server")]
+pub(crate) use file::{FileReader, FileWriter, Foreign, Payload, Record};
 pub(crate) use values::{Limits, Target};
 
 /// Builds a payload.
@@ -50,7 +56,7 @@ impl Encoder {
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
         self.bytes.extend(if self.has_field_deadlines { REDIS_7_4 } else { REDIS_7_0 }.to_le_bytes());
-        self.bytes.extend(crc64(&self.bytes).to_le_bytes());
+        self.bytes.extend(crc64(0, &self.bytes).to_le_bytes());
         self.bytes
     }
 }
@@ -61,7 +67,7 @@ impl<'a> Decoder<'a> {
         let (checked, checksum) = payload.split_last_chunk()?;
         let (body, version) = checked.split_last_chunk()?;
         let version = u16::from_le_bytes(*version);
-        (matches!(version, 0..=REDIS_8_8 | VALKEY_9) && u64::from_le_bytes(*checksum) == crc64(checked))
+        (matches!(version, 0..=REDIS_8_8 | VALKEY_9) && u64::from_le_bytes(*checksum) == crc64(0, checked))
             .then_some(Self { rest: body, room: INFLATED_BYTES_MAX, version })
     }
 
@@ -145,14 +151,14 @@ fn inflate(mut input: &[u8], length: usize) -> Option<Vec<u8>> {
     (output.len() == length).then_some(output)
 }
 
-/// The reflected CRC with Jones' polynomial.
+/// The reflected CRC with Jones' polynomial. `before` is that of the preceding bytes, or 0.
 #[expect(clippy::indexing_slicing, reason = "a byte indexes 256 entries")]
-fn crc64(bytes: &[u8]) -> u64 {
+fn crc64(before: u64, bytes: &[u8]) -> u64 {
     static TABLE: std::sync::LazyLock<[u64; 256]> = std::sync::LazyLock::new(|| {
         std::array::from_fn(|byte| (0..8).fold(byte as u64, |crc, _| (crc >> 1) ^ ((crc & 1) * 0x95ac_9329_ac4b_c9b5)))
     });
     let table = &*TABLE;
-    bytes.iter().fold(0, |crc, byte| table[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
+    bytes.iter().fold(before, |crc, byte| table[usize::from(crc as u8 ^ byte)] ^ (crc >> 8))
 }
 
 // The versions of the format.
@@ -167,6 +173,6 @@ const INFLATED_BYTES_MAX: usize = 512 << 20;
 mod tests {
     #[test]
     fn the_checksum_has_the_published_check_value() {
-        assert_eq!(super::crc64(b"123456789"), 0xe9c6_d914_c4b8_d9ca);
+        assert_eq!(super::crc64(0, b"123456789"), 0xe9c6_d914_c4b8_d9ca);
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::packed::{ListpackWriter, Packed, Packing};
-use super::values::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
+use super::values::tag::{STREAM, STREAM_WITH_ACTIVITY, STREAM_WITH_NACKS, STREAM_WITH_PRODUCERS};
 use super::{Decoder, Encoder, Limits, require};
 use crate::resp::{Parser, Protocol, Writer};
 use crate::value::{Collection, Cursor, Delivery, Edit, Group, Header, Id, Stream, short_name};

@@ -1,5 +1,6 @@
 //! Values in a payload. The encoder uses the plain form of each type, which Redis converts while it loads.
 
+use self::tag::*;
 use super::packed::{Packed, Packing};
 use super::{Decoder, Encoder, REDIS_7_0, VALKEY_9, require};
 use crate::hash::Hasher;
@@ -192,27 +193,31 @@ fn add(value: &mut Value, name: &[u8], text: &[u8], score: f64, limits: Limits) 
     (fits && value.collection()?.len() > before).then_some(())
 }
 
-const STRING: u8 = 0;
-const LIST: u8 = 1;
-const SET: u8 = 2;
-const HASH: u8 = 4;
-const ZSET: u8 = 5;
-const SET_INTEGERS: u8 = 11;
-const ZSET_ZIPLIST: u8 = 12;
-const HASH_ZIPLIST: u8 = 13;
-const LIST_ZIPLISTS: u8 = 14;
-const OLD_STREAM: u8 = 15;
-const HASH_LISTPACK: u8 = 16;
-const ZSET_LISTPACK: u8 = 17;
-const LIST_LISTPACKS: u8 = 18;
-pub(super) const STREAM: u8 = 19;
-const SET_LISTPACK: u8 = 20;
-pub(super) const STREAM_WITH_ACTIVITY: u8 = 21;
-const VALKEY_EXPIRING_HASH: u8 = 22;
-const EXPIRING_HASH: u8 = 24;
-const EXPIRING_HASH_LISTPACK: u8 = 25;
-pub(super) const STREAM_WITH_PRODUCERS: u8 = 26;
-pub(super) const STREAM_WITH_NACKS: u8 = 27;
+/// The types of values.
+pub(super) mod tag {
+    pub(in crate::rdb) const STRING: u8 = 0;
+    pub(in crate::rdb) const LIST: u8 = 1;
+    pub(in crate::rdb) const SET: u8 = 2;
+    pub(in crate::rdb) const HASH: u8 = 4;
+    pub(in crate::rdb) const ZSET: u8 = 5;
+    pub(in crate::rdb) const SET_INTEGERS: u8 = 11;
+    pub(in crate::rdb) const ZSET_ZIPLIST: u8 = 12;
+    pub(in crate::rdb) const HASH_ZIPLIST: u8 = 13;
+    pub(in crate::rdb) const LIST_ZIPLISTS: u8 = 14;
+    pub(in crate::rdb) const OLD_STREAM: u8 = 15;
+    pub(in crate::rdb) const HASH_LISTPACK: u8 = 16;
+    pub(in crate::rdb) const ZSET_LISTPACK: u8 = 17;
+    pub(in crate::rdb) const LIST_LISTPACKS: u8 = 18;
+    pub(in crate::rdb) const STREAM: u8 = 19;
+    pub(in crate::rdb) const SET_LISTPACK: u8 = 20;
+    pub(in crate::rdb) const STREAM_WITH_ACTIVITY: u8 = 21;
+    pub(in crate::rdb) const VALKEY_EXPIRING_HASH: u8 = 22;
+    pub(in crate::rdb) const EXPIRING_HASH: u8 = 24;
+    pub(in crate::rdb) const EXPIRING_HASH_LISTPACK: u8 = 25;
+    pub(in crate::rdb) const STREAM_WITH_PRODUCERS: u8 = 26;
+    pub(in crate::rdb) const STREAM_WITH_NACKS: u8 = 27;
+}
+
 /// A node of a list that is one large element instead of a listpack.
 const PLAIN_NODE: u64 = 1;
 

@@ -58,6 +58,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "scripts", run: scripts::decoders, seeds: scripts::decoders_seeds },
     Target { name: "acl", run: resp::rules, seeds: resp::rules_seeds },
     Target { name: "rdb", run: rdb::value, seeds: rdb::seeds },
+    Target { name: "rdb-file", run: rdb::file, seeds: rdb::file_seeds },
     Target { name: "cache-rows", run: resp::rows, seeds: resp::rows_seeds },
     Target { name: "cache-slots", run: slots::records, seeds: slots::seeds },
     Target { name: "etcd", run: etcd::request, seeds: etcd::request_seeds },

@@ -1,4 +1,4 @@
-//! The payload of `RESTORE`. The target adds the version and the checksum.
+//! The payload of `RESTORE`, to which the target adds the version and the checksum, and the files of an import.
 
 use triune_cache::{Batch, Durable, Stamp, encode_request};
 
@@ -39,6 +39,19 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         [&[18, 1, 2], listpack],
     ];
     b"shltzx".iter().map(|key| dump(&mut replica, &[*key])).chain(compact.map(|parts| parts.concat())).collect()
+}
+
+pub(super) fn file(input: &[u8]) -> bool {
+    Cap::BUFFERED.check(4096 * (input.len() + 16), || triune_cache::migrate::verify(input)).is_ok()
+}
+
+/// A checksum of 0 is not checked.
+pub(super) fn file_seeds() -> Vec<Vec<u8>> {
+    let expiring = b"\x18\x01\0\0\0\0\0\0\0\x01\x02\x01f\x01v".to_vec();
+    let (module, array) = (b"\x07\x01\x02\x01\x05\x01a\0".to_vec(), b"\x1c\x01\0\0\0\x01a".to_vec());
+    let start = b"REDIS0014\xfa\x01a\xc0\x01\xf5\x01f\xfe\x01\xfb\x01\x01\xfc\x01\0\0\0\0\0\0\0";
+    let file = |value: Vec<u8>| [start, &value[..1], b"\x01k", &value[1..], b"\xff\0\0\0\0\0\0\0\0"].concat();
+    seeds().into_iter().chain([expiring, module, array]).map(file).collect()
 }
 
 fn restore(replica: &mut Durable, key: &[u8], body: &[u8]) -> bool {

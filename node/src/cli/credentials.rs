@@ -1,7 +1,7 @@
 //! The TLS and login options that all client commands share.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
@@ -42,11 +42,15 @@ impl Credentials {
         let Self { cacert, cert, key, .. } = self;
         ensure!(cert.is_some() == key.is_some(), "--cert and --key must be used together");
         ensure!(cert.is_none() || cacert.is_some(), "--cert requires --cacert");
-        let Some(ca) = cacert else { return Ok(None) };
-        let files = Files::read([cacert, cert, key].into_iter().filter_map(Option::as_deref).collect());
-        let identity = cert.as_ref().zip(key.as_ref()).map(|(cert, key)| files.identity(cert, key)).transpose()?;
-        Ok(Some(client_config(files.roots(ca)?, identity)?))
+        cacert.as_deref().map(|ca| tls_config(ca, cert.as_deref().zip(key.as_deref()))).transpose()
     }
+}
+
+/// Reads the CA certificates, and the client's certificate and key.
+pub(super) fn tls_config(ca: &Path, identity: Option<(&Path, &Path)>) -> anyhow::Result<ClientConfig> {
+    let files = Files::read([ca].into_iter().chain(identity.into_iter().flat_map(<[_; 2]>::from)).collect());
+    let identity = identity.map(|(cert, key)| files.identity(cert, key)).transpose()?;
+    Ok(client_config(files.roots(ca)?, identity)?)
 }
 
 /// Omits the password.

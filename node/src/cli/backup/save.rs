@@ -1,9 +1,7 @@
 //! `triune backup`: downloads a backup. The file gets its name only when it is complete, verified and synced.
 
-use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::io::Write as _;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -21,6 +19,7 @@ use crate::backup::Verifier;
 use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
 use crate::cli::client::{Target, refused};
 use crate::cli::output::print_line;
+use crate::cli::part_file::PartFile;
 use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]
@@ -44,7 +43,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 }
 
 async fn save(options: &Options) -> anyhow::Result<()> {
-    let mut part = PartFile::create(&options.file)?;
+    let mut part = PartFile::create(&options.file, "a backup", &[&MAGIC[..]])?;
     let (mut download, mut first) = match Download::from_any(options, "linearizable").await {
         Err(error) if options.allow_stale => {
             eprintln!("warning: this backup may lack recent writes: {error}");
@@ -111,42 +110,6 @@ impl<'a> Download<'a> {
             bail!("{} sent nothing for {:?}; a larger --timeout waits longer", self.endpoint, self.silence_max);
         };
         Ok(response.map_err(|status| refused(self.endpoint, &status))?.map(|response| response.blob))
-    }
-}
-
-/// A temporary file beside the destination. Dropping it removes it.
-struct PartFile {
-    file: File,
-    path: PathBuf,
-}
-
-impl PartFile {
-    fn create(destination: &Path) -> io::Result<Self> {
-        // Renaming would replace a device or a link such as /dev/stdout.
-        if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
-            return Err(io::Error::other("it exists and is not a regular file"));
-        }
-        let mut start = Vec::new();
-        let _missing = File::open(destination).and_then(|old| old.take(MAGIC.len() as u64).read_to_end(&mut start));
-        if !MAGIC.starts_with(&start) {
-            return Err(io::Error::other("it exists and is not a backup; remove it, or choose another name"));
-        }
-        // Process IDs repeat in containers, so the time makes the name unique.
-        let unique = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        let path = std::path::absolute(destination)?.with_added_extension(format!("{unique:x}.part"));
-        Ok(Self { file: File::options().write(true).create_new(true).mode(0o600).open(&path)?, path })
-    }
-
-    fn rename(self, destination: &Path) -> io::Result<()> {
-        self.file.sync_all()?;
-        fs::rename(&self.path, destination)?;
-        self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    }
-}
-
-impl Drop for PartFile {
-    fn drop(&mut self) {
-        let _renamed = fs::remove_file(&self.path);
     }
 }
 

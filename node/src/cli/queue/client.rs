@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +9,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use triune_listener::handshake_failed;
+use triune_listener::blocking::{Endpoint, Stream};
 use triune_mq::wire::{
     Api, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
     MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
 };
-use triune_transport::tcp::server_name;
 
 use crate::cli::credentials::Credentials;
 
@@ -40,13 +37,8 @@ pub(super) struct Client {
     /// The first is in use.
     addrs: VecDeque<String>,
     credentials: Credentials,
-    stream: Option<Box<dyn Stream>>,
+    stream: Option<Stream>,
 }
-
-/// A plain or encrypted connection.
-trait Stream: Read + Write {}
-
-impl<S: Read + Write> Stream for S {}
 
 impl Client {
     pub(super) fn new(Brokers { brokers, credentials }: Brokers) -> Self {
@@ -131,7 +123,9 @@ impl Client {
         let login = self.credentials.login()?;
         let mut failures = Vec::new();
         for addr in self.addrs.clone() {
-            let stream = connect(&addr, tls.clone()).and_then(|stream| log_in(stream, login));
+            let stream = Endpoint { addr: addr.clone(), tls: tls.clone() }
+                .connect(TIMEOUT)
+                .and_then(|stream| log_in(stream, login));
             match stream.and_then(|stream| round_trip(self.stream.insert(stream), request)) {
                 Ok(response) => return Ok(response),
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => bail!("{addr}: {error}"),
@@ -164,23 +158,8 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
     code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
 }
 
-fn connect(addr: &str, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
-    let mut stream = Err(io::ErrorKind::AddrNotAvailable.into());
-    for resolved in addr.to_socket_addrs()? {
-        stream = stream.or_else(|_| TcpStream::connect_timeout(&resolved, TIMEOUT));
-    }
-    let mut stream = stream?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
-    let Some(config) = tls else { return Ok(Box::new(stream)) };
-    let mut session = ClientConnection::new(config, server_name(addr)?).map_err(io::Error::other)?;
-    session.complete_io(&mut stream).map_err(handshake_failed)?;
-    Ok(Box::new(StreamOwned::new(session, stream)))
-}
-
 /// SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
-fn log_in(mut stream: Box<dyn Stream>, login: Option<(&str, &str)>) -> io::Result<Box<dyn Stream>> {
+fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
     let Some((user, password)) = login else { return Ok(stream) };
     let refused =
         |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {user}: {reason}"));
@@ -192,7 +171,7 @@ fn log_in(mut stream: Box<dyn Stream>, login: Option<(&str, &str)>) -> io::Resul
     Ok(stream)
 }
 
-fn call_once<A: Api>(stream: &mut dyn Stream, request: &A) -> io::Result<A::Response> {
+fn call_once<A: Api>(stream: &mut Stream, request: &A) -> io::Result<A::Response> {
     decode::<A>(round_trip(stream, &encode(request))?).map_err(io::Error::other)
 }
 
@@ -207,7 +186,7 @@ fn decode<A: Api>(frame: Vec<u8>) -> anyhow::Result<A::Response> {
     Ok(decode_response::<A>(frame.into(), version).context("the response is not in the Kafka protocol")?.1)
 }
 
-fn round_trip(stream: &mut dyn Stream, request: &[u8]) -> io::Result<Vec<u8>> {
+fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
     stream.write_all(request)?;
     stream.flush()?;
     let mut size = [0; 4];

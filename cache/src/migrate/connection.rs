@@ -1,0 +1,198 @@
+//! A blocking client for RESP2.
+
+use std::io::{self, BufRead, BufReader, Read as _, Write as _};
+use std::time::Duration;
+
+use triune_listener::blocking::{Endpoint, Stream};
+
+use super::Error;
+use crate::resp::encode_request;
+
+/// How to reach a Redis port.
+#[derive(Clone)]
+pub struct Server {
+    /// Its address, and whether it has TLS.
+    pub endpoint: Endpoint,
+    /// A user's name and password.
+    pub login: Option<(String, String)>,
+}
+
+pub(super) struct Connection {
+    pub(super) stream: BufReader<Stream>,
+    addr: String,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Reply {
+    Null,
+    Int(i64),
+    Text(Vec<u8>),
+    Error(String),
+    Array(Vec<Self>),
+}
+
+impl Connection {
+    pub(super) fn open(Server { endpoint, login }: &Server) -> Result<Self, Error> {
+        let addr = endpoint.addr.clone();
+        let stream = endpoint.connect(TIMEOUT).map_err(|cause| Error::Connection { addr: addr.clone(), cause })?;
+        let mut connection = Self { stream: BufReader::with_capacity(1 << 18, stream), addr };
+        match login {
+            // Redis 5 knows no users.
+            Some((user, password)) if user == "default" => connection.call(&[b"AUTH", password.as_bytes()])?,
+            Some((user, password)) => connection.call(&[b"AUTH", user.as_bytes(), password.as_bytes()])?,
+            None => connection.call(&[b"PING"])?,
+        };
+        Ok(connection)
+    }
+
+    /// Connects to Triune, which holds the commands of a named client longer during an election.
+    pub(super) fn open_triune(server: &Server) -> Result<Self, Error> {
+        let mut connection = Self::open(server)?;
+        connection.try_call(&[b"CLIENT", b"SETINFO", b"LIB-NAME", b"triune"])?;
+        Ok(connection)
+    }
+
+    /// Turns an error reply into an error.
+    pub(super) fn call(&mut self, args: &[&[u8]]) -> Result<Reply, Error> {
+        self.send(args)?;
+        self.expect(args.first().copied().unwrap_or_default())
+    }
+
+    pub(super) fn try_call(&mut self, args: &[&[u8]]) -> Result<Reply, Error> {
+        self.send(args)?;
+        self.receive()
+    }
+
+    pub(super) fn select(&mut self, database: u8) -> Result<(), Error> {
+        self.call(&[b"SELECT", database.to_string().as_bytes()]).map(drop)
+    }
+
+    /// Calls `visit` with each page of keys of the selected database.
+    pub(super) fn scan(
+        &mut self,
+        filter: &[&[u8]],
+        mut visit: impl FnMut(&mut Self, Vec<Vec<u8>>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let mut cursor = b"0".to_vec();
+        loop {
+            let page = self.call(&[&[b"SCAN", &*cursor, b"COUNT", b"4000"], filter].concat())?;
+            let keys;
+            (cursor, keys) = page.into_page().ok_or_else(|| self.unexpected())?;
+            visit(self, keys)?;
+            if cursor == b"0" {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn send(&mut self, args: &[&[u8]]) -> Result<(), Error> {
+        let mut request = Vec::new();
+        encode_request(args, &mut request);
+        self.write(&request)
+    }
+
+    pub(super) fn write(&mut self, requests: &[u8]) -> Result<(), Error> {
+        let stream = self.stream.get_mut();
+        stream.write_all(requests).and_then(|()| stream.flush()).map_err(|cause| self.broken(cause))
+    }
+
+    pub(super) fn receive(&mut self) -> Result<Reply, Error> {
+        Reply::read(&mut self.stream, 0).map_err(|cause| self.broken(cause))
+    }
+
+    /// Like [`Self::receive`], but an error reply is an error. `request` is a command or a key.
+    pub(super) fn expect(&mut self, request: &[u8]) -> Result<Reply, Error> {
+        match self.receive()? {
+            Reply::Error(reply) => Err(self.refused(request, reply)),
+            reply => Ok(reply),
+        }
+    }
+
+    pub(super) fn refused(&self, request: &[u8], reply: String) -> Error {
+        Error::Refused { addr: self.addr.clone(), request: format!("\"{}\"", request.escape_ascii()), reply }
+    }
+
+    pub(super) fn unexpected(&self) -> Error {
+        self.broken(not_redis())
+    }
+
+    pub(super) fn broken(&self, cause: io::Error) -> Error {
+        let cause = if cause.kind() == io::ErrorKind::WouldBlock { io::ErrorKind::TimedOut.into() } else { cause };
+        Error::Connection { addr: self.addr.clone(), cause }
+    }
+}
+
+impl Reply {
+    fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Self> {
+        let line = read_line(input)?;
+        let (kind, text) = line.split_first().ok_or_else(not_redis)?;
+        Ok(match (kind, crate::parse_int(text)) {
+            (b'+', _) => Self::Text(text.to_vec()),
+            (b'-', _) => Self::Error(String::from_utf8_lossy(text).into_owned()),
+            (b':', Some(number)) => Self::Int(number),
+            (b'$' | b'*', Some(-1)) => Self::Null,
+            (b'$', Some(length @ 0..)) => {
+                let mut text = Vec::new();
+                input.take(length.cast_unsigned()).read_to_end(&mut text)?;
+                if read_line(input)?.is_empty() { Self::Text(text) } else { return Err(not_redis()) }
+            }
+            (b'*', Some(count @ 0..)) if depth < DEPTH_MAX => {
+                Self::Array((0..count).map(|_| Self::read(input, depth + 1)).collect::<io::Result<_>>()?)
+            }
+            _ => return Err(not_redis()),
+        })
+    }
+
+    pub(super) fn into_text(self) -> Option<Vec<u8>> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+
+    pub(super) fn into_items(self) -> Vec<Self> {
+        if let Self::Array(items) = self { items } else { Vec::new() }
+    }
+
+    /// Splits the reply of `SCAN` or `HSCAN` into the next cursor and the names.
+    pub(super) fn into_page(self) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
+        let [cursor, names] = self.into_items().try_into().ok()?;
+        Some((cursor.into_text()?, names.into_items().into_iter().map(Self::into_text).collect::<Option<_>>()?))
+    }
+}
+
+/// Returns a line without its end.
+pub(super) fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
+    let mut line = Vec::new();
+    if input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
+        return Err(closed());
+    }
+    line.pop_if(|byte| *byte == b'\n').ok_or_else(not_redis)?;
+    line.pop_if(|byte| *byte == b'\r');
+    Ok(line)
+}
+
+pub(super) fn closed() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed it")
+}
+
+fn not_redis() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the reply is not in the Redis protocol; check the port and TLS")
+}
+
+/// Redis' `repl-timeout`.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+const LINE_BYTES_MAX: u64 = 64 << 10;
+const DEPTH_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reply_that_announces_more_than_it_has_is_an_error() {
+        let nested = "*1\r\n".repeat(DEPTH_MAX + 1) + ":1\r\n";
+        for reply in
+            ["$9223372036854775807\r\nab", "*9223372036854775807\r\n:1\r\n", "$1\r\nab\r\n", "HTTP/1.1\r\n", &nested]
+        {
+            assert!(Reply::read(&mut reply.as_bytes(), 0).is_err(), "{reply}");
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! Runs an import: loads the keys, follows the source, and switches over.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{BufRead, Seek, SeekFrom};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Instant, UNIX_EPOCH};
+
+use super::commands::Translator;
+use super::connection::{Connection, Reply, Server};
+use super::databases::{Databases, Existing};
+use super::hold::Hold;
+use super::pipeline::Pipeline;
+use super::replica::Replica;
+use super::values::Values;
+use super::{Error, Event, FileError, REPORT_INTERVAL, Sink};
+use crate::classes::{Classes, DATABASES};
+use crate::rdb::{FileReader, Record};
+
+/// Copies the keys and functions of a Redis 5 to 8.8 or a Valkey up to 9.1.
+#[derive(Clone)]
+pub struct Import {
+    /// Any member's plain Redis port.
+    pub triune: Server,
+    /// The databases to import, each with its number in Triune. If it is empty, all are imported and keep their numbers,
+    /// which must be those of durable databases.
+    pub databases: BTreeMap<u64, u8>,
+    /// What happens to the keys that these databases have in Triune.
+    pub existing: Existing,
+}
+
+/// The result of an import.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The keys that were read from the file or the snapshot, in the chosen databases.
+    pub keys: u64,
+    /// The number of [`Event::Skipped`].
+    pub skipped: u64,
+}
+
+struct Run<'a> {
+    translator: Translator,
+    pipeline: Pipeline<'a>,
+    stop: &'a AtomicBool,
+    keys: u64,
+}
+
+/// Sends nothing.
+struct DryRun;
+
+/// Reads an RDB file as [`Import::load`] would, without a cluster.
+///
+/// # Errors
+/// [`Error::File`], or [`Error::NotDurable`] for a database above 15.
+pub fn verify(file: impl BufRead) -> Result<(), Error> {
+    let (chosen, existing, occupied, opened) = Default::default();
+    dry_run(file, Databases { chosen, existing, classes: Classes::ALL_DURABLE, occupied, opened })
+}
+
+impl Import {
+    /// Loads an RDB file. It reads the file twice, so that a damaged file or a wrong database changes nothing.
+    ///
+    /// # Errors
+    /// After [`Error::Connection`] and [`Error::Refused`], Triune may have some of the keys.
+    pub fn load(&self, mut file: impl BufRead + Seek, report: &mut dyn FnMut(Event<'_>)) -> Result<Summary, Error> {
+        let stop = AtomicBool::new(false);
+        let mut run = self.begin(Hold::default(), &stop, report)?;
+        dry_run(&mut file, run.translator.databases.clone())?;
+        let length = file.seek(SeekFrom::End(0)).and_then(|length| file.rewind().map(|()| length));
+        run.copy(&mut file, Some(length.map_err(|cause| FileError { offset: 0, key: None, cause })?))?;
+        Ok(run.summary())
+    }
+
+    /// Follows a running server as its replica until `switch` is set. Then it applies all that the source has accepted so far,
+    /// lets the keys expire again, and returns. A broken connection to the source is made again.
+    ///
+    /// # Errors
+    /// If the source fails after its snapshot is loaded, Triune keeps the state of one moment of the source, with true
+    /// deadlines. After any other error, the keys are incomplete and do not expire.
+    pub fn follow(
+        &self,
+        source: &Server,
+        switch: &AtomicBool,
+        report: &mut dyn FnMut(Event<'_>),
+    ) -> Result<Summary, Error> {
+        let mut run = self.begin(Hold::on(), switch, report)?;
+        run.translator.databases.clone().open_chosen(&mut DryRun)?;
+        let mut replica = Replica::start(source, switch)?;
+        replica.snapshot(switch, |file, length| run.copy(file, length))?;
+        let followed = run.follow(&mut replica)?;
+        (run.pipeline.report)(Event::Switching);
+        let mut triune = Connection::open_triune(&self.triune)?;
+        for database in &run.translator.databases.opened {
+            triune.select(*database)?;
+            // The link must stay open to show late writes.
+            run.translator.values.hold.release(&mut triune, &mut || drop(replica.acknowledge(replica.offset)))?;
+        }
+        (run.pipeline.report)(Event::Switched);
+        followed?;
+        match late_writes(&mut replica) {
+            0 => Ok(run.summary()),
+            count => Err(Error::LateWrites(count)),
+        }
+    }
+
+    fn begin<'a>(
+        &self,
+        hold: Hold,
+        stop: &'a AtomicBool,
+        report: &'a mut dyn FnMut(Event<'_>),
+    ) -> Result<Run<'a>, Error> {
+        let mut triune = Connection::open_triune(&self.triune)?;
+        let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
+        let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
+        let classes = classes.ok_or_else(|| triune.refused(b"CONFIG", "it is not a member of Triune".into()))?;
+        let mut occupied = BTreeSet::new();
+        for database in 0..DATABASES {
+            triune.select(database)?;
+            occupied.extend((triune.call(&[b"DBSIZE"])? != Reply::Int(0)).then_some(database));
+        }
+        let (chosen, existing) = (self.databases.clone(), self.existing);
+        let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
+        let translator = Translator::new(databases, Values::new(hold));
+        Ok(Run { translator, pipeline: Pipeline::new(triune, report), stop, keys: 0 })
+    }
+}
+
+impl Run<'_> {
+    fn copy(&mut self, file: &mut dyn BufRead, total_bytes: Option<u64>) -> Result<(), Error> {
+        let (mut reader, mut reported) = (FileReader::open(file)?, Instant::now());
+        self.translator.databases.open_chosen(&mut self.pipeline)?;
+        (self.pipeline.report)(Event::Copying { keys: 0, bytes: 0, total_bytes });
+        while let Some(record) = reader.next()? {
+            if let Record::Key { database, .. } = record {
+                self.keys += u64::from(self.translator.databases.open(database, &mut self.pipeline)?.is_some());
+            }
+            self.translator.record(record, &mut self.pipeline)?;
+            if reported.elapsed() >= REPORT_INTERVAL {
+                if self.stop.load(Ordering::Relaxed) {
+                    return Err(Error::Stopped);
+                }
+                (self.pipeline.report)(Event::Copying { keys: self.keys, bytes: reader.offset(), total_bytes });
+                reported = Instant::now();
+            }
+        }
+        self.translator.selected = reader.stream_database;
+        self.pipeline.settle()
+    }
+
+    /// The inner error is the source's, and leaves Triune with a state that the source has had.
+    fn follow(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
+        loop {
+            let Err(mut error) = self.follow_link(replica)? else { return Ok(Ok(())) };
+            loop {
+                (self.pipeline.report)(Event::Disconnected(&error));
+                thread::sleep(REPORT_INTERVAL);
+                error = match replica.resume() {
+                    Ok(()) => break,
+                    Err(error) if matches!(error, Error::Gap(_)) || self.stop.load(Ordering::Relaxed) => {
+                        return Ok(Err(error));
+                    }
+                    Err(error) => error,
+                };
+            }
+        }
+    }
+
+    /// Like [`Self::follow`], until the connection breaks.
+    fn follow_link(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
+        let (mut applied, mut last_offset, mut reported) = (0, None, None::<Instant>);
+        while last_offset.is_none_or(|last_offset| applied < last_offset) {
+            let now_ms = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64);
+            let received = replica.receive(|args| self.translator.command(args, now_ms, &mut self.pipeline))?;
+            self.pipeline.settle()?;
+            if !self.translator.is_in_transaction() {
+                applied = replica.offset;
+            }
+            let talked = received.and_then(|()| {
+                replica.acknowledge(applied)?;
+                if last_offset.is_none() && self.stop.load(Ordering::Relaxed) {
+                    last_offset = Some(replica.source_offset()?);
+                }
+                if reported.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
+                    let lag_bytes = replica.source_offset()?.saturating_sub(replica.offset);
+                    (self.pipeline.report)(Event::Following { lag_bytes });
+                    reported = Some(Instant::now());
+                }
+                Ok(())
+            });
+            if talked.is_err() {
+                return Ok(talked);
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    fn summary(&self) -> Summary {
+        Summary { keys: self.keys, skipped: self.pipeline.skipped.len() as u64 }
+    }
+}
+
+impl Sink for DryRun {
+    fn send(&mut self, _: u8, _: &[u8], _: &[&[u8]]) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn skip(&mut self, _: u8, _: &[u8], _: &str) {}
+}
+
+fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
+    databases.open_chosen(&mut DryRun)?;
+    let (mut reader, mut translator) =
+        (FileReader::open(file)?, Translator::new(databases, Values::new(Hold::default())));
+    while let Some(record) = reader.next()? {
+        translator.record(record, &mut DryRun)?;
+    }
+    Ok(())
+}
+
+/// Counts the writes that the source has sent since the switch. Deletions look like expiry, and are not counted.
+fn late_writes(replica: &mut Replica<'_>) -> u64 {
+    const HARMLESS: [&str; 10] =
+        ["ping", "replconf", "select", "multi", "exec", "publish", "spublish", "del", "unlink", "hdel"];
+    // The operator may have stopped the source already.
+    let (last_offset, mut count) = (replica.source_offset().unwrap_or(0), 0);
+    let mut note = |args: &[&[u8]]| {
+        let is_harmless = |name: &&[u8]| HARMLESS.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
+        count += u64::from(!args.first().is_none_or(is_harmless));
+        Ok(())
+    };
+    while replica.offset < last_offset && matches!(replica.receive(&mut note), Ok(Ok(()))) {}
+    count
+}

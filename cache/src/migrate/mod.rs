@@ -1,0 +1,135 @@
+//! Moves keys in from Redis or Valkey, and out again. Both directions are ordinary clients of a Redis port, and block.
+//!
+//! [`Import::load`] reads an RDB file. [`Import::follow`] is a replica of a running server until it is told to switch over.
+//! [`export`] writes an RDB file.
+//!
+//! ```text
+//! file, or a snapshot   ──► rdb/file.rs ──► values.rs ──┐
+//! the source's commands ──► replica.rs ──► commands.rs ─┴─► pipeline.rs ──► Triune
+//! ```
+//!
+//! # Expiry during a live import
+//!
+//! The commands of the source arrive late. If a key expired here in the meantime, the `INCR` or `PERSIST` that found it at the
+//! source would miss it, and no error would tell. So, as on a real replica, only the source's own `DEL` may remove a key. The
+//! import therefore adds 17 × 10¹² ms, about 539 years, to every deadline, and takes that off when it switches over. This needs
+//! no state in the cluster, and leaves the keys of other databases alone.
+
+mod commands;
+mod connection;
+mod databases;
+mod export;
+mod hold;
+mod import;
+mod pipeline;
+mod replica;
+mod values;
+
+use std::io;
+
+pub use connection::Server;
+pub use databases::Existing;
+pub use export::export;
+pub use import::{Import, Summary, verify};
+
+pub use crate::rdb::{FileError, Product};
+
+/// What an import or an export reports while it runs.
+#[derive(Debug)]
+pub enum Event<'a> {
+    /// Keys are being copied. It is reported before the first, and then about once a second.
+    Copying {
+        /// How many are done.
+        keys: u64,
+        /// How much of the RDB file is done.
+        bytes: u64,
+        /// The length of the file, if it is known.
+        total_bytes: Option<u64>,
+    },
+    /// The snapshot is loaded, and the commands of the source are being applied. It is reported about once a second.
+    Following {
+        /// How much of the source's replication stream is not yet applied.
+        lag_bytes: u64,
+    },
+    /// The source cannot be reached. The import keeps trying.
+    Disconnected(&'a Error),
+    /// All commands are applied, and keys get their true deadlines.
+    Switching,
+    /// That is done.
+    Switched,
+    /// A key is missing from Triune, or lacks a change. It is reported once for each key.
+    Skipped {
+        /// Triune's number of the database.
+        database: u8,
+        /// The key, or the name of a command that has none.
+        key: &'a [u8],
+        /// Why Triune cannot take it.
+        reason: &'a str,
+    },
+}
+
+/// Why an import or an export ended early. Once the cause is removed, an import can be repeated with [`Existing::Replace`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The RDB file is damaged, cut or too new.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The export cannot write its file.
+    #[error("cannot write the file: {0}")]
+    Write(io::Error),
+    /// A server cannot be reached, or does not speak Redis' protocol.
+    #[error("the connection to {addr} failed: {cause}")]
+    Connection {
+        /// Its host and port.
+        addr: String,
+        /// What happened.
+        cause: io::Error,
+    },
+    /// A server has answered with an error, such as that its memory or its disk is full.
+    #[error("{addr} refused {request}: {reply}")]
+    Refused {
+        /// Its host and port.
+        addr: String,
+        /// The command or the key.
+        request: String,
+        /// The server's text.
+        reply: String,
+    },
+    /// Choose another database, or another [`Existing`].
+    #[error("database {0} of Triune has keys; choose --replace or --merge, or another database with --database")]
+    NotEmpty(u8),
+    /// Name the database in [`Import::databases`].
+    #[error("Triune has no durable database {0}; say where its keys go, as in --database {0}=1")]
+    NotDurable(u64),
+    /// [`Import::databases`] is wrong.
+    #[error("database {0} cannot be a destination: each must be from 0 to 15, and be named only once")]
+    Destination(u8),
+    /// The source has done something that would harm keys from elsewhere.
+    #[error("the import cannot follow the source through {0}")]
+    Unfollowable(String),
+    /// The source can only send a new snapshot.
+    #[error(
+        "the source no longer has the commands after offset {0}: it has restarted or failed over, or its \
+         repl-backlog-size or client-output-buffer-limit is too small"
+    )]
+    Gap(u64),
+    /// Clients still write to the source.
+    #[error("the source took {0} writes after the switch began, which Triune does not have; stop its clients first")]
+    LateWrites(u64),
+    /// The import was stopped before the snapshot was loaded.
+    #[error("stopped before all keys were copied")]
+    Stopped,
+}
+
+/// Takes the commands for Triune.
+trait Sink {
+    /// `key` names the command in a report.
+    fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error>;
+
+    /// Reports that a key or a change of it cannot be sent.
+    fn skip(&mut self, database: u8, key: &[u8], reason: &str);
+}
+
+/// How often progress is reported.
+const REPORT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);

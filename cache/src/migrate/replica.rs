@@ -1,0 +1,168 @@
+//! A replica's side of Redis' replication protocol: the handshake, the snapshot, the commands and their acknowledgement.
+
+use std::io::{self, BufRead, Read as _};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use super::Error;
+use super::connection::{Connection, Server, TIMEOUT, closed, read_line};
+use crate::resp::Parser;
+
+pub(super) struct Replica<'a> {
+    source: &'a Server,
+    link: Connection,
+    /// For `INFO`, which the link does not answer.
+    control: Connection,
+    /// The source's replication ID, and the position in its stream after the last command that was passed on.
+    id: String,
+    pub(super) offset: u64,
+    /// The beginning of the next command.
+    input: Vec<u8>,
+    parser: Parser,
+    last_heard: Instant,
+}
+
+impl<'a> Replica<'a> {
+    /// Asks for a snapshot, and waits until the source has begun one.
+    pub(super) fn start(source: &'a Server, stop: &AtomicBool) -> Result<Self, Error> {
+        let mut control = Connection::open(source)?;
+        // A missing right should show now, not after the snapshot.
+        replication_offset(&mut control)?;
+        let (link, answer) = handshake(source, "?", "-1", stop)?;
+        let position = answer.strip_prefix("+FULLRESYNC ").and_then(|position| position.split_once(' '));
+        let position = position.and_then(|(id, offset)| Some((id.to_owned(), offset.parse().ok()?)));
+        let (id, offset) = position.ok_or_else(|| link.unexpected())?;
+        Ok(Self {
+            source,
+            link,
+            control,
+            id,
+            offset,
+            input: Vec::new(),
+            parser: Parser::default(),
+            last_heard: Instant::now(),
+        })
+    }
+
+    /// Passes the RDB file and its length to `load`, which must read all of it.
+    pub(super) fn snapshot(
+        &mut self,
+        stop: &AtomicBool,
+        load: impl FnOnce(&mut dyn BufRead, Option<u64>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let header = next_line(&mut self.link, stop)?;
+        // A source that sends the file while it makes it does not know the length, and repeats a mark after it.
+        let mark = header.strip_prefix("$EOF:").unwrap_or_default();
+        let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
+        if mark.is_empty() && length.is_none() {
+            return Err(self.link.unexpected());
+        }
+        load(&mut (&mut self.link.stream).take(length.unwrap_or(u64::MAX)), length)?;
+        let mut end = vec![0; mark.len()];
+        self.link.stream.read_exact(&mut end).map_err(|cause| self.link.broken(cause))?;
+        if end == mark.as_bytes() { self.begin_commands() } else { Err(self.link.unexpected()) }
+    }
+
+    /// Continues after the last command on new connections.
+    pub(super) fn resume(&mut self) -> Result<(), Error> {
+        self.control = Connection::open(self.source)?;
+        let answer;
+        (self.link, answer) =
+            handshake(self.source, &self.id, &(self.offset + 1).to_string(), &AtomicBool::new(false))?;
+        match answer.strip_prefix("+CONTINUE").ok_or(Error::Gap(self.offset))?.trim() {
+            "" => {}
+            // A replica has been promoted, or the source has restarted from a file.
+            id => self.id = id.into(),
+        }
+        self.begin_commands()
+    }
+
+    /// Waits briefly for commands, and passes on those that are complete. The outer error is `apply`'s.
+    pub(super) fn receive(
+        &mut self,
+        mut apply: impl FnMut(&[&[u8]]) -> Result<(), Error>,
+    ) -> Result<Result<(), Error>, Error> {
+        if let Err(cause) = self.read() {
+            return Ok(Err(self.link.broken(cause)));
+        }
+        let mut start = 0;
+        while let Some(request) = self.parser.parse(self.input.split_at(start).1).map_err(|_| self.link.unexpected())? {
+            apply(&request)?;
+            start += request.consumed;
+        }
+        self.input.drain(..start);
+        self.offset += start as u64;
+        Ok(Ok(()))
+    }
+
+    /// The source counts this for `WAIT`, so Triune must have the commands up to `offset`.
+    pub(super) fn acknowledge(&mut self, offset: u64) -> Result<(), Error> {
+        self.link.send(&[b"REPLCONF", b"ACK", offset.to_string().as_bytes()])
+    }
+
+    /// Asks where the source's stream ends now.
+    pub(super) fn source_offset(&mut self) -> Result<u64, Error> {
+        replication_offset(&mut self.control).or_else(|_| {
+            // The source may close idle clients during a long snapshot.
+            self.control = Connection::open(self.source)?;
+            replication_offset(&mut self.control)
+        })
+    }
+
+    fn begin_commands(&mut self) -> Result<(), Error> {
+        (self.input, self.parser, self.last_heard) = (Vec::new(), Parser::default(), Instant::now());
+        self.link.stream.get_ref().set_read_timeout(POLL_INTERVAL).map_err(|cause| self.link.broken(cause))
+    }
+
+    fn read(&mut self) -> io::Result<()> {
+        let is_pause =
+            |error: &io::Error| matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted);
+        let length = match self.link.stream.fill_buf() {
+            // A source sends a `PING` every ten seconds.
+            Err(error) if is_pause(&error) && self.last_heard.elapsed() < TIMEOUT => return Ok(()),
+            Err(error) => return Err(error),
+            Ok([]) => return Err(closed()),
+            Ok(bytes) => {
+                self.input.extend_from_slice(bytes);
+                bytes.len()
+            }
+        };
+        self.link.stream.consume(length);
+        self.last_heard = Instant::now();
+        Ok(())
+    }
+}
+
+/// Returns the link and the answer to `PSYNC`.
+fn handshake(source: &Server, id: &str, offset: &str, stop: &AtomicBool) -> Result<(Connection, String), Error> {
+    let mut link = Connection::open(source)?;
+    link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
+    // Without it, Valkey chooses an old format and hangs up at the first field with a deadline. Redis answers with an error.
+    link.try_call(&[b"REPLCONF", b"version", b"9.1.0"])?;
+    link.send(&[b"PSYNC", id.as_bytes(), offset.as_bytes()])?;
+    let answer = next_line(&mut link, stop)?;
+    Ok((link, answer))
+}
+
+/// Skips the empty lines that the source sends each second while it prepares a snapshot.
+fn next_line(link: &mut Connection, stop: &AtomicBool) -> Result<String, Error> {
+    while !stop.load(Ordering::Relaxed) {
+        let line = read_line(&mut link.stream).map_err(|cause| link.broken(cause))?;
+        match &*String::from_utf8_lossy(&line) {
+            "" => {}
+            line if let Some(reply) = line.strip_prefix('-') => return Err(link.refused(b"PSYNC", reply.into())),
+            line => return Ok(line.into()),
+        }
+    }
+    Err(Error::Stopped)
+}
+
+fn replication_offset(control: &mut Connection) -> Result<u64, Error> {
+    let info = control.call(&[b"INFO", b"replication"])?.into_text().unwrap_or_default();
+    let offset =
+        String::from_utf8_lossy(&info).lines().find_map(|it| it.strip_prefix("master_repl_offset:")?.parse().ok());
+    offset.ok_or_else(|| control.unexpected())
+}
+
+/// The source only begins to send commands after an acknowledgement, and may miss the first. So each wait is short.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

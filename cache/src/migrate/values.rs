@@ -1,0 +1,140 @@
+//! Turns a stored value into the commands that create it: one `RESTORE` if it is small, and otherwise many parts.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, RandomState};
+
+use super::hold::Hold;
+use super::{Error, Sink};
+use crate::hash::Hasher;
+use crate::keyspace::Keyspace;
+use crate::rdb::{Foreign, Payload};
+use crate::resp::Parser;
+use crate::table::Item as _;
+use crate::value::{Collection as _, Hash, Header, Stream, Value};
+
+pub(super) struct Values {
+    pub(super) hold: Hold,
+    /// Stays empty.
+    clocks: Keyspace,
+    hasher: Hasher,
+}
+
+/// Where a value goes.
+pub(super) struct Destination<'a> {
+    pub(super) sink: &'a mut dyn Sink,
+    pub(super) database: u8,
+    pub(super) key: &'a [u8],
+}
+
+impl Values {
+    pub(super) fn new(hold: Hold) -> Self {
+        Self { hold, clocks: Keyspace::new(0), hasher: Hasher(RandomState::new().hash_one(0)) }
+    }
+
+    /// Replaces any value that the key has. `deadline_ms` is a time of day.
+    pub(super) fn send(
+        &mut self,
+        mut to: Destination<'_>,
+        value: Result<Payload, Foreign>,
+        deadline_ms: Option<i64>,
+    ) -> Result<(), Error> {
+        let deadline = deadline_ms.map(|ms| self.hold.key(ms, 1));
+        let value = match value {
+            // The deadlines of fields must go through the hold.
+            Ok(value) if value.plain_bytes <= PART_BYTES && !value.is_string() && !value.has_field_deadlines() => {
+                let deadline = deadline.as_deref().unwrap_or(b"0");
+                return to.send("RESTORE", &[deadline, &value.into_dump(), b"REPLACE", b"ABSTTL"]);
+            }
+            value => value.and_then(|it| it.decode(&self.clocks, self.hasher).ok_or("its value is malformed".into())),
+        };
+        match (&value, &deadline) {
+            (Ok(Value::String(text)), Some(deadline)) => return to.send("SET", &[text, b"PXAT", deadline]),
+            (Ok(Value::String(text)), None) => return to.send("SET", &[text]),
+            _ => to.send("UNLINK", &[])?,
+        }
+        match &value {
+            Ok(Value::String(_)) => {}
+            Ok(Value::List(list)) => to.send_parts("RPUSH", list.range(0..list.len()).map(|element| [element]))?,
+            Ok(Value::Set(set)) => to.send_parts("SADD", set.iter().map(|member| [member]))?,
+            Ok(Value::SortedSet(set)) => {
+                let members = set.iter().map(|it| [format!("{:e}", it.score).into_bytes(), it.name().to_vec()]);
+                to.send_parts("ZADD", members)?;
+            }
+            Ok(Value::Hash(hash)) => self.send_hash(&mut to, hash)?,
+            Ok(Value::Stream(stream)) => to.send_stream(stream)?,
+            Err(reason) => to.sink.skip(to.database, to.key, reason),
+        }
+        deadline.map_or(Ok(()), |deadline| to.send("PEXPIREAT", &[&deadline]))
+    }
+
+    fn send_hash(&mut self, to: &mut Destination<'_>, hash: &Hash) -> Result<(), Error> {
+        let fields = hash.ordered();
+        to.send_parts("HSET", fields.iter().map(|field| [field.name(), field.value()]))?;
+        for (name, deadline) in fields.iter().filter_map(|field| Some((field.name(), field.deadline()?))) {
+            to.send("HPEXPIREAT", &[&self.hold.field(deadline.cast_signed(), 1), b"FIELDS", b"1", name])?;
+        }
+        Ok(())
+    }
+}
+
+impl Destination<'_> {
+    fn send(&mut self, command: &str, args: &[&[u8]]) -> Result<(), Error> {
+        self.sink.send(self.database, self.key, &[&[command.as_bytes(), self.key], args].concat())
+    }
+
+    fn send_to_group(&mut self, action: &str, args: &[&[u8]]) -> Result<(), Error> {
+        self.sink.send(self.database, self.key, &[&[b"XGROUP", action.as_bytes(), self.key], args].concat())
+    }
+
+    fn send_parts<T: AsRef<[u8]>, const N: usize>(
+        &mut self,
+        command: &str,
+        elements: impl Iterator<Item = [T; N]>,
+    ) -> Result<(), Error> {
+        let (mut elements, mut part, mut bytes) = (elements.peekable(), Vec::new(), 0);
+        while let Some(element) = elements.next() {
+            bytes += element.iter().map(|arg| arg.as_ref().len()).sum::<usize>();
+            part.extend(element);
+            if bytes >= PART_BYTES || part.len() >= PART_ARGS || elements.peek().is_none() {
+                self.send(command, &Vec::from_iter(part.iter().map(T::as_ref)))?;
+                part.clear();
+                bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
+    /// An entry can be pending after it was deleted. `XCLAIM` needs the entry, so a placeholder stands in for a while.
+    fn send_stream(&mut self, stream: &Stream) -> Result<(), Error> {
+        let (entries, mut parser) = (stream.entries(), Parser::default());
+        let pending = stream.groups().values().flat_map(|group| group.pending.keys());
+        let deleted: BTreeSet<_> = pending.filter(|id| !entries.contains_key(id)).collect();
+        for id in entries.keys().chain(deleted.iter().copied()).collect::<BTreeSet<_>>() {
+            let fields = entries.get(id).and_then(|fields| parser.parse(fields).ok().flatten());
+            self.send("XADD", &[&[id.to_string().as_bytes()], fields.as_deref().unwrap_or(&[b"", b""])].concat())?;
+        }
+        let Header { last_id, deleted_id, added } = stream.header();
+        let [last_id, deleted_id, added] = [last_id.to_string(), deleted_id.to_string(), added.to_string()];
+        let header = [&last_id, "ENTRIESADDED", &added, "MAXDELETEDID", &deleted_id].map(str::as_bytes);
+        for (name, group) in stream.groups() {
+            self.send_to_group("CREATE", &[name, b"0", b"MKSTREAM"])?;
+            group.consumers.keys().try_for_each(|consumer| self.send_to_group("CREATECONSUMER", &[name, consumer]))?;
+            for (id, delivery) in &group.pending {
+                let [id, at_ms, count] = [id.to_string(), delivery.at_ms.to_string(), delivery.count.to_string()];
+                let options = ["0", &id, "TIME", &at_ms, "RETRYCOUNT", &count, "FORCE", "JUSTID"].map(str::as_bytes);
+                self.send("XCLAIM", &[&[&**name, &delivery.consumer], &options[..]].concat())?;
+            }
+        }
+        self.send_parts("XDEL", deleted.iter().map(|id| [id.to_string()]))?;
+        self.send("XSETID", &header)?;
+        for (name, group) in stream.groups() {
+            let [id, read] = [group.cursor.last_id.to_string(), group.cursor.read.unwrap_or(-1).to_string()];
+            self.send_to_group("SETID", &[name, id.as_bytes(), b"ENTRIESREAD", read.as_bytes()])?;
+        }
+        Ok(())
+    }
+}
+
+/// Far below `--cache-work-max`, so that other clients of the cluster do not wait long.
+const PART_BYTES: usize = 128 << 10;
+const PART_ARGS: usize = 4000;

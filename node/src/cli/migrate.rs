@@ -1,0 +1,235 @@
+//! `triune import redis` and `triune export redis`.
+
+use std::fs::File;
+use std::io::{BufReader, BufWriter, IsTerminal as _, stderr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand, ValueEnum};
+use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
+use triune_listener::blocking::Endpoint;
+
+use super::credentials::{Credentials, tls_config};
+use super::output::print_line;
+use super::part_file::PartFile;
+use crate::run::start::on_signals;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ImportAction {
+    /// Load an RDB file of Redis or Valkey, or follow a running server until you switch over
+    Redis(ImportOptions),
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ExportAction {
+    /// Write the cache's keys and functions to an RDB file. Stop the clients that write first
+    Redis(ExportOptions),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ImportOptions {
+    /// The RDB file to load
+    #[arg(required_unless_present = "follow", conflicts_with = "follow")]
+    file: Option<PathBuf>,
+    /// Be a replica of this server. To switch over, stop its clients and then press Ctrl-C or send SIGTERM
+    #[arg(long, value_name = "HOST:PORT")]
+    follow: Option<String>,
+    /// Import only this database of the source, into that of Triune, which may be a memory database. Can be repeated
+    /// [default: all, with their own numbers]
+    #[arg(long, value_name = "FROM=TO", value_parser = parse_databases)]
+    database: Vec<(u64, u8)>,
+    /// First delete all keys of each database that gets keys
+    #[arg(long)]
+    replace: bool,
+    /// Import into databases that have keys, and overwrite those of the same name
+    #[arg(long, conflicts_with = "replace")]
+    merge: bool,
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    source: SourceLogin,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ExportOptions {
+    /// The file to write. An older one is replaced when the new one is complete
+    file: PathBuf,
+    /// The server that will load the file. It only matters if fields of hashes expire
+    #[arg(long = "for", value_name = "SERVER", default_value = "redis")]
+    reader: Reader,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Reader {
+    Redis,
+    Valkey,
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// The Redis port of any member of Triune
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
+    redis_addr: String,
+    #[command(flatten)]
+    credentials: Credentials,
+}
+
+#[derive(Args)]
+#[command(next_help_heading = "TLS and login at the server of --follow")]
+struct SourceLogin {
+    /// A user with the rights +psync +replconf +ping +info
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    source_user: String,
+    /// Its password. Prefer the variable: other local users can see command lines
+    #[arg(long, value_name = "PASSWORD", env = "REDISCLI_AUTH", hide_env_values = true)]
+    source_password: Option<String>,
+    /// Use TLS, and verify the server against the CA certificates in this PEM file
+    #[arg(long, value_name = "FILE")]
+    source_cacert: Option<PathBuf>,
+    /// Client certificate, in PEM format
+    #[arg(long, value_name = "FILE", requires_all = ["source_cacert", "source_key"])]
+    source_cert: Option<PathBuf>,
+    /// Private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_key: Option<PathBuf>,
+}
+
+/// Shows the state on stderr: in place on a terminal, and in a log when it changes or now and then.
+struct Status {
+    is_terminal: bool,
+    shown: Option<(&'static str, Instant)>,
+    /// Whether the import has reached each of these points.
+    has_copied: bool,
+    has_switched: bool,
+}
+
+pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow::Result<ExitCode> {
+    let (began, mut status) = (Instant::now(), Status::new());
+    let ImportOptions { file, follow, database, replace, merge, target, source } = options;
+    let existing = match (replace, merge) {
+        (true, _) => Existing::Replace,
+        (_, true) => Existing::Merge,
+        _ => Existing::Refuse,
+    };
+    let import = Import { triune: target.server()?, databases: database.iter().copied().collect(), existing };
+    ensure!(import.databases.len() == database.len(), "--database names a database of the source twice");
+    let result = if let Some(addr) = follow {
+        let (source, switch) = (source.server(addr)?, Arc::new(AtomicBool::new(false)));
+        let (mut signals, setter) = (on_signals()?, Arc::clone(&switch));
+        tokio::spawn(async move { setter.store(signals.wait_for(|stop| *stop).await.is_ok(), Ordering::Relaxed) });
+        let follow = move || (import.follow(&source, &switch, &mut |event| status.show(&event)), status);
+        let result;
+        (result, status) = tokio::task::spawn_blocking(follow).await?;
+        result
+    } else {
+        let path = file.unwrap_or_default();
+        let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
+        import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event))
+    };
+    status.clear();
+    let Summary { keys, skipped } = result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error)))?;
+    print_line(&format!("imported {keys} keys in {:.1} s", began.elapsed().as_secs_f64()));
+    ensure!(skipped == 0, "{skipped} keys are missing or incomplete; they are listed above");
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
+    let (ExportOptions { file, reader, target }, mut status) = (options, Status::new());
+    let product = if matches!(reader, Reader::Valkey) { Product::Valkey } else { Product::Redis };
+    let (triune, part) = (target.server()?, PartFile::create(&file, "an RDB file", &[b"REDIS", b"VALKEY"]));
+    let mut part = part.with_context(|| format!("cannot write {}", file.display()))?;
+    let output = BufWriter::with_capacity(BUFFER_BYTES, &mut part.file);
+    let keys = migrate::export(&triune, product, output, &mut |event| status.show(&event));
+    status.clear();
+    let keys = keys?;
+    part.rename(&file)?;
+    print_line(&format!("exported {keys} keys to {}", file.display()));
+    Ok(ExitCode::SUCCESS)
+}
+
+impl Target {
+    fn server(self) -> anyhow::Result<Server> {
+        let login = self.credentials.login()?.map(|(user, password)| (user.into(), password.into()));
+        Ok(Server { endpoint: Endpoint { addr: self.redis_addr, tls: self.credentials.tls()?.map(Arc::new) }, login })
+    }
+}
+
+impl SourceLogin {
+    fn server(self, addr: String) -> anyhow::Result<Server> {
+        ensure!(!addr.contains(['/', '@']), "--follow takes HOST:PORT, not a URL; see --source-user and REDISCLI_AUTH");
+        let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
+        let tls = self.source_cacert.as_deref().map(|ca| tls_config(ca, identity)).transpose()?.map(Arc::new);
+        let login = self.source_password.map(|password| (self.source_user, password));
+        Ok(Server { endpoint: Endpoint { addr, tls }, login })
+    }
+}
+
+/// Omits the password.
+impl std::fmt::Debug for SourceLogin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SourceLogin").finish_non_exhaustive()
+    }
+}
+
+impl Status {
+    fn new() -> Self {
+        Self { is_terminal: stderr().is_terminal(), shown: None, has_copied: false, has_switched: false }
+    }
+
+    fn show(&mut self, event: &Event<'_>) {
+        let mib = |bytes: &u64| *bytes as f64 / f64::from(1 << 20);
+        let (state, detail) = match event {
+            Event::Copying { keys, bytes, total_bytes } => {
+                self.has_copied = true;
+                let total = total_bytes.map(|total| format!(" of {:.1}", mib(&total))).unwrap_or_default();
+                ("copying", format!("{keys} keys, {:.1}{total} MiB", mib(bytes)))
+            }
+            Event::Following { lag_bytes } => {
+                ("following", format!("lag {lag_bytes} bytes; to switch over, stop the clients and press Ctrl-C"))
+            }
+            Event::Disconnected(error) => ("reconnecting", error.to_string()),
+            Event::Switching => ("switching", "keys get their true deadlines; do not start the clients yet".into()),
+            Event::Switched => return self.has_switched = true,
+            Event::Skipped { database, key, reason } => {
+                self.clear();
+                return eprintln!("skipped \"{}\" in database {database}: {reason}", key.escape_ascii());
+            }
+        };
+        if self.is_terminal {
+            eprint!("\r{state}: {detail}\x1b[K");
+        } else if self.shown.is_none_or(|(shown, at)| shown != state || at.elapsed() >= LOG_INTERVAL) {
+            eprintln!("{state}: {detail}");
+            self.shown = Some((state, Instant::now()));
+        }
+    }
+
+    fn clear(&self) {
+        eprint!("{}", if self.is_terminal { "\r\x1b[K" } else { "" });
+    }
+
+    /// Says in which state an error has left Triune.
+    fn advice(&self, error: &Error) -> &'static str {
+        match (error, self.has_switched, self.has_copied) {
+            (Error::LateWrites(_), ..) | (_, true, _) => {
+                "\nTriune has an earlier state of the source, and its keys expire as usual. To get the rest, repeat the \
+                 import with --replace."
+            }
+            (_, _, true) => "\nThe import is incomplete, so do not use its keys. Repeat it with --replace.",
+            _ => "",
+        }
+    }
+}
+
+fn parse_databases(text: &str) -> Result<(u64, u8), &'static str> {
+    let numbers = text.split_once('=').and_then(|(from, to)| Some((from.parse().ok()?, to.parse().ok()?)));
+    numbers.ok_or("expected two database numbers, such as 0=1")
+}
+
+const BUFFER_BYTES: usize = 1 << 20;
+const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -34,7 +34,7 @@ use std::mem;
 use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
-use self::commands::{AclLog, Assignments, Figures, Pause};
+use self::commands::{AclLog, Assignments, Figures, Pause, answer_survey};
 use self::connection::{Connection, Subscriptions};
 use self::login::Login;
 use self::near::Copies;
@@ -115,7 +115,7 @@ impl Clients {
 
     pub(crate) fn connect(&mut self, client: Client) -> ConnectionId {
         self.counters.connections += 1;
-        let id = ConnectionId(self.counters.connections);
+        let id = ConnectionId(self.router.client_id_base() + self.counters.connections);
         let login = Login::initial(&self.users, &client);
         let db = if client.mode == Mode::Cluster { self.router.settings.cluster_database } else { 0 };
         self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, db, self.router.time.now))));
@@ -202,6 +202,10 @@ impl Clients {
             }
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
             ToClients::Synced(revision) => self.router.on_synced(group, revision),
+            ToClients::Survey(survey) => {
+                let answer = answer_survey(self, &survey);
+                self.router.send_to_owner(group, ToOwner::Answer(answer));
+            }
         }
     }
 

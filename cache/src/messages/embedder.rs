@@ -53,7 +53,7 @@ pub struct Lease {
     pub until: Nanos,
 }
 
-/// The number that `CLIENT ID` returns. It is never reused while the server runs.
+/// The number that `CLIENT ID` returns. It is never reused while the server runs, and other members use other numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 

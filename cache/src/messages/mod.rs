@@ -23,7 +23,7 @@ pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
-    Action, Assignment, ChunkMessage, Envelope, Job, Receipt, Reply, Status, ToClients, ToOwner, Usage,
+    Action, Answer, Assignment, ChunkMessage, Envelope, Job, Receipt, Reply, Status, Survey, ToClients, ToOwner, Usage,
     for_each_command,
 };
 

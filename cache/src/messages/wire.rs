@@ -15,9 +15,9 @@ use crate::{Batch, Command, Parser, Stats};
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33")]
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34")]
     pub(crate) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 40")]
+    #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 39, 40")]
     pub(crate) to_clients: Option<ToClients>,
 }
 
@@ -43,6 +43,8 @@ pub(crate) enum ToOwner {
     /// Asks for [`ToClients::Synced`] of this revision of the source.
     #[prost(uint64, tag = "33")]
     Sync(u64),
+    #[prost(message, tag = "34")]
+    Answer(Answer),
 }
 
 #[derive(Clone, PartialEq, Oneof)]
@@ -61,6 +63,8 @@ pub(crate) enum ToClients {
     Changes(Changes),
     #[prost(uint64, tag = "38")]
     Synced(u64),
+    #[prost(message, tag = "39")]
+    Survey(Survey),
     #[prost(message, tag = "40")]
     Scripts(Notice),
 }
@@ -99,6 +103,27 @@ pub(crate) enum Action {
     Usage = 3,
     /// Confirm that all earlier messages have arrived.
     Barrier = 4,
+    /// Pass the command on to all other members as a [`Survey`], and join their answers.
+    Survey = 5,
+}
+
+/// Asks a member to run `CLIENT LIST` or `CLIENT KILL` on its own connections.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Survey {
+    #[prost(uint64, tag = "1")]
+    pub(crate) number: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) request: Bytes,
+}
+
+/// A member's part of the result of a [`Survey`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Answer {
+    #[prost(uint64, tag = "1")]
+    pub(crate) number: u64,
+    /// One for each connection that was listed or closed.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) lines: Bytes,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -209,7 +234,7 @@ pub(crate) struct Usage {
 impl ToClients {
     /// Replies are bounded by one call for each connection. These messages are not.
     pub(crate) fn can_pile_up(&self) -> bool {
-        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_))
+        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_) | Self::Survey(_))
     }
 }
 

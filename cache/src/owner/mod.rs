@@ -22,6 +22,7 @@ mod memory;
 mod read_through;
 mod rounds;
 mod scripts;
+mod surveys;
 mod transactions;
 mod transfer;
 
@@ -41,6 +42,7 @@ use self::memory::Backlogs;
 use self::read_through::ReadThrough;
 pub use self::rounds::{Question, Round, ScriptHost};
 use self::scripts::Scripts;
+use self::surveys::Surveys;
 pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
 use self::transfer::{TransferState, set_up};
 use crate::messages::{
@@ -81,6 +83,7 @@ pub(crate) struct Owner {
     blocked: BTreeMap<Caller, (Nanos, Job)>,
     waiters: Waiters<Caller>,
     scripts: Scripts,
+    surveys: Surveys,
 
     interests: Interests,
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
@@ -135,6 +138,7 @@ impl Owner {
             blocked: BTreeMap::new(),
             waiters: Waiters::default(),
             scripts: Scripts::new(settings, group, epoch),
+            surveys: Surveys::default(),
             interests: Interests::default(),
             absent: others,
             elected_at: now,
@@ -219,8 +223,10 @@ impl Owner {
                     if self.absent.remove(&from) {
                         self.retry_held();
                     }
+                    self.add_to_surveys(from);
                     self.reply_now((from, job.call), Reply::default());
                 }
+                Action::Survey => self.begin_survey(time.now, (from, job.call), job.batch.commands),
                 _ => self.queue.push_back((time.now, Task::Job(from, job))),
             },
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
@@ -230,6 +236,7 @@ impl Owner {
             ToOwner::Returned(recall) => self.on_returned(from, recall),
             ToOwner::Follow(follows) => self.set_follower(from, follows),
             ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
+            ToOwner::Answer(answer) => self.on_answer(time.now, from, &answer),
         }
     }
 
@@ -265,6 +272,7 @@ impl Owner {
         self.interests.remove_member(node);
         self.set_follower(node, false);
         self.forget_scripts(node);
+        self.remove_from_surveys(node);
         self.unconfirmed.retain(|(to, _)| *to != node);
         self.outbox.retain(|(to, _)| *to != node);
     }
@@ -282,6 +290,7 @@ impl Owner {
                 self.reply(caller, Reply::timed_out(job.batch.resp3));
             }
         }
+        self.end_surveys(time.now);
         self.remove_outdated(time);
         self.expire_copies(time);
         self.serve_fill_waiters(time);

@@ -114,6 +114,11 @@ impl Link {
         self.outgoing.len()
     }
 
+    /// Whether sent bytes had to be sent again, and are still not acknowledged.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_ticks >= RESEND_TICKS
+    }
+
     /// The backlog without publications, which have a limit of their own.
     pub(super) fn call_bytes(&self) -> usize {
         self.outgoing.len().saturating_sub(self.publication_bytes)
@@ -125,7 +130,7 @@ impl Link {
 
     pub(super) fn next_frame(&mut self) -> Option<Bytes> {
         // After a loss, one frame at a time is enough to find out whether the peer is back.
-        let window = if self.stalled_ticks >= RESEND_TICKS { FRAME_BYTES_MAX } else { WINDOW_BYTES };
+        let window = if self.is_stalled() { FRAME_BYTES_MAX } else { WINDOW_BYTES };
         let end = self.outgoing.len().min(window).min(self.in_flight + FRAME_BYTES_MAX);
         let bytes = self.outgoing.get(self.in_flight..end).unwrap_or_default();
         if bytes.is_empty() && !self.owes_frame && !self.probe {

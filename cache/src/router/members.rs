@@ -1,5 +1,7 @@
 //! The members as Cluster and Sentinel clients see them: the masters and their groups.
 
+use std::collections::BTreeSet;
+
 use triune_transport::{GroupId, NodeId};
 
 use super::Router;
@@ -19,6 +21,16 @@ impl Router {
             let addr = if mode == Mode::Cluster { &member.cluster_addr } else { &member.standalone_addr };
             addr.as_ref().map(|(host, port)| Node { id: member.node, host, port: *port })
         })
+    }
+
+    /// What this member adds to the numbers of its connections, so that their IDs differ from those of other members.
+    pub(crate) fn client_id_base(&self) -> u64 {
+        let own = self.settings.node;
+        let lower: BTreeSet<_> = self.members.iter().map(|member| member.node).filter(|node| *node < own).collect();
+        // If two members would get the same block, the one with the higher ID takes the next free one.
+        let mut taken = BTreeSet::new();
+        let take = |node: NodeId| (node.0 % ID_BLOCKS..).map(|at| at % ID_BLOCKS).find(|block| taken.insert(*block));
+        lower.into_iter().chain([own]).map(take).fold(0, |_, block| block.unwrap_or(0) * IDS_PER_BLOCK)
     }
 
     pub(crate) fn is_replica(&self, mode: Mode) -> bool {
@@ -55,3 +67,7 @@ impl Router {
         self.reachable_leader(FIRST).and_then(find).or_else(|| find(self.settings.node))
     }
 }
+
+/// Keeps IDs below 2⁵³, because some clients store them as floating-point numbers.
+const ID_BLOCKS: u64 = 90_000;
+const IDS_PER_BLOCK: u64 = 100_000_000_000;

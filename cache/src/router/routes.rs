@@ -107,7 +107,8 @@ impl Router {
             if silence >= SUSPECT_AFTER {
                 owner.cancel_member(*node);
             }
-            if silence >= CLOSE_AFTER && (link.backlog_bytes() > 0 || owner.has_subscribers_at(*node)) {
+            // An idle member is silent too. It gets time to acknowledge a message that it has not asked for.
+            if silence >= CLOSE_AFTER && (link.is_stalled() || owner.has_subscribers_at(*node)) {
                 dead.push(*node);
             }
         }

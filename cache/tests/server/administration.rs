@@ -1,14 +1,22 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
-use triune_cache::server::{Effect, Input};
+use triune_cache::server::{Effect, Input, Member, Mode, Server, Settings};
 use triune_cache::{Batch, Durable, Stamp};
+use triune_transport::NodeId;
 
-use crate::cluster::{Cluster, Conn, Node};
+use crate::cluster::{Cluster, Conn, FIRST, Node, TestClock, id};
 
 fn call(cluster: &mut Cluster, conn: Conn, commands: &str) -> String {
     cluster.send(conn, commands);
     cluster.deliver();
     cluster.output(conn)
+}
+
+/// The IDs in a reply to `CLIENT LIST`.
+fn listed(reply: &str) -> Vec<u64> {
+    let mut ids: Vec<_> = reply.split_whitespace().filter_map(|word| word.strip_prefix("id=")?.parse().ok()).collect();
+    ids.sort_unstable();
+    ids
 }
 
 #[test]
@@ -114,8 +122,9 @@ fn unblocking_a_client_loses_no_element() {
     let mut cluster = Cluster::new();
     let (blocked, admin, writer) = (cluster.connect(1), cluster.connect(1), cluster.connect(0));
     cluster.check(blocked, "BLPOP q 0;BLPOP q 0", "");
-    cluster.check(admin, "CLIENT UNBLOCK 1", ":1");
-    cluster.send(admin, "CLIENT UNBLOCK 1");
+    let unblock = format!("CLIENT UNBLOCK {}", blocked.1.0);
+    cluster.check(admin, &unblock, ":1");
+    cluster.send(admin, &unblock);
     cluster.check(writer, "RPUSH q a", ":1");
     cluster.expect(blocked, "*-1 *2 $1 q $1 a");
 }
@@ -168,6 +177,87 @@ fn timeout_closes_only_the_connections_that_expect_nothing() {
     }
     let young = cluster.connect(0);
     cluster.check(young, "CLIENT KILL MAXAGE 9;CLIENT KILL MAXAGE 3 SKIPME no", ":0 :3");
+}
+
+#[test]
+fn client_list_and_kill_cover_all_members() {
+    for member in 0..3 {
+        let mut cluster = Cluster::new();
+        let conns = [0, 1, 2].map(|member| cluster.connect(member));
+        let [admin, second, third] = [0, 1, 2].map(|step| conns[(member + step) % 3]);
+        assert_eq!(listed(&call(&mut cluster, admin, "CLIENT LIST")), conns.map(|conn| conn.1.0));
+        call(&mut cluster, third, "SUBSCRIBE news");
+        assert_eq!(listed(&call(&mut cluster, admin, "CLIENT LIST TYPE pubsub")), [third.1.0]);
+        cluster.check(admin, &format!("CLIENT KILL ID {}", second.1.0), ":1");
+        cluster.expect(second, "CLOSED");
+        cluster.check(
+            admin,
+            "CLIENT KILL nowhere:1;CLIENT KILL USER default SKIPME no",
+            "-ERR No such client :2 CLOSED",
+        );
+        cluster.expect(third, "CLOSED");
+    }
+}
+
+#[test]
+fn the_cluster_port_and_a_transaction_see_the_clients_of_one_member() {
+    let mut cluster = Cluster::new();
+    let (conn, _other) = (cluster.connect_as(1, Mode::Cluster), cluster.connect(2));
+    assert_eq!(listed(&call(&mut cluster, conn, "CLIENT LIST")), [conn.1.0]);
+    let standalone = cluster.connect(1);
+    assert_eq!(listed(&call(&mut cluster, standalone, "MULTI;CLIENT LIST;EXEC")), [conn.1.0, standalone.1.0]);
+}
+
+#[test]
+fn client_list_leaves_out_the_members_that_do_not_answer() {
+    // Without the owner, no other member can be reached.
+    for (isolated, wait_ms, expected) in [(2, 600, 0..2), (0, 1100, 1..2)] {
+        let mut cluster = Cluster::new();
+        let ids = [0, 1, 2].map(|member| cluster.connect(member).1);
+        cluster.nodes[isolated].isolated = true;
+        cluster.send((1, ids[1]), "CLIENT LIST;PING");
+        cluster.advance(wait_ms);
+        let reply = cluster.output((1, ids[1]));
+        assert_eq!(listed(&reply), ids.map(|id| id.0)[expected]);
+        assert!(reply.ends_with("+PONG"), "{reply}");
+    }
+}
+
+#[test]
+fn client_list_waits_for_a_member_that_learns_late_of_the_owner() {
+    let mut cluster = Cluster::new();
+    let conns = [0, 1, 2].map(|member| cluster.connect(member));
+    cluster.begin_term(1);
+    cluster.send(conns[1], "CLIENT LIST");
+    for member in [0, 2] {
+        cluster.step(member, Input::Leader(FIRST, Some(id(1)), cluster.epoch));
+    }
+    cluster.deliver();
+    assert_eq!(listed(&cluster.output(conns[1])).len(), 3);
+}
+
+#[test]
+fn client_kill_counts_the_clients_of_a_member_that_has_long_been_idle() {
+    let mut cluster = Cluster::new();
+    let (admin, _idle) = (cluster.connect(0), cluster.connect(1));
+    cluster.advance(20_000);
+    cluster.send(admin, "CLIENT KILL TYPE normal");
+    // The owner's tick comes before the answer.
+    cluster.now = cluster.nodes[0].server.next_deadline();
+    cluster.wake_if_due(0);
+    cluster.expect(admin, ":1");
+}
+
+#[test]
+fn members_with_similar_disk_ids_give_out_different_client_ids() {
+    let (nodes, clock) = ([89_999, 179_999, 180_000, u64::MAX].map(NodeId), TestClock::default());
+    let ids = nodes.map(|node| {
+        let mut server = Server::new(Settings { node, ..Settings::default() }, &clock);
+        let members = nodes.map(|node| Member { node, cluster_addr: None, standalone_addr: None });
+        server.step(&clock, Input::Members(members.into()));
+        server.connect(Default::default()).0
+    });
+    assert!(ids.iter().all(|id| *id < 1 << 53 && ids.iter().filter(|other| *other == id).count() == 1), "{ids:?}");
 }
 
 #[test]

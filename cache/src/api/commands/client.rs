@@ -1,5 +1,6 @@
-//! `CLIENT`. It sees the connections of this member only.
+//! `CLIENT`. On the standalone port, `LIST` and `KILL` cover all members. Everything else concerns this member.
 
+use bytes::Bytes;
 use triune_transport::Nanos;
 
 use super::{SYNTAX, keyword};
@@ -8,13 +9,13 @@ use crate::api::connection::Connection;
 use crate::api::progress::Stop;
 use crate::api::tracking::{resume_tracking, set_tracking};
 use crate::error::printable;
-use crate::messages::Flow;
-use crate::parse_int;
+use crate::messages::{Action, Answer, ConnectionId, Flow, Mode, Survey};
+use crate::{Batch, Parser, encode_request, parse_int};
 
 /// A condition of `CLIENT LIST` or `CLIENT KILL`.
 enum Filter<'a> {
     Ids(Vec<u64>),
-    Not(u64),
+    Not(ConnectionId),
     Type(String),
     Remote(&'a [u8]),
     Local(&'a [u8]),
@@ -69,47 +70,112 @@ pub(super) fn run(
         }
         ("unblock", [id]) => clients.unblock_client(conn, id, b"timeout")?,
         ("unblock", [id, reason]) => clients.unblock_client(conn, id, reason)?,
-        ("info", _) => list(clients, conn, &[Filter::Ids(vec![id])]),
-        ("list", []) => list(clients, conn, &[]),
-        ("list", [option, name]) if keyword(option) == "type" => list(clients, conn, &[Filter::of_type(name)?]),
-        ("list", [option, ids @ ..]) if keyword(option) == "id" && !ids.is_empty() => {
-            list(clients, conn, &[Filter::of_ids(ids).ok_or("ERR Invalid client ID")?]);
+        ("info", _) => {
+            let line = clients.describe(conn);
+            conn.reply().verbatim(line.as_bytes());
         }
-        ("kill", [addr]) => match kill(clients, conn, &[Filter::Remote(addr)]) {
-            0 => return Err("ERR No such client".into()),
-            _ => conn.reply().ok(),
-        },
-        ("kill", _) => {
-            let count = kill(clients, conn, &kill_filters(clients, id, operands)?);
-            conn.reply().count(count);
-        }
+        ("list" | "kill", _) => list_or_kill(clients, conn, subcommand, operands)?,
         _ => return Err(SYNTAX.into()),
     }
     Ok(())
 }
 
-fn select_clients<'a>(clients: &'a Clients, conn: &'a Connection, filters: &[Filter<'_>]) -> Vec<&'a Connection> {
-    let mut selected: Vec<_> = clients.other_connections().chain([conn]).collect();
+/// Runs the `CLIENT LIST` or `CLIENT KILL` of another member's client.
+pub(crate) fn answer_survey(clients: &mut Clients, Survey { number, request }: &Survey) -> Answer {
+    let mut lines = String::new();
+    if let Ok(Some(args)) = Parser::default().parse(request)
+        && let [subcommand, operands @ ..] = &*args
+        && let Ok(filters) = parse_filters(clients, None, &keyword(subcommand), operands)
+    {
+        let selected = select_clients(clients, None, &filters);
+        let ids: Vec<_> = selected.iter().map(|conn| conn.id).collect();
+        lines = selected.into_iter().map(|conn| clients.describe(conn)).collect();
+        if *subcommand == b"kill" {
+            kill(clients, &ids);
+        }
+    }
+    Answer { number: *number, lines: lines.into() }
+}
+
+fn list_or_kill(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+    let filters = parse_filters(clients, Some(conn.id), name, operands)?;
+    let is_here = |id: &u64| clients.connections.contains_key(&ConnectionId(*id));
+    let names_own = filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
+    // The handler runs again when the answer arrives, so this member's part comes second.
+    let elsewhere = if names_own { Bytes::new() } else { ask_other_members(clients, conn, name, operands)? };
+    let selected = select_clients(clients, Some(conn), &filters);
+    if name == "list" {
+        let text: String = selected.into_iter().map(|conn| clients.describe(conn)).collect();
+        conn.reply().verbatim(&[text.as_bytes(), &elsewhere].concat());
+        return Ok(());
+    }
+    let ids: Vec<_> = selected.into_iter().map(|conn| conn.id).collect();
+    kill(clients, &ids);
+    if ids.contains(&conn.id) {
+        clients.close(conn, Flow::Finish);
+    }
+    match (operands, ids.len() + elsewhere.split_inclusive(|byte| *byte == b'\n').count()) {
+        ([_], 0) => return Err("ERR No such client".into()),
+        ([_], _) => conn.reply().ok(),
+        (_, count) => conn.reply().count(count),
+    }
+    Ok(())
+}
+
+/// Returns the lines of the members that answer in time. An operator needs these commands most during an outage, so
+/// they do not fail without an owner.
+fn ask_other_members(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<Bytes, Stop> {
+    // A cluster client asks each node itself. Inside a transaction no handler waits.
+    if conn.client.mode == Mode::Cluster || conn.multi.is_some() || clients.router.members.len() < 2 {
+        return Ok(Bytes::new());
+    }
+    let mut request = Vec::new();
+    encode_request(&[&[subcommand.as_bytes()], operands].concat(), &mut request);
+    conn.pending.optional = true;
+    match clients.ask_owner(conn, Action::Survey, Batch { commands: request.into(), ..Batch::default() }) {
+        Ok(reply) => Ok(reply.bytes),
+        Err(Stop::Wait) => Err(Stop::Wait),
+        Err(Stop::Error(_)) => Ok(Bytes::new()),
+    }
+}
+
+fn select_clients<'a>(
+    clients: &'a Clients,
+    caller: Option<&'a Connection>,
+    filters: &[Filter<'_>],
+) -> Vec<&'a Connection> {
+    let mut selected: Vec<_> = clients.other_connections().chain(caller).collect();
     selected.retain(|conn| filters.iter().all(|filter| filter.matches(conn)));
     selected.sort_by_key(|conn| conn.id);
     selected
 }
 
-fn list(clients: &Clients, conn: &mut Connection, filters: &[Filter<'_>]) {
-    let text: String = select_clients(clients, conn, filters).into_iter().map(|conn| clients.describe(conn)).collect();
-    conn.reply().verbatim(text.as_bytes());
+/// It does not reach the connection that is running a command.
+fn kill(clients: &mut Clients, ids: &[ConnectionId]) {
+    ids.iter().for_each(|id| clients.with_connection(*id, |clients, conn| clients.close(conn, Flow::Abort)));
 }
 
-fn kill(clients: &mut Clients, conn: &mut Connection, filters: &[Filter<'_>]) -> usize {
-    let ids: Vec<_> = select_clients(clients, conn, filters).into_iter().map(|conn| conn.id).collect();
-    for id in &ids {
-        if *id == conn.id {
-            clients.close(conn, Flow::Finish);
-        } else {
-            clients.with_connection(*id, |clients, other| clients.close(other, Flow::Abort));
+fn parse_filters<'a>(
+    clients: &Clients,
+    caller: Option<ConnectionId>,
+    subcommand: &str,
+    operands: &[&'a [u8]],
+) -> Result<Vec<Filter<'a>>, Stop> {
+    match (subcommand, operands) {
+        ("list", []) => Ok(Vec::new()),
+        ("list", [option, name]) if keyword(option) == "type" => Ok(vec![Filter::of_type(name)?]),
+        ("list", [option, ids @ ..]) if keyword(option) == "id" && !ids.is_empty() => {
+            Ok(vec![Filter::of_ids(ids).ok_or("ERR Invalid client ID")?])
         }
+        ("kill", [addr]) => Ok(vec![Filter::Remote(addr)]),
+        ("kill", _) => kill_filters(clients, caller, operands),
+        _ => Err(SYNTAX.into()),
     }
-    ids.len()
 }
 
 impl Filter<'_> {
@@ -128,7 +194,7 @@ impl Filter<'_> {
     fn matches(&self, conn: &Connection) -> bool {
         match self {
             Self::Ids(ids) => ids.contains(&conn.id.0),
-            Self::Not(id) => *id != conn.id.0,
+            Self::Not(id) => *id != conn.id,
             Self::Type(name) => name == if conn.subscriptions.is_empty() { "normal" } else { "pubsub" },
             Self::Remote(addr) => *addr == conn.client.remote.as_bytes(),
             Self::Local(addr) => *addr == conn.client.local.as_bytes(),
@@ -138,7 +204,11 @@ impl Filter<'_> {
     }
 }
 
-fn kill_filters<'a>(clients: &Clients, own_id: u64, operands: &[&'a [u8]]) -> Result<Vec<Filter<'a>>, Stop> {
+fn kill_filters<'a>(
+    clients: &Clients,
+    caller: Option<ConnectionId>,
+    operands: &[&'a [u8]],
+) -> Result<Vec<Filter<'a>>, Stop> {
     let (pairs, []) = operands.as_chunks() else { return Err(SYNTAX.into()) };
     let (mut filters, mut skip_me) = (Vec::new(), true);
     for [option, value] in pairs {
@@ -160,7 +230,7 @@ fn kill_filters<'a>(clients: &Clients, own_id: u64, operands: &[&'a [u8]]) -> Re
             _ => return Err(SYNTAX.into()),
         }
     }
-    filters.extend(skip_me.then_some(Filter::Not(own_id)));
+    filters.extend(caller.filter(|_| skip_me).map(Filter::Not));
     Ok(filters)
 }
 

@@ -17,6 +17,7 @@ mod session;
 mod spanning;
 
 pub(crate) use self::acl_log::{AclLog, Refusal};
+pub(crate) use self::client::answer_survey;
 pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::Figures;

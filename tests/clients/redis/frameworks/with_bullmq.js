@@ -30,6 +30,7 @@ async function main() {
   assert.deepEqual(seen.ranked, [1, 2, 3]);
 
   workers.push(start(others[1]));
+  await until(async () => (await queue.getWorkers()).length === 2);
   const numbers = [...Array(100).keys()];
   await queue.addBulk(numbers.map((n) => ({ name: "plain", data: { n }, opts: { delay: (n % 2) * 100 } })));
   await until(async () => (await queue.getCompletedCount()) === 103);

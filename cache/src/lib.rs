@@ -66,7 +66,7 @@
 //! - `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` with a negative count return at most 2²⁰ elements and 512 MiB.
 //! - A score of `-0` is stored as `0`. Redis does that only in small sorted sets.
 //! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` is at most
-//!   3, and `OBJECT IDLETIME` is an error.
+//!   3, and `OBJECT IDLETIME` can be 8 seconds too low.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
 //! - `SETRANGE`, `SETBIT` and `APPEND` answer OOM if the string alone would exceed both `maxmemory` and 1 MiB.
 //! - The result of `SORT` is at most 512 MiB.

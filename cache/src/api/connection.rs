@@ -57,6 +57,8 @@ pub(crate) struct Connection {
     pub(super) readonly: bool,
     /// Set by `CLIENT NO-EVICT`.
     pub(super) is_evicted_last: bool,
+    /// Set by `CLIENT NO-TOUCH`.
+    pub(super) no_touch: bool,
     pub(super) tracker: Option<TrackerId>,
 
     pub(super) multi: Option<Multi>,
@@ -132,6 +134,7 @@ impl Connection {
             last_command: "NULL",
             readonly: false,
             is_evicted_last: false,
+            no_touch: false,
             tracker: None,
             multi: None,
             watches: Vec::new(),
@@ -216,6 +219,7 @@ impl Connection {
             resp3,
             commands: commands.into(),
             revision: Batch::REVISION,
+            no_touch: self.no_touch,
             tracker: self.tracker,
             // The second part of a command has no keys, and can no longer be routed again.
             memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),

@@ -76,6 +76,7 @@ impl Clients {
             || self.knows_busy_script()
             || conn.reply_mode != ReplyMode::On
             || conn.tracker.is_some()
+            || conn.no_touch
             || conn.is_resp2_subscriber()
         {
             return 0;

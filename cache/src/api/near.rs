@@ -56,8 +56,8 @@ impl Copies {
         args: &[&[u8]],
     ) -> bool {
         let (group, now) = (conn.pending.group, router.time.now);
-        // A tracking client has its own copy, and the owner must see its read.
-        let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none();
+        // A tracking client has its own copy, and the owner must see its read. A loan counts as a use.
+        let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
         let Some(key) = lendable_key(command, args).filter(|_| is_useful && router.settings.copy_life > Nanos::ZERO)
         else {
             return false;

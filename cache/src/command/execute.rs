@@ -49,6 +49,7 @@ impl Keyspace {
         if self.wants_notices() && call.command.is_write() {
             self.begin_notices(event_of(call.command));
         }
+        self.loaded_at_ms.get_or_insert(call.now_ms);
         let (start, protocol) = (out.buffer.len(), out.protocol());
         let mut replies = Writer::new(out.buffer, protocol);
         replies.follows_redis_7_0 = self.follows_redis_7_0;

@@ -38,6 +38,9 @@ pub struct Batch {
     /// The command has waited before. A value of another type at its key is then no error.
     #[prost(bool, tag = "21")]
     pub has_blocked: bool,
+    /// The client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
+    #[prost(bool, tag = "22")]
+    pub no_touch: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,

@@ -275,9 +275,11 @@ impl Run {
             _ if may_skip && is_full => out.error("ERR the replies exceed 512 MiB"),
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
+                keyspace.no_touch = self.batch.no_touch;
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
                 }
+                keyspace.no_touch = false;
             }
         }
     }

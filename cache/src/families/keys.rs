@@ -15,7 +15,9 @@ pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
     Ok(())
 }
 
+/// `EXISTS` is never a use of its keys. `TOUCH` always is, even after `CLIENT NO-TOUCH`.
 pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
+    cx.db.counts_uses = cx.command.name == "touch";
     cx.out.count(keys.iter().filter(|key| cx.db.entry(key).is_some()).count());
     Ok(())
 }

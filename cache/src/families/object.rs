@@ -24,7 +24,9 @@ pub(crate) fn freq(cx: &mut Context, args: Args) -> Result {
 }
 
 pub(crate) fn idletime(cx: &mut Context, args: Args) -> Result {
-    inspect(cx, args, |out, _| out.error("ERR idle time is not tracked; use OBJECT FREQ"))
+    let [_, key] = exactly(args)?;
+    cx.out.or_null(cx.db.peek(key), |out, entry| out.int((cx.db.idle_ms(entry) / 1000).cast_signed()));
+    Ok(())
 }
 
 /// Values are never shared.
@@ -71,6 +73,8 @@ ENCODING <key>
     Return the encoding that Redis would use for the value.
 FREQ <key>
     Return the number of recent uses, from 0 to 3.
+IDLETIME <key>
+    Return the seconds since the last use. The value can be 8 seconds too low.
 REFCOUNT <key>
     Return the number of references to the value.";
 

@@ -169,7 +169,7 @@ mod tests {
         };
         let look = |keyspace: &Keyspace, key: u8| {
             let entry = keyspace.stored(key % 2, &[key]).unwrap();
-            (entry.string().unwrap().to_vec(), entry.deadline(), entry.version)
+            (entry.string().unwrap().to_vec(), entry.deadline(), entry.version())
         };
         let address =
             |keyspace: &Keyspace, key: u8| keyspace.stored(key % 2, &[key]).unwrap().block().unwrap().as_ptr();

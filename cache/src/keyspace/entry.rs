@@ -3,6 +3,7 @@
 use std::mem;
 
 use super::defragmentation::BLOCK_BYTES_MAX;
+use super::marks::Marks;
 use crate::deadlines::Expiring;
 use crate::error::{Error, Result};
 use crate::s3fifo::{Usage, Weighted};
@@ -12,13 +13,11 @@ use crate::value::{Collection, Value, Variant};
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     body: Body,
-    /// The keyspace's change counter at the last write.
-    pub(super) version: u64,
+    pub(super) marks: Marks,
     hash: u32,
     pub(super) usage: Usage,
-    /// This field and the next describe a packed body.
+    /// This field and [`Marks::has_deadline`] describe a packed body.
     key_len: u8,
-    has_deadline: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -52,18 +51,30 @@ impl Entry {
         };
         let trailer = deadline.map(u64::to_le_bytes);
         let body = Body::Packed([key.name, string, trailer.as_slice().as_flattened()].concat().into());
-        Self { body, version: 0, hash: key.hash, usage: Usage::default(), key_len, has_deadline: deadline.is_some() }
+        let marks = Marks::UNUSED.with_deadline(deadline.is_some());
+        Self { body, marks, hash: key.hash, usage: Usage::default(), key_len }
     }
 
     pub(super) fn with_value(key: Key<'_>, value: Value, id: u64, deadline: Option<u64>) -> Self {
         let body = Body::Boxed(Box::new(Boxed { key: key.name.into(), deadline, id, value }));
-        Self { body, version: 0, hash: key.hash, usage: Usage::default(), key_len: 0, has_deadline: false }
+        Self { body, marks: Marks::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
+    }
+
+    /// For a key that a command creates.
+    pub(super) fn used_at(mut self, now_ms: u64) -> Self {
+        self.marks.touch(now_ms);
+        self
+    }
+
+    /// The keyspace's change counter at the last write.
+    pub(super) fn version(&self) -> u64 {
+        self.marks.version()
     }
 
     /// The last millisecond since 1970 in which the key exists.
     pub(crate) fn deadline(&self) -> Option<u64> {
         match &self.body {
-            Body::Packed(bytes) if self.has_deadline => bytes.last_chunk().copied().map(u64::from_le_bytes),
+            Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
             Body::Packed(_) => None,
             Body::Boxed(boxed) => boxed.deadline,
         }
@@ -78,7 +89,7 @@ impl Entry {
     pub(crate) fn string(&self) -> Result<&[u8]> {
         match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => {
-                let end = bytes.len() - 8 * usize::from(self.has_deadline);
+                let end = bytes.len() - 8 * usize::from(self.marks.has_deadline());
                 Ok(bytes.get(self.key_len.into()..end).unwrap_or_default())
             }
             (_, Some(Value::String(string))) => Ok(string),
@@ -155,8 +166,8 @@ impl Entry {
 
     pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
         if let Body::Packed(bytes) = &mut self.body
-            && self.has_deadline == deadline.is_some()
-            && bytes.len() == usize::from(self.key_len) + string.len() + 8 * usize::from(self.has_deadline)
+            && self.marks.has_deadline() == deadline.is_some()
+            && bytes.len() == usize::from(self.key_len) + string.len() + 8 * usize::from(self.marks.has_deadline())
         {
             let (old, trailer) = bytes.split_at_mut(self.key_len.into()).1.split_at_mut(string.len());
             old.copy_from_slice(string);
@@ -199,7 +210,8 @@ impl Entry {
     }
 
     fn rebuilt(&self, string: &[u8], deadline: Option<u64>) -> Self {
-        Self { usage: self.usage, ..Self::with_string(Key { name: self.name(), hash: self.hash }, string, deadline) }
+        let new = Self::with_string(Key { name: self.name(), hash: self.hash }, string, deadline);
+        Self { usage: self.usage, marks: self.marks.with_deadline(new.marks.has_deadline()), ..new }
     }
 }
 

@@ -49,7 +49,7 @@ impl Journal {
         let facts = [
             stored_number(db).into(),
             entry.hash().into(),
-            entry.version,
+            entry.version(),
             entry.bytes(),
             entry.deadline().unwrap_or(0),
         ];

@@ -102,7 +102,7 @@ impl Ledger {
     }
 
     pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
-        entry.version = self.next_number();
+        entry.marks.set_version(self.next_number());
         self.note_change(db, entry.name());
         self.account(db, entry.hash(), before, Footprint::of(entry));
         self.eviction.update(db, entry, before.bytes);
@@ -120,7 +120,7 @@ impl Ledger {
         self.account(db, entry.hash(), before, Footprint::default());
         self.eviction.queues.forget(entry, before.bytes);
         self.note_change(db, entry.name());
-        self.raise_tombstone(bucket, entry.version);
+        self.raise_tombstone(bucket, entry.version());
         self.vacated(db, entry);
         if let Some(outflow) = &mut self.outflow {
             outflow.key_changed(db, entry);

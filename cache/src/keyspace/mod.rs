@@ -15,6 +15,7 @@ mod garbage;
 mod journal;
 mod ledger;
 mod loading;
+mod marks;
 mod notices;
 mod outflow;
 mod ready;
@@ -78,6 +79,10 @@ pub struct Keyspace {
     pub(crate) stream_node_entries: u32,
     /// See [`Batch::has_blocked`](crate::Batch::has_blocked).
     pub(crate) has_blocked: bool,
+    /// See [`Batch::no_touch`](crate::Batch::no_touch).
+    pub(crate) no_touch: bool,
+    /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
+    pub(crate) loaded_at_ms: Option<u64>,
     /// The running command was logged before [revision](crate::Batch::REVISION) 5, and must do what it did then.
     pub(crate) follows_redis_7_0: bool,
     pub(crate) rng: Rng,
@@ -163,6 +168,8 @@ impl Keyspace {
             notices: Notices::default(),
             stream_node_entries: STREAM_NODE_ENTRIES,
             has_blocked: false,
+            no_touch: false,
+            loaded_at_ms: None,
             follows_redis_7_0: false,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
@@ -272,9 +279,9 @@ impl Keyspace {
         let hash = self.hasher.short(key);
         let tombstone = self.ledger.tombstone(ledger::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
-            Some(entry) if !self.is_expired(entry, now_ms) => entry.version << 1 | 1,
+            Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
             // Removing an expired key must not count as another change.
-            Some(entry) => tombstone.max(entry.version) << 1,
+            Some(entry) => tombstone.max(entry.version()) << 1,
             None => tombstone << 1,
         }
     }
@@ -307,7 +314,7 @@ impl Keyspace {
             let (mut bytes, mut volatile, mut firsts) = (0, 0, BTreeSet::new());
             for entry in self.databases[db].iter() {
                 assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
-                assert!(entry.version <= self.ledger.counter, "a later change could repeat a key's version");
+                assert!(entry.version() <= self.ledger.counter, "a later change could repeat a key's version");
                 bytes += entry.bytes();
                 volatile += u64::from(entry.deadline().is_some());
                 firsts.extend(entry.field_deadlines().into_iter().flatten().map(|at| (at, entry.hash())));
@@ -406,7 +413,7 @@ impl Keyspace {
     }
 
     pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
-        View { keyspace: self, number: db, now_ms, access }
+        View { counts_uses: !self.no_touch, keyspace: self, number: db, now_ms, access }
     }
 
     /// Starts or stops collecting keys for [`Self::take_changes`].

@@ -3,6 +3,7 @@
 use prost::Message;
 
 use super::entry::{Entry, Key};
+use super::marks::VERSION_MAX;
 use crate::error::FormatError;
 use crate::hash::Hasher;
 use crate::value::Value;
@@ -34,7 +35,7 @@ impl Record {
     pub(super) fn set_to(&mut self, entry: &Entry) {
         entry.type_name().clone_into(&mut self.type_name);
         entry.string().unwrap_or_default().clone_into(&mut self.string);
-        (self.version, self.deadline, self.id) = (entry.version, entry.deadline(), entry.id());
+        (self.version, self.deadline, self.id) = (entry.version(), entry.deadline(), entry.id());
         self.sequence = if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 };
     }
 
@@ -48,7 +49,10 @@ impl Record {
         if let Some(Value::Hash(hash)) = entry.value_mut() {
             hash.sequence = self.sequence;
         }
-        entry.version = self.version;
+        if self.version > VERSION_MAX {
+            return Err(FormatError("key version"));
+        }
+        entry.marks.set_version(self.version);
         Ok(entry)
     }
 }

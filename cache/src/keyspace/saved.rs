@@ -164,7 +164,7 @@ impl RowLoader {
             ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let entry =
                     Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
-                if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version) {
+                if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version()) {
                     keyspace.ledger.garbage.add_row(key);
                 } else if entry.collection().is_none() {
                     keyspace.restore(stored_number(*db), entry)?;

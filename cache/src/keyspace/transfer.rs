@@ -191,6 +191,7 @@ impl Keyspace {
             validate(db, &entry).ok()?;
             self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
             self.replace(db, entry);
+            self.loaded_at_ms = None;
         }
         Some(())
     }
@@ -220,6 +221,17 @@ mod tests {
         assert!(keyspace.is_export_behind());
         assert_eq!(keyspace.ledger.outflow.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, true), None);
+    }
+
+    #[test]
+    fn an_imported_key_is_not_idle_since_the_start_of_its_new_owner() {
+        let (mut source, mut target) = (Keyspace::new(1), Keyspace::new(2));
+        source.view(0, 0, Access::Write).set(b"k", b"", None);
+        target.loaded_at_ms = Some(0);
+        target.import(&source.begin_export(7, SlotSet::all()));
+        target.import(&source.export(7, 0, true).unwrap());
+        let db = target.view(0, 60_000, Access::Read);
+        assert_eq!(db.idle_ms(db.peek(b"k").unwrap()), 0);
     }
 
     #[test]

@@ -25,7 +25,7 @@ impl Keyspace {
         let hand = self.ledger.victim_hand;
         let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
         sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
-        sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version));
+        sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version()));
         let used: Vec<_> = sample.iter().filter(|(_, e)| e.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
         sample.truncate(sample.len().div_ceil(4));
         if sample.is_empty() && victims != Victims::None {
@@ -37,7 +37,7 @@ impl Keyspace {
                 break;
             }
             (bytes, key_bytes) = (bytes.saturating_sub(entry.bytes()), key_bytes + entry.name().len());
-            picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version });
+            picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
         }
         for (db, hash) in used {
             if let Some(place) = self.databases[db].find(hash, |entry| entry.hits() > 0) {
@@ -52,7 +52,7 @@ impl Keyspace {
     pub(crate) fn evict(&mut self, Watch { db, key, version }: &Watch) {
         let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
         let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
-        if self.databases[db][place].version == *version && self.holds_key(key) {
+        if self.databases[db][place].version() == *version && self.holds_key(key) {
             self.discard_as(('e', "evicted"), db, place);
             self.counters.evicted += 1;
             self.ledger.note_no_writer();

@@ -18,6 +18,8 @@ pub(crate) struct View<'a> {
     pub(crate) number: u8,
     pub(crate) now_ms: u64,
     pub(super) access: Access,
+    /// Whether a lookup counts for eviction and for the idle time.
+    pub(crate) counts_uses: bool,
 }
 
 /// A hash without the fields that have expired.
@@ -128,6 +130,11 @@ impl View<'_> {
         self.keyspace.peek(self.number, key, self.now_ms)
     }
 
+    pub(crate) fn idle_ms(&self, entry: &Entry) -> u64 {
+        let since_load = || self.keyspace.loaded_at_ms.map_or(0, |at_ms| self.now_ms.saturating_sub(at_ms));
+        entry.marks.idle_ms(self.now_ms).unwrap_or_else(since_load)
+    }
+
     pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
         self.visit(key).map(|place| &self.table()[place])
     }
@@ -158,9 +165,10 @@ impl View<'_> {
         let Some(entry) = self.peek(key).filter(|_| !names.is_empty()) else { return };
         let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
         let running = mem::replace(&mut self.keyspace.notices.current, event);
+        let counted_uses = mem::take(&mut self.counts_uses);
         let removed = self.edit::<Hash, _>(key, |hash| names.iter().for_each(|name| _ = hash.remove(name.as_ref())));
         debug_assert!(removed.is_ok(), "only a hash has fields");
-        self.keyspace.notices.current = running;
+        (self.keyspace.notices.current, self.counts_uses) = (running, counted_uses);
         self.keyspace.ledger.note_no_writer();
     }
 
@@ -214,7 +222,9 @@ impl View<'_> {
                 entry.set_string(string, deadline);
                 ledger.changed(self.number, entry, before);
             }
-            Err(place) => self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline)),
+            Err(place) => {
+                self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline).used_at(self.now_ms))
+            }
         }
     }
 
@@ -226,7 +236,7 @@ impl View<'_> {
         match found {
             Ok(place) => self.modify(place, |entry| entry.write_at(offset, bytes)),
             Err(place) => {
-                let mut entry = Entry::with_string(key, b"", None);
+                let mut entry = Entry::with_string(key, b"", None).used_at(self.now_ms);
                 entry.write_at(offset, bytes);
                 self.keyspace.insert(self.number, place, entry);
             }
@@ -282,7 +292,7 @@ impl View<'_> {
         }
         match (found, created) {
             (Ok(place), _) if is_empty => self.keyspace.discard_as(DELETED, db, place),
-            (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry),
+            (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry.used_at(self.now_ms)),
             _ => {}
         }
         Ok(result)
@@ -308,7 +318,7 @@ impl View<'_> {
         }
         let entry = Entry::with_value(name, value, self.keyspace.ledger.next_number(), old.deadline());
         self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
-        self.keyspace.replace(db, entry);
+        self.keyspace.replace(db, entry.used_at(self.now_ms));
     }
 
     /// Stores a new collection in place of any value and returns its length.
@@ -338,7 +348,7 @@ impl View<'_> {
         if let Some(journal) = &mut self.keyspace.ledger.journal {
             journal.all_elements_changed(&entry, true);
         }
-        self.keyspace.replace(self.number, entry);
+        self.keyspace.replace(self.number, entry.used_at(self.now_ms));
         self.notify_change(key.name, true);
     }
 
@@ -351,7 +361,7 @@ impl View<'_> {
         let Some(place) = self.find(key) else { return };
         let entry = self.keyspace.take(self.number, place);
         let id = entry.id();
-        self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id));
+        self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id).used_at(self.now_ms));
         let (from, to) = if to_db == self.number { ("rename_from", "rename_to") } else { ("move_from", "move_to") };
         self.keyspace.notify(CREATED, to_db, to_key);
         self.notify(('g', from), key);
@@ -364,7 +374,7 @@ impl View<'_> {
         if let Some(journal) = &mut self.keyspace.ledger.journal {
             journal.all_elements_changed(&entry, true);
         }
-        self.keyspace.replace(to_db, entry);
+        self.keyspace.replace(to_db, entry.used_at(self.now_ms));
         self.keyspace.notify(CREATED, to_db, to_key);
         self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
@@ -428,7 +438,11 @@ impl View<'_> {
             }
         })?;
         if self.is_visible(&self.table()[place]) {
-            self.keyspace.databases[self.number][place].usage.touch();
+            if self.counts_uses {
+                let entry = &mut self.keyspace.databases[self.number][place];
+                entry.usage.touch();
+                entry.marks.touch(self.now_ms);
+            }
             return Ok(place);
         }
         // A durable read runs on one replica only, so it must leave the entry where it is.

@@ -455,7 +455,7 @@ impl Owner {
             if let ("select", [_, index]) = (command.name, args) {
                 db = database(crate::parse_int(index).unwrap_or_default());
                 out.ok();
-            } else if let Outcome::Blocked { timeout_ms } = self.execute(call, &mut out) {
+            } else if let Outcome::Blocked { timeout_ms } = self.execute(call, batch, &mut out) {
                 return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
             }
             self.drain_changes(batch.tracker);
@@ -465,7 +465,7 @@ impl Owner {
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
-        self.keyspace.has_blocked = false;
+        (self.keyspace.has_blocked, self.keyspace.no_touch) = (false, false);
         match stopped {
             _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
@@ -476,7 +476,8 @@ impl Owner {
         }
     }
 
-    fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
+    fn execute(&mut self, call: Call<'_>, batch: &Batch, out: &mut Writer<'_>) -> Outcome {
+        self.keyspace.no_touch = batch.no_touch;
         match (call.command.name, call.args) {
             _ if call.command.is_data() => return self.keyspace.execute(call, out),
             (name @ ("publish" | "spublish"), [_, channel, payload]) => {

@@ -103,8 +103,9 @@ impl Clients {
             conn.is_blocked(),
             conn.readonly,
             conn.is_evicted_last,
+            conn.no_touch,
         ];
-        let flags: String = "OPxbre".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
+        let flags: String = "OPxbreT".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
         let flags = flags + self.tracking.flags(conn);
         let (qbuf, free) = (conn.input.len().max(conn.pending.input_bytes), conn.input.capacity() - conn.input.len());
         let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());

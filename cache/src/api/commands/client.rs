@@ -61,6 +61,10 @@ pub(super) fn run(
             conn.is_evicted_last = keyword(switch) == "on";
             conn.reply().ok();
         }
+        ("no-touch", [switch]) if matches!(&*keyword(switch), "on" | "off") => {
+            conn.no_touch = keyword(switch) == "on";
+            conn.reply().ok();
+        }
         ("reply", [mode]) => conn.set_reply_mode(mode)?,
         ("pause", [ms]) => clients.pause_clients(conn, ms, b"all")?,
         ("pause", [ms, mode]) => clients.pause_clients(conn, ms, mode)?,

@@ -54,7 +54,7 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, oper
             clients.tracking.stop(conn);
             conn.unwatch();
             conn.name.clear();
-            (conn.reply_mode, conn.is_evicted_last) = (ReplyMode::On, false);
+            (conn.reply_mode, conn.is_evicted_last, conn.no_touch) = (ReplyMode::On, false, false);
             clients.activity.monitors.remove(&conn.id);
             conn.login = Login::initial(&clients.users, &conn.client);
             (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, conn.initial_db, false);

@@ -171,7 +171,11 @@ impl<'a> Session<'a> {
             _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
             _ if command.is_write() && !self.may_write => out.error(Error::OOM),
             _ if command.is_data() => match self.store {
-                Store::Memory(keyspace) => _ = keyspace.execute(call, out),
+                Store::Memory(keyspace) => {
+                    keyspace.no_touch = self.batch.no_touch;
+                    keyspace.execute(call, out);
+                    keyspace.no_touch = false;
+                }
                 Store::Durable(workspace) => workspace.execute(self.host, call, out),
             },
             ("select", [_, index]) => self.select(index, out),

@@ -236,3 +236,18 @@ fn a_script_cannot_go_on_after_selecting_the_other_class() {
         assert_eq!(world.eval(conn, "redis.pcall('select', 99) return 1"), ":1");
     }
 }
+
+#[test]
+fn idle_time_counts_from_the_last_use() {
+    for (member, db) in PLACES {
+        let mut world = World::new();
+        let conn = world.connect(member, db);
+        world.check(conn, "SET k 1;HSET h f v;HPEXPIRE h 9000 FIELDS 1 f;HSET h g v", "+OK :1 *1 :1 :1");
+        world.cluster.advance(20_000);
+        world.check(conn, "EXISTS k;TYPE k;TTL k;OBJECT IDLETIME k;OBJECT IDLETIME none", ":1 +string :-1 :12 $-1");
+        world.check(conn, "CLIENT NO-TOUCH on;GET k;SET k 10;OBJECT IDLETIME k", "+OK $1 1 +OK :12");
+        world.check(conn, "EVAL \"return redis.call('get', 'k')\" 0;OBJECT IDLETIME k", "$2 10 :12");
+        world.check(conn, "TOUCH k;OBJECT IDLETIME k;OBJECT IDLETIME h", ":1 :0 :12");
+        world.check(conn, "CLIENT NO-TOUCH off;HGET h g;OBJECT IDLETIME h", "+OK $1 v :0");
+    }
+}

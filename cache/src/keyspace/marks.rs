@@ -1,0 +1,90 @@
+//! An entry's version and the time of its last use, packed so that the entry stays at 32 bytes.
+//!
+//! ```text
+//! word:  last use, low 13 bits │ has a deadline, 1 bit │ version, 50 bits
+//! high:  last use, high part, from 1 to 254; 255 if the key has not been used on this member
+//! ```
+//! The last use is local to a member. It is in no row, digest or chunk, and no write depends on it.
+
+use std::num::NonZeroU8;
+
+#[derive(Clone, Copy, Debug)]
+#[repr(C, packed)]
+pub(super) struct Marks {
+    word: u64,
+    /// Never 0, so that an empty slot of a table needs no flag.
+    high: NonZeroU8,
+}
+
+impl Marks {
+    pub(super) const UNUSED: Self = Self { word: 0, high: NonZeroU8::MAX };
+
+    pub(super) fn version(self) -> u64 {
+        self.word & VERSION_MAX
+    }
+
+    pub(super) fn set_version(&mut self, version: u64) {
+        assert!(version <= VERSION_MAX, "the keyspace has run out of versions");
+        self.word = self.word & !VERSION_MAX | version;
+    }
+
+    pub(super) fn has_deadline(self) -> bool {
+        self.word & HAS_DEADLINE != 0
+    }
+
+    pub(super) fn with_deadline(self, has_deadline: bool) -> Self {
+        Self { word: self.word & !HAS_DEADLINE | if has_deadline { HAS_DEADLINE } else { 0 }, ..self }
+    }
+
+    /// Most reads find the current tick, and leave the cache line clean.
+    #[inline]
+    pub(super) fn touch(&mut self, now_ms: u64) {
+        let tick = now_ms / TICK_MS % TICKS;
+        if self.tick() != tick {
+            self.word = self.word & (VERSION_MAX | HAS_DEADLINE) | tick << (u64::BITS - LOW_BITS);
+            self.high = NonZeroU8::MIN.saturating_add((tick >> LOW_BITS) as u8);
+        }
+    }
+
+    /// The time since the end of the tick of the last use, so it is never too high. `None` if there was no use.
+    pub(super) fn idle_ms(self, now_ms: u64) -> Option<u64> {
+        let used = Some(self.tick()).filter(|tick| *tick < TICKS)?;
+        let ticks = (now_ms / TICK_MS + TICKS - used) % TICKS;
+        // A logged command has the leader's time, which can be behind that of an earlier read on this member.
+        Some(if (1..TICKS - SKEW_TICKS).contains(&ticks) { (ticks - 1) * TICK_MS + now_ms % TICK_MS } else { 0 })
+    }
+
+    fn tick(self) -> u64 {
+        u64::from(self.high.get() - 1) << LOW_BITS | self.word >> (u64::BITS - LOW_BITS)
+    }
+}
+
+/// Enough for 35 years of a million changes a second in one group.
+pub(super) const VERSION_MAX: u64 = HAS_DEADLINE - 1;
+const HAS_DEADLINE: u64 = 1 << 50;
+const LOW_BITS: u32 = 13;
+const TICK_MS: u64 = 8000;
+/// The time wraps around after 192 days. Redis' does after 194.
+const TICKS: u64 = 254 << LOW_BITS;
+const SKEW_TICKS: u64 = 450;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_idle_time_is_at_most_one_tick_too_low_and_leaves_the_other_fields_alone() {
+        for used_ms in [0, 7999, (TICK_MS << LOW_BITS) - 1, TICKS * TICK_MS - 1, 1_800_000_000_123] {
+            let mut marks = Marks::UNUSED.with_deadline(true);
+            marks.set_version(VERSION_MAX);
+            assert_eq!(marks.idle_ms(used_ms), None);
+            marks.touch(used_ms);
+            assert_eq!((marks.version(), marks.has_deadline()), (VERSION_MAX, true));
+            assert_eq!(marks.idle_ms(used_ms.saturating_sub(60_000)), Some(0));
+            for idle_ms in [0, 1, 8000, 100_000, 192 * 86_400_000] {
+                let found_ms = marks.idle_ms(used_ms + idle_ms).unwrap();
+                assert!((found_ms..=found_ms + TICK_MS).contains(&idle_ms), "{used_ms} {idle_ms} {found_ms}");
+            }
+        }
+    }
+}

@@ -1,7 +1,7 @@
 //! `CONFIG`, keyspace notifications, statistics, and the commands that control other clients.
 
 use triune_cache::server::{Effect, Input, Member, Mode, Server, Settings};
-use triune_cache::{Batch, Durable, Stamp};
+use triune_cache::{Batch, Command, Durable, Stamp};
 use triune_transport::NodeId;
 
 use crate::cluster::{Cluster, Conn, FIRST, Node, TestClock, id};
@@ -280,4 +280,18 @@ fn a_field_that_expires_is_notified_and_its_near_copy_ends() {
     cluster.advance(200);
     let events = ["$4 hset", "$7 hexpire", "$8 hexpired", "$3 del"];
     cluster.expect(subscriber, &events.map(|event| format!("*3 $7 message $16 __keyspace@0__:h {event}")).join(" "));
+}
+
+#[test]
+fn command_docs_describes_every_command() {
+    let mut cluster = Cluster::new();
+    let conn = cluster.connect(1);
+    let all = call(&mut cluster, conn, "COMMAND DOCS");
+    assert!(all.starts_with(&format!("*{} ", 2 * Command::all().count())));
+    assert_eq!(all.matches(" $7 summary ").count(), Command::rows().count());
+    let key = "$4 name $3 key $4 type $3 key $14 key_spec_index :0";
+    let arguments = format!("*2 *8 {key} $5 flags *1 +multiple *4 $4 name $3 arg $4 type $6 string");
+    let summary = "$62 A command of the list group. It may change data. It may block.";
+    let expected = format!("*2 $5 blpop *6 $7 summary {summary} $5 group $4 list $9 arguments {arguments}");
+    cluster.check(conn, "COMMAND DOCS blpop nosuch", &expected);
 }

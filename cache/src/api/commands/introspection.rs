@@ -1,5 +1,6 @@
 //! `COMMAND` and the `HELP` subcommands, answered from the command table.
 
+use super::docs::document;
 use super::{SYNTAX, integer_field, keyword, text_field};
 use crate::api::progress::Stop;
 use crate::command::{Extent, KeySpec};
@@ -29,8 +30,7 @@ pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>
             _ => return Err(SYNTAX.into()),
         },
         ("getkeys" | "getkeysandflags", _) => keys(operands, subcommand != "getkeys", out)?,
-        // The table has no help texts. After an error, `redis-cli` uses its own.
-        ("docs", []) => return Err("ERR COMMAND DOCS needs the names of commands".into()),
+        ("docs", []) => document(&Command::all().collect::<Vec<_>>(), out),
         ("docs", names) => document(&names.iter().filter_map(|name| Command::find_row(name)).collect::<Vec<_>>(), out),
         _ => return Err(SYNTAX.into()),
     }
@@ -71,19 +71,6 @@ fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), St
         flags.into_iter().for_each(|flag| out.simple(flag));
     }
     Ok(())
-}
-
-fn document(commands: &[&Command], out: &mut Writer<'_>) {
-    out.map(commands.len());
-    for command in commands {
-        out.bulk(command.name.as_bytes());
-        out.map(if command.subcommands.is_empty() { 1 } else { 2 });
-        text_field(out, "group", command.group());
-        if !command.subcommands.is_empty() {
-            out.bulk(b"subcommands");
-            document(&command.subcommands.iter().collect::<Vec<_>>(), out);
-        }
-    }
 }
 
 fn list(out: &mut Writer<'_>, wanted: impl Fn(&&Command) -> bool) {

@@ -9,6 +9,7 @@ mod cluster;
 mod commit;
 mod config;
 mod control;
+mod docs;
 mod info;
 mod introspection;
 mod multi;

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::{AbortHandle, AbortRegistration};
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ pub struct ConnectionLimit {
     connections: Connections,
     port: usize,
     pub(crate) rejection: &'static [u8],
+    rejected: Arc<AtomicU64>,
 }
 
 /// A connection's entry in the table, which ends with the last clone. The default has no entry.
@@ -69,7 +70,7 @@ impl Connections {
     pub fn limit(&self, connections_max: usize, rejection: &'static [u8]) -> ConnectionLimit {
         let ports = &mut self.0.lock().ports;
         ports.push((0, connections_max));
-        ConnectionLimit { connections: self.clone(), port: ports.len() - 1, rejection }
+        ConnectionLimit { connections: self.clone(), port: ports.len() - 1, rejection, rejected: Arc::default() }
     }
 
     /// Counts the connections of all ports.
@@ -84,10 +85,18 @@ impl ConnectionLimit {
         self.connections.0.lock().port(self.port).0 as u64
     }
 
+    /// Counts the connections that were refused for lack of room.
+    pub fn rejected(&self) -> u64 {
+        self.rejected.load(Ordering::Relaxed)
+    }
+
     /// Returns the connection's place and the signal that it is replaced, or `None` if it must be refused.
     pub(crate) fn admit(&self, from: IpAddr) -> Option<(Place, AbortRegistration)> {
         let (taker, table) = ((self.port, network(from)), &mut *self.connections.0.lock());
-        table.make_room(taker)?;
+        if table.make_room(taker).is_none() {
+            self.rejected.fetch_add(1, Ordering::Relaxed);
+            return None;
+        }
         let (handle, replaced) = AbortHandle::new_pair();
         table.last_number += 1;
         table.port(self.port).0 += 1;
@@ -197,7 +206,7 @@ mod tests {
         let held = [1, 2, 3].map(|n| fill(&limit, host(n)));
         assert_eq!(held.each_ref().map(Vec::len), [1_000, 91, 9]);
         drop(held);
-        assert_eq!(limit.open(), 0);
+        assert_eq!((limit.open(), limit.rejected()), (0, 3));
     }
 
     #[test]

@@ -56,6 +56,7 @@ pub(crate) struct Clients {
     /// It is held here, so that a command reaches a local owner with a plain call.
     pub(crate) router: Router,
     pub(crate) counters: Counters,
+    pub(crate) rejected_connections: u64,
 
     /// An entry is `None` while [`Self::with_connection`] has borrowed it.
     connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
@@ -91,6 +92,7 @@ impl Clients {
         Self {
             router,
             counters: Counters::default(),
+            rejected_connections: 0,
             connections: BTreeMap::new(),
             client_bytes: 0,
             runnable: VecDeque::new(),

@@ -110,6 +110,8 @@ pub struct ProcessUsage {
     pub system: Nanos,
     /// Physical memory.
     pub resident_bytes: u64,
+    /// The physical memory of the machine, whatever the limit of the control group.
+    pub machine_bytes: u64,
 }
 
 /// The part of a share of `maxmemory` that values may fill.

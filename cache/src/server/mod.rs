@@ -175,6 +175,11 @@ impl Server {
         Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters }
     }
 
+    /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.
+    pub fn set_rejected_connections(&mut self, total: u64) {
+        self.clients.rejected_connections = total;
+    }
+
     /// Returns how much of [`Settings::capacities`] is in use.
     pub fn capacities_used(&self) -> Capacities {
         self.clients.capacities_used()

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
+use triune_listener::ConnectionLimit;
 use triune_listener::login::Logins;
 use triune_member::Bridge;
 use triune_member::api::Request;
@@ -32,6 +33,8 @@ pub(super) struct EventLoop {
     logins: Logins,
     source: Option<Arc<dyn Source>>,
     commits: Option<Arc<dyn Commits>>,
+    /// `None` while no port is open.
+    limit: Option<ConnectionLimit>,
     /// A task that fails or panics ends the service, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
     calls: HashMap<u64, AbortHandle>,
@@ -49,6 +52,7 @@ impl EventLoop {
             logins,
             source,
             commits: None,
+            limit: None,
             tasks: JoinSet::new(),
             calls: HashMap::new(),
             questions: mpsc::unbounded_channel(),
@@ -86,7 +90,10 @@ impl EventLoop {
             for message in messages.drain(..) {
                 match message {
                     Message::Input(input) => self.step(input),
-                    Message::Listen(port) => drop(self.tasks.spawn_local(accept(Rc::clone(&self.redis), port))),
+                    Message::Listen(port) => {
+                        self.limit = Some(port.limit.clone());
+                        self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
+                    }
                     Message::Commits(commits) => self.commits = Some(commits),
                     Message::Departure(sender) => _ = sender.send(self.redis.server.borrow().departure()),
                     Message::Load(disk, done) => {
@@ -191,7 +198,8 @@ impl EventLoop {
     }
 
     fn publish_figures(&self) {
-        let server = self.redis.server.borrow();
+        let mut server = self.redis.server.borrow_mut();
+        server.set_rejected_connections(self.limit.as_ref().map_or(0, ConnectionLimit::rejected));
         let figures = Figures {
             counters: server.counters(),
             clients: self.redis.clients(),
@@ -202,7 +210,7 @@ impl EventLoop {
     }
 }
 
-async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing }: Port) -> io::Result<Option<Input>> {
+async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing, .. }: Port) -> io::Result<Option<Input>> {
     let mut acceptor = acceptor.move_here()?;
     let mut connections = JoinSet::new();
     loop {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use tokio::sync::{mpsc, oneshot, watch};
-use triune_listener::Acceptor;
 use triune_listener::metrics::{Collector, Page};
+use triune_listener::{Acceptor, ConnectionLimit};
 use triune_member::Observer;
 use triune_member::api::{Header, Output, Status};
 use triune_member::clock::SharedClock;
@@ -60,6 +60,8 @@ pub(super) enum Message {
 /// A bound port for the service to serve.
 pub(crate) struct Port {
     pub(crate) acceptor: Acceptor,
+    /// All ports have the same one.
+    pub(crate) limit: ConnectionLimit,
     pub(crate) mode: Mode,
     /// Closes the port. Open connections are served until the service stops.
     pub(crate) closing: watch::Receiver<bool>,

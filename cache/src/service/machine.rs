@@ -26,6 +26,7 @@ pub(super) fn usage() -> ProcessUsage {
         user,
         system,
         resident_bytes: size_after("VmRSS:", &read("/proc/self/status".as_ref())).unwrap_or(0),
+        machine_bytes: physical_bytes(read).unwrap_or(0),
     }
 }
 
@@ -38,11 +39,15 @@ fn size_after(label: &str, text: &str) -> Option<u64> {
     text.lines().find_map(kib).map(|kib| kib << 10)
 }
 
+fn physical_bytes(read: impl Fn(&Path) -> String) -> Option<u64> {
+    size_after("MemTotal:", &read("/proc/meminfo".as_ref()))
+}
+
 /// Physical memory, or the limit of this process's control group if that is lower.
 ///
 /// `read` returns the text of a file, or an empty string if the file is missing.
 fn memory_bytes(read: impl Fn(&Path) -> String) -> Option<u64> {
-    let physical = size_after("MemTotal:", &read("/proc/meminfo".as_ref()));
+    let physical = physical_bytes(&read);
     read("/proc/self/cgroup".as_ref()).lines().filter_map(|line| cgroup_limit(line, &read)).chain(physical).min()
 }
 

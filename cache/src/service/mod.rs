@@ -130,7 +130,7 @@ pub async fn listen(
         };
         host.client_addrs.set(number, advertise.to_string());
         let acceptor = listeners.bind(*addr, Protocol { name, ..PROTOCOL }, limit.clone()).await?;
-        cache.listen(Port { acceptor, mode: *mode, closing: host.closing() });
+        cache.listen(Port { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing() });
     }
     Ok(())
 }

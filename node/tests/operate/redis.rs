@@ -201,6 +201,27 @@ fn a_limit_refuses_the_excess_and_keeps_the_connection() {
 }
 
 #[test]
+fn info_has_the_fields_that_monitoring_tools_read() {
+    let (_cluster, addr) = one_member(&["--redis-connections-max=1"]);
+    let mut redis = Redis::connect(&addr);
+    let mut field = |name: &str| {
+        let info = redis.call("INFO");
+        let value = info.split_whitespace().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("{name} is missing in {info}")).to_owned()
+    };
+    let others = "used_memory_peak used_memory_peak_human total_net_input_bytes total_net_output_bytes \
+                  mem_fragmentation_ratio pubsub_channels rdb_last_save_time instantaneous_ops_per_sec";
+    others.split(' ').for_each(|name| drop(field(name)));
+    let kib = field("total_system_memory").parse::<u64>().unwrap() / 1024;
+    assert!(std::fs::read_to_string("/proc/meminfo").unwrap().lines().next().unwrap().ends_with(&format!(" {kib} kB")));
+    assert_eq!(Redis::open(&addr).unwrap().reply(), "-ERR max number of clients reached");
+    let began = Instant::now();
+    while field("rejected_connections") == "0" {
+        assert!(began.elapsed() < PATIENCE, "the rejected connection is not counted");
+    }
+}
+
+#[test]
 fn the_metrics_count_what_clients_did() {
     let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);

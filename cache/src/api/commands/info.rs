@@ -1,5 +1,6 @@
 //! `INFO` and `MEMORY`. Figures about keys cover the cluster, and figures about clients cover this member.
 
+use std::cell::LazyCell;
 use std::fmt::Display;
 
 use triune_transport::Nanos;
@@ -16,7 +17,7 @@ use crate::{Batch, Class, DATABASES};
 pub(crate) struct Figures {
     started: Nanos,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
-    reset_totals: [u64; 9],
+    reset_totals: [u64; 10],
     /// The last known figures of the two classes.
     memory_usage: Usage,
     durable_usage: Usage,
@@ -99,12 +100,13 @@ pub(super) fn reset_statistics(clients: &mut Clients, conn: &mut Connection) -> 
     Ok(())
 }
 
-fn totals(clients: &Clients) -> [(&'static str, u64); 9] {
+fn totals(clients: &Clients) -> [(&'static str, u64); 10] {
     [
         ("total_connections_received", clients.counters.connections),
         ("total_commands_processed", clients.counters.commands),
         ("total_net_input_bytes", clients.counters.input_bytes),
         ("total_net_output_bytes", clients.counters.output_bytes),
+        ("rejected_connections", clients.rejected_connections),
         ("expired_keys", clients.figures.total(|usage| usage.expired)),
         ("evicted_keys", clients.figures.total(|usage| usage.evicted)),
         ("evicted_clients", clients.counters.evicted_clients),
@@ -154,7 +156,7 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
     let cluster = conn.client.mode == Mode::Cluster;
     let uptime_s = clients.router.time.now.since(clients.figures.started).as_millis() / 1000;
     let [trackers, tracked_keys, tracked_items, prefixes] = clients.tracking.counts();
-    let process = || clients.router.settings.process_usage.map(|read| read()).unwrap_or_default();
+    let process = LazyCell::new(|| clients.router.settings.process_usage.map(|read| read()).unwrap_or_default());
     let topics = |wanted| clients.subscribers.keys().filter(|(kind, _)| *kind == wanted).count();
     match name {
         "Server" => lines(&[
@@ -179,12 +181,14 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
             ("used_memory", &used_memory(clients)),
             ("used_memory_human", &megabytes(used_memory(clients))),
             ("used_memory_dataset", &clients.figures.total(|usage| usage.used_bytes)),
-            ("used_memory_rss", &process().resident_bytes),
+            ("used_memory_rss", &process.resident_bytes),
             ("used_memory_peak", &clients.figures.peak_bytes),
             ("used_memory_peak_human", &megabytes(clients.figures.peak_bytes)),
+            ("total_system_memory", &process.machine_bytes),
+            ("total_system_memory_human", &megabytes(process.machine_bytes)),
             (
                 "mem_fragmentation_ratio",
-                &format!("{:.2}", process().resident_bytes as f64 / used_memory(clients).max(1) as f64),
+                &format!("{:.2}", process.resident_bytes as f64 / used_memory(clients).max(1) as f64),
             ),
             ("mem_clients_normal", &clients.client_bytes),
             ("mem_cluster_links", &clients.router.link_bytes),
@@ -204,8 +208,7 @@ fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
             ("aof_enabled", &0),
         ]),
         "CPU" => {
-            let usage = process();
-            let [system, user] = [usage.system, usage.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));
+            let [system, user] = [process.system, process.user].map(|time| format!("{:.6}", time.0 as f64 / 1e9));
             lines(&[("used_cpu_sys", &system), ("used_cpu_user", &user)])
         }
         "Errorstats" => clients.activity.statistics.error_lines(),

@@ -262,6 +262,7 @@ impl Clients {
         while let Some(report) = conn.pending.reports.pop() {
             self.record_scripts(conn, report);
         }
+        conn.output.append(&mut conn.pending.messages);
         conn.progress = Progress::Ready;
         if mem::take(&mut conn.pending).is_blocking() {
             self.remove_durable_waiter(conn.id);

@@ -95,7 +95,8 @@ impl Connection {
         let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
         let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
         let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
-        input + copy + self.output.capacity() + self.unsent_bytes + queued + watches + self.subscriptions.bytes
+        let output = self.output.capacity() + self.pending.messages.capacity() + self.unsent_bytes;
+        input + copy + output + queued + watches + self.subscriptions.bytes
     }
 
     /// Gives back the part of the input buffer that the commands have left.

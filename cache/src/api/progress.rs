@@ -83,6 +83,8 @@ pub(crate) struct PendingCommand {
     /// The next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
     pub(super) withholds_output: bool,
+    /// Published messages that follow the reply, because the command may have caused them.
+    pub(super) messages: Vec<u8>,
     /// It has gone to the embedder. It keeps that plan even if slots move.
     pub(super) is_commit: bool,
     pub(super) script: Option<Box<Attempts>>,

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use triune_transport::GroupId;
 
 use super::connection::Connection;
-use super::progress::Stop;
+use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
-use crate::keyspace;
 use crate::messages::{ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching, publications};
 use crate::owner::Effect;
 use crate::router::{CLOSE_AFTER, Node};
+use crate::{Writer, keyspace};
 
 impl Clients {
     pub(super) fn change_subscriptions(
@@ -76,7 +76,7 @@ impl Clients {
             if !conn.is_open() {
                 return;
             }
-            if conn.output.len() > SUBSCRIBER_BYTES_MAX {
+            if conn.output.len() + conn.pending.messages.len() > SUBSCRIBER_BYTES_MAX {
                 clients.counters.overflows += 1;
                 return clients.close(conn, Flow::Abort);
             }
@@ -163,7 +163,10 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
         Kind::Shard => &[b"smessage", channel, payload],
         Kind::Pattern => &[b"pmessage", name, channel, payload],
     };
-    let mut out = conn.reply();
+    // The owner sends a message before the reply to its `PUBLISH`. Redis gives a client its own reply first.
+    let is_writing = matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && !conn.pending.is_blocking();
+    let must_wait = is_writing || !conn.pending.messages.is_empty();
+    let mut out = Writer::new(if must_wait { &mut conn.pending.messages } else { &mut conn.output }, conn.protocol);
     out.push(parts.len());
     parts.iter().for_each(|part| out.bulk(part));
 }

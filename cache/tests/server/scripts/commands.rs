@@ -251,3 +251,17 @@ fn idle_time_counts_from_the_last_use() {
         world.check(conn, "CLIENT NO-TOUCH off;HGET h g;OBJECT IDLETIME h", "+OK $1 v :0");
     }
 }
+
+#[test]
+fn a_client_gets_its_reply_before_the_message_that_it_has_published() {
+    for (member, db) in PLACES {
+        let mut world = World::new();
+        let (conn, message) = (world.connect(member, db), ">3 $7 message $1 c $1 m");
+        world.send(conn, &["HELLO", "3"]);
+        world.output(conn);
+        world.check(conn, "SUBSCRIBE c", ">3 $9 subscribe $1 c :1");
+        world.check(conn, "PUBLISH c m;PING", &format!(":1 {message} +PONG"));
+        world.check(conn, "MULTI;PUBLISH c m;PING;EXEC", &format!("+OK +QUEUED +QUEUED *2 :1 +PONG {message}"));
+        world.check(conn, "EVAL \"return redis.call('publish', 'c', 'm')\" 0", &format!(":1 {message}"));
+    }
+}

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use triune_transport::Nanos;
 
 use self::catalog::{Catalog, Library, Signature};
 pub(crate) use self::control::{Control, Running};
@@ -38,6 +39,8 @@ pub(crate) trait Host {
     fn call(&mut self, args: &[&[u8]], out: &mut Writer<'_>);
     fn allows(&self, command: &Command, args: &[&[u8]]) -> bool;
     fn log(&mut self, level: u8, line: String);
+    /// Monotonic time.
+    fn now(&self) -> Nanos;
     fn control(&self) -> Arc<Control>;
 }
 

@@ -303,6 +303,10 @@ impl Host for Session<'_> {
         self.rules.as_ref().is_none_or(|rules| rules.check(command, args).is_ok())
     }
 
+    fn now(&self) -> Nanos {
+        self.host.read().now
+    }
+
     fn log(&mut self, level: u8, line: String) {
         self.logged_lines += 1;
         if self.logged_lines <= LOGGED_LINES_MAX {

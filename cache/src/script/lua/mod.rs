@@ -309,11 +309,12 @@ const FOR_SANDBOX: &[Native] = &[
     ("next_match", pattern::next_match),
     ("register_function", register::register_function),
 ];
-const LIBRARIES: [(&str, &[Native]); 7] = [
+const LIBRARIES: [(&str, &[Native]); 8] = [
     ("bit", bit::FUNCTIONS),
     ("cjson", cjson::FUNCTIONS),
     ("cmsgpack", cmsgpack::FUNCTIONS),
     ("math", redis::MATH),
+    ("os", redis::OS),
     ("redis", redis::FUNCTIONS),
     ("string", pattern::FUNCTIONS),
     ("struct", structs::FUNCTIONS),

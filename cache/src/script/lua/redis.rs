@@ -1,4 +1,4 @@
-//! The library `redis`, and Redis' replacement for `math.random`.
+//! The library `redis`, `os.clock`, and Redis' replacement for `math.random`.
 
 use mlua::{Lua, MultiValue, Result, Value};
 
@@ -22,6 +22,9 @@ pub(super) const FUNCTIONS: &[Native] = &[
 
 pub(super) const MATH: &[Native] = &[("random", random), ("randomseed", seed_random)];
 
+/// Replicas get the commands of a script and never run it, so it may read a clock.
+pub(super) const OS: &[Native] = &[("clock", |args| ask_host(args, Request::Clock))];
+
 /// What a script wants from its [`Host`].
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Request {
@@ -29,6 +32,7 @@ pub(super) enum Request {
     ProtectedCall,
     Check,
     Log,
+    Clock,
 }
 
 fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<MultiValue> {
@@ -40,8 +44,10 @@ fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<Mult
 
 pub(super) fn serve(lua: &Lua, host: &mut dyn Host) -> Result<Value> {
     let (request, values) = state(lua).request.take().expect("only `ask_host` calls this");
-    if request == Request::Log {
-        return log(lua, values, host);
+    match request {
+        Request::Log => return log(lua, values, host),
+        Request::Clock => return Ok(Value::Number(host.now().0 as f64 / 1e9)),
+        _ => {}
     }
     let (mut text, mut bytes, protocol) = (Vec::new(), Vec::new(), state(lua).protocol);
     let mut out = Writer::new(&mut bytes, protocol);

@@ -219,7 +219,7 @@ globals.redis = proxy(extend(extend(native.redis, redis_common), {
 globals.cjson = proxy(extend(native.cjson, { null = native.null }))
 globals.math, globals.string = proxy(extend(math, native.math)), proxy(extend(string, native.string))
 globals.bit, globals.cmsgpack, globals.struct = proxy(native.bit), proxy(native.cmsgpack), proxy(native.struct)
-globals.coroutine, globals.table = proxy(coroutine), proxy(table)
+globals.coroutine, globals.os, globals.table = proxy(coroutine), proxy(native.os), proxy(table)
 getmetatable("").__metatable = proxy({ __index = globals.string })
 
 local library_globals = strict({

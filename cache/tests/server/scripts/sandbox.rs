@@ -21,11 +21,12 @@ fn the_libraries_give_the_replies_of_redis() {
 fn a_script_cannot_reach_what_is_unsafe_or_change_what_others_see() {
     let mut world = World::new();
     let conn = world.connect(0, 0);
-    for name in ["getfenv", "setfenv", "newproxy", "debug", "os", "io", "require", "dofile", "loadfile", "print"] {
+    for name in ["getfenv", "setfenv", "newproxy", "debug", "io", "require", "dofile", "loadfile", "print"] {
         assert_has(world.eval(conn, &format!("return loadstring('return {name}')()")), "nonexistent global variable");
     }
     for table in [
         "_G",
+        "os",
         "redis",
         "string",
         "getmetatable('')",
@@ -103,4 +104,13 @@ fn a_kill_interrupts_the_loops_of_the_libraries() {
         });
         assert_has(format!("{call}: {}", world.output(conn)), "-ERR Script killed by user");
     }
+}
+
+#[test]
+fn os_has_only_a_clock() {
+    let mut world = World::new();
+    let conn = world.connect(1, 9);
+    assert_eq!(world.eval(conn, "return {next(os), next(os, 'clock')}"), "*1 $5 clock");
+    world.cluster.advance(2000);
+    assert_eq!(world.eval(conn, "return os.clock()"), format!(":{}", world.cluster.now.as_millis() / 1000));
 }

@@ -264,6 +264,7 @@ fn is_confined(command: &Command) -> bool {
     !command.flags.contains(Flags::ADMIN)
         && !command.name.starts_with("pubsub|")
         && !command.name.ends_with("keysinslot")
+        && command.name != "cluster|slot-stats"
 }
 
 fn parse_rights(letters: &str) -> Result<Rights, RuleError> {

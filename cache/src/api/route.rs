@@ -32,7 +32,9 @@ impl Route {
             _ if command.changes_functions() => Self::To(Class::Durable),
             _ if command.is_scripting() => Self::To(class),
             "publish" | "spublish" => Self::To(Class::Memory),
-            "cluster|countkeysinslot" | "cluster|getkeysinslot" if mode == Mode::Cluster => Self::To(class),
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" | "cluster|slot-stats" if mode == Mode::Cluster => {
+                Self::To(class)
+            }
             name if name.starts_with("pubsub|") && name != "pubsub|help" => Self::To(Class::Memory),
             _ => Self::Here,
         }

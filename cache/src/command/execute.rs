@@ -1,12 +1,13 @@
 //! Runs one data command on a keyspace.
 
+use super::slot_stats::{self, parse_slot};
 use super::{Command, Flags};
 use crate::error::Error;
 use crate::families::{Context, Outcome};
 use crate::keyspace::{Access, Event, Keyspace};
 use crate::number::parse_int;
 use crate::resp::Writer;
-use crate::slot::{SLOTS, slot};
+use crate::slot::slot;
 
 /// A command with everything that its result depends on.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +30,8 @@ impl Keyspace {
         let (Some(handler), [_, args @ ..]) = (call.command.handler, call.args) else {
             if call.command.name.ends_with("keysinslot") {
                 self.keys_in_slot(call, out);
+            } else if call.command.name == "cluster|slot-stats" {
+                slot_stats::run(self, call.db, call.now_ms, call.args, out);
             } else {
                 out.error(format!("ERR '{}' is not a data command", call.command.name));
             }
@@ -84,7 +87,7 @@ impl Keyspace {
     }
 
     /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
-    pub(crate) fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
+    fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
         let Some(numbers) = call.args.iter().skip(2).map(|arg| parse_int(arg)).collect::<Option<Vec<_>>>() else {
             return out.error("ERR value is not an integer or out of range");
         };
@@ -121,10 +124,6 @@ impl Keyspace {
             _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
         }
     }
-}
-
-fn parse_slot(text: &[u8]) -> Option<u16> {
-    u16::try_from(parse_int(text)?).ok().filter(|slot| *slot < SLOTS)
 }
 
 /// The keyspace notification of a command that has changed a value.

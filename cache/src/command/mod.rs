@@ -7,6 +7,7 @@ mod flags;
 mod keys;
 mod rights;
 mod server;
+mod slot_stats;
 
 use std::sync::LazyLock;
 
@@ -17,6 +18,7 @@ pub use flags::Flags;
 use keys::Keys;
 pub(crate) use keys::{Extent, KeySpec};
 pub(crate) use rights::Rights;
+pub(crate) use slot_stats::SlotQuery;
 
 use crate::error::Error;
 use crate::families::streams::read::Read;
@@ -115,7 +117,10 @@ impl Command {
 
     /// Whether it concerns all keys of a database.
     pub(crate) fn spans_slots(&self) -> bool {
-        matches!(self.name, "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall" | "swapdb")
+        matches!(
+            self.name,
+            "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall" | "swapdb" | "cluster|slot-stats"
+        )
     }
 
     /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.

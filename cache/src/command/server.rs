@@ -200,6 +200,7 @@ const CLUSTER: &[Command] = commands! { Cluster:
     "cluster|nodes" 2 [LOADING STALE] NONE;
     "cluster|replicas" 3 [ADMIN LOADING STALE] NONE;
     "cluster|shards" 2 [LOADING STALE] NONE;
+    "cluster|slot-stats" -4 [LOADING STALE] NONE;
     "cluster|slots" 2 [LOADING STALE] NONE;
 };
 

@@ -154,6 +154,7 @@ impl<'a> Estimate<'a> {
                 named.map(|db| self.keys_of(db).len).sum::<u64>().saturating_mul(3 * KEY)
             }
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
+            "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
             // It skips expired keys one by one.
             "randomkey" if self.keyspace.next_expiry().is_some_and(|at| at <= self.call.now_ms) => {

@@ -492,7 +492,7 @@ impl Owner {
             (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
                 self.interests.describe(name, operands, out)
             }
-            (name, _) if name.ends_with("keysinslot") => self.keyspace.keys_in_slot(call, out),
+            (name, _) if name.starts_with("cluster|") => return self.keyspace.execute(call, out),
             _ => out.error("ERR the owner of the cache does not support this command"),
         }
         Outcome::Done

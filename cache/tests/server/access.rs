@@ -166,7 +166,8 @@ fn a_role_gives_no_command_that_reaches_beyond_its_patterns() {
         assert!(allows(allowed), "{allowed}");
     }
     let denied = "GET b;COPY b a;SORT a BY b*;SORT a GET b*;SORT a STORE a STORE b;PUBLISH news x;PSUBSCRIBE n*;KEYS a*;\
-                  SCAN 0;RANDOMKEY;FLUSHDB;SWAPDB 0 1;CLIENT LIST;PUBSUB CHANNELS;CLUSTER GETKEYSINSLOT 1 1;ACL USERS";
+                  SCAN 0;RANDOMKEY;FLUSHDB;SWAPDB 0 1;CLIENT LIST;PUBSUB CHANNELS;CLUSTER GETKEYSINSLOT 1 1;ACL USERS;\
+                  CLUSTER SLOT-STATS SLOTSRANGE 0 0";
     denied.split(';').for_each(|denied| assert!(!allows(denied), "{denied}"));
 }
 

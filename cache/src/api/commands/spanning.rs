@@ -1,4 +1,5 @@
-//! Commands on all keys of a database: `DBSIZE`, `KEYS`, `SCAN`, `RANDOMKEY`, `FLUSHDB` and `FLUSHALL`.
+//! Commands on all keys of a database: `DBSIZE`, `KEYS`, `SCAN`, `RANDOMKEY`, `FLUSHDB`, `FLUSHALL` and
+//! `CLUSTER SLOT-STATS`.
 //!
 //! They visit one group after the other. A group answers only if it has exactly the slots that this member expects, and
 //! the command starts again if the map changes. Each slot therefore counts once.
@@ -9,6 +10,7 @@ use crate::api::Clients;
 use crate::api::connection::Connection;
 use crate::api::progress::Stop;
 use crate::api::route::CROSS_SLOT;
+use crate::command::SlotQuery;
 use crate::hash::Rng;
 use crate::messages::Reply;
 use crate::partition::GROUPS_MAX;
@@ -24,6 +26,7 @@ pub(crate) fn run_spanning(
     match command.name {
         "swapdb" => return Err(CROSS_SLOT.into()),
         "scan" => return scan(clients, conn, &groups, args),
+        "cluster|slot-stats" => return slot_stats(clients, conn, &groups, args),
         _ => {}
     }
     let replies = ask_groups(clients, conn, &groups, (conn.db, args), command.is_write())?;
@@ -74,6 +77,17 @@ fn scan(clients: &mut Clients, conn: &mut Connection, groups: &[GroupId], args: 
         out.bulk(next.to_string().as_bytes());
         out.raw(lines.next().unwrap_or_default());
     }
+    Ok(())
+}
+
+/// A slot that the whole reply has is also in the reply of its own group to the same request.
+fn slot_stats(clients: &mut Clients, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
+    let query = SlotQuery::parse(args)?;
+    let replies = ask_groups(clients, conn, groups, (conn.db, args), false)?;
+    let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
+    let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
+    let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));
+    query.reply(counts.collect(), &mut conn.reply());
     Ok(())
 }
 

@@ -323,3 +323,26 @@ fn a_member_that_is_about_to_save_ends_its_round_and_starts_no_other() {
     let conn = world.connect(0, Mode::Standalone);
     assert_eq!(world.call(conn, "GET b"), "$1 3");
 }
+
+#[test]
+fn slot_stats_counts_the_keys_in_the_slots_of_a_master() {
+    for db in [0, 8] {
+        let (mut world, conn) = start(db);
+        assert_eq!(world.call(conn, "SET {a}2 v"), "+OK");
+        let conns = [0, 1, 2].map(|member| world.connect(member, Mode::Cluster));
+        let row = |slot, keys| format!("*2 :{slot} *2 $9 key-count :{keys}");
+        let replies = conns.map(|conn| world.call(conn, "CLUSTER SLOT-STATS SLOTSRANGE 15495 15496"));
+        let of_a = format!("*2 {} {}", row(15495, 2), row(15496, 0));
+        assert!(replies.contains(&of_a) && replies.iter().all(|reply| *reply == of_a || reply == "*0"), "{replies:?}");
+        let replies = conns.map(|conn| world.call(conn, "CLUSTER SLOT-STATS ORDERBY key-count LIMIT 1"));
+        assert!(replies.contains(&format!("*1 {}", row(15495, 2))), "{replies:?}");
+        move_all(&mut world, 1);
+        for (options, reply) in [
+            ("key-count LIMIT 3", format!("*3 {} {} {}", row(15495, 2), row(3300, 1), row(7365, 1))),
+            ("key-count ASC LIMIT 1", format!("*1 {}", row(0, 0))),
+            ("cpu-usec", "-ERR Unrecognized sort metric for ORDERBY.".into()),
+        ] {
+            assert_eq!(world.call(conns[0], &format!("CLUSTER SLOT-STATS ORDERBY {options}")), reply);
+        }
+    }
+}

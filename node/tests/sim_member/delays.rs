@@ -38,6 +38,8 @@ const DELAY_MS_MAX: u64 = 600;
 pub struct DelayClients {
     /// No more records are produced, and the schedulers get the true time.
     pub is_finishing: bool,
+    /// Whether the member that answers may fail to read its records.
+    pub expects_damage: bool,
     rng: Rng,
     pipeline: Pipeline,
     /// By member and group.
@@ -72,6 +74,7 @@ impl DelayClients {
         let settings = Settings::default().with(&[Setting::DelayTarget.set(&target.name).unwrap()]);
         Self {
             is_finishing: false,
+            expects_damage: false,
             rng,
             pipeline: Pipeline::new(NewTopic { settings, ..NewTopic::new("later", SOURCE_PARTITIONS) }, target),
             schedulers: BTreeMap::new(),
@@ -200,10 +203,12 @@ impl DelayClients {
             None => return Ok(()),
         };
         // The member may lag.
-        if let Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) = fetched {
-            return Ok(());
-        }
-        for record in records_in(&fetched.map_err(|error| error.to_string())?) {
+        let fetched = match fetched {
+            Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => return Ok(()),
+            Err(QueueError::Storage) if self.expects_damage => return Ok(()),
+            fetched => fetched.map_err(|error| error.to_string())?,
+        };
+        for record in records_in(&fetched) {
             if due_ms(&record) > self.latest_ms.min(record.timestamp_ms.cast_unsigned()) {
                 return Err(format!("{record:?} has moved early, by {}", self.latest_ms));
             }

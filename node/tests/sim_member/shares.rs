@@ -55,6 +55,8 @@ const LOCKS_MS: [i32; 4] = [20, 400, i32::MAX, i32::MAX];
 pub struct ShareClients {
     /// No more jobs are produced, and the workers get the true time and stay until their jobs are settled.
     pub is_finishing: bool,
+    /// Whether the member that answers may fail to read its records.
+    pub expects_damage: bool,
     rng: Rng,
     rules: Rules,
     pipeline: Pipeline,
@@ -118,6 +120,7 @@ impl ShareClients {
         };
         Self {
             is_finishing: false,
+            expects_damage: false,
             rng,
             rules,
             pipeline: Pipeline::new(NewTopic::new("jobs", SOURCE_PARTITIONS), dead),
@@ -295,6 +298,7 @@ impl ShareClients {
                 Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => {
                     Ok(worker.after_lost_answer())
                 }
+                Err(QueueError::Storage) if self.expects_damage => Ok(worker.after_lost_answer()),
                 Err(error) => Err(error.to_string()),
             },
             QueueReply::Share(answer) => match *answer {
@@ -329,8 +333,11 @@ impl ShareClients {
             let below = &mut self.done_below[partition as usize];
             *below = end.offset.max(*below);
         }
-        let offer = plan.finish().pop().transpose().map_err(|error| error.to_string())?;
-        Ok(offer.map_or(Step::Done, Step::Acquire))
+        match plan.finish().pop().transpose() {
+            Ok(offer) => Ok(offer.map_or(Step::Done, Step::Acquire)),
+            Err(QueueError::Storage) if self.expects_damage => Ok(Step::Poll),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     fn acquired(

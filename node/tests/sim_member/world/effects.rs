@@ -103,6 +103,8 @@ impl World {
                 self.queue.answered(id, result, &mut self.counters)?;
             }
             result if self.shares.waits_for(id) || self.delays.waits_for(id) => {
+                self.shares.expects_damage = self.nodes[n].has_just_replaced_rows();
+                self.delays.expects_damage = self.shares.expects_damage;
                 self.pipeline_answered(id, result)?;
             }
             result if self.clients.orders.waits_for(id) => {

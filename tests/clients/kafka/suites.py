@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import frameworks
 import mirror
 import share
 import tools
@@ -39,7 +40,7 @@ TEST_SECONDS_MAX = 1800
 
 @contextmanager
 def started(*flags):
-    common = ["--listeners=kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval-ms=2000"]
+    common = ["--listeners=etcd,kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval-ms=2000"]
     common += ["--mq-initial-rebalance-delay-ms=3000"]
     with Cluster([*common, *flags, *os.environ.get("TRIUNE_FLAGS", "").split()], proxied=False) as cluster:
         shared = cluster.flags
@@ -142,6 +143,9 @@ PARTS = {
     "tools": lambda selected: java(tools.COMMANDS, selected),
     "share": lambda selected: java(share.CHECKS, selected),
     "mirror": lambda selected: java([mirror.move], selected, "--mq-auto-create-topics=false"),
+    "streams": lambda selected: java([frameworks.streams], selected),
+    "connect": lambda selected: java([frameworks.connect], selected),
+    "flink": lambda selected: java([frameworks.flink], selected),
     "franz-go": franz_go,
 }
 

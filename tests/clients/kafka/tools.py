@@ -179,5 +179,47 @@ def brokers(cluster):
     tool(cluster, "ReassignPartitionsCommand --list", "No partition reassignments")
 
 
+def acls(cluster):
+    """Authentication is on only during this check."""
+
+    def etcdctl(line):
+        output_of(["etcdctl", f"--endpoints={','.join(cluster.addresses('etcd'))}", *line.split()])
+
+    def login(user):
+        module = "org.apache.kafka.common.security.scram.ScramLoginModule"
+        settings = cluster.directory / f"{user}.properties"
+        settings.write_text(f"""
+            security.protocol=SASL_PLAINTEXT
+            sasl.mechanism=SCRAM-SHA-512
+            sasl.jaas.config={module} required username="{user}" password="secret";
+        """)
+        return f"--command-config {settings}"
+
+    def says(line, text):
+        done = subprocess.run(command(cluster, line), input="paid\n", capture_output=True, text=True, timeout=300)
+        return text in done.stdout + done.stderr
+
+    root, ben = login("root"), login("ben")
+    assert says("AclCommand --list", "SecurityDisabledException")
+    etcdctl("user add root:secret")
+    etcdctl("auth enable")
+    tool(cluster, f"ConfigCommand {root} --alter --user ben --add-config SCRAM-SHA-512=[password=secret]")
+    shop = "--topic shop. --resource-pattern-type prefixed"
+    tool(cluster, f"AclCommand {root} --add --allow-principal User:ben --producer --consumer --group shop. {shop}")
+    listing = f"AclCommand {root} --list --topic shop.orders --resource-pattern-type match"
+    operations = re.findall(r"principal=User:ben, host=\*, operation=(\w+), permissionType=ALLOW", tool(cluster, listing))
+    assert sorted(operations) == ["CREATE", "DESCRIBE", "READ", "WRITE"], operations
+    produce = f"ConsoleProducer {ben} --sync --topic"
+    tool(cluster, f"{produce} shop.orders", stdin="paid\n")
+    tool(cluster, f"ConsoleConsumer {ben} --topic shop.orders --group shop.billing --from-beginning --max-messages 1", "paid")
+    assert says(f"{produce} other", "TopicAuthorizationException")
+    assert says(f"AclCommand {ben} --list", "ClusterAuthorizationException")
+    assert says(f"AclCommand {root} --add --deny-principal User:ben {shop}", "only ALLOW is supported")
+    tool(cluster, f"AclCommand {root} --remove --force {shop}")
+    assert "User:ben" not in tool(cluster, listing)
+    assert says(f"{produce} shop.orders", "TopicAuthorizationException")
+    etcdctl("--user root:secret auth disable")
+
+
 VERIFIABLE = [producer_and_consumer, rolling_migration, transactional_copier, end_to_end_latency]
-COMMANDS = [topics, configs, quotas, codecs, offsets, brokers]
+COMMANDS = [topics, configs, quotas, codecs, offsets, brokers, acls]

@@ -290,7 +290,7 @@ fn command_docs_describes_every_command() {
     assert!(all.starts_with(&format!("*{} ", 2 * Command::all().count())));
     assert_eq!(all.matches(" $7 summary ").count(), Command::rows().count());
     let key = "$4 name $3 key $4 type $3 key $14 key_spec_index :0";
-    let arguments = format!("*2 *8 {key} $5 flags *1 +multiple *4 $4 name $3 arg $4 type $6 string");
+    let arguments = format!("*2 *8 {key} $5 flags *1 +multiple *4 $4 name $7 timeout $4 type $6 string");
     let summary = "$62 A command of the list group. It may change data. It may block.";
     let expected = format!("*2 $5 blpop *6 $7 summary {summary} $5 group $4 list $9 arguments {arguments}");
     cluster.check(conn, "COMMAND DOCS blpop nosuch", &expected);

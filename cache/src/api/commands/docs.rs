@@ -1,27 +1,33 @@
-//! `COMMAND DOCS`. The command table has no help texts, so everything follows from flags, arity and key positions.
+//! `COMMAND DOCS`, from which `redis-cli` makes its hints.
+//!
+//! `syntax.txt` has a line for each command with arguments: `TOKEN`, `name`, `@key`, `[optional]`, `<one | other>`, and `...` after
+//! what can be repeated.
 
 use super::{integer_field, text_field};
 use crate::{Command, Flags, Writer};
 
+const SYNTAX: &str = include_str!("syntax.txt");
+
+#[derive(Default)]
 struct Argument {
-    /// For a key, the index of its specification in `COMMAND INFO`.
-    key_spec: Option<usize>,
-    flags: &'static [&'static str],
+    /// Redis' name for the type.
+    kind: &'static str,
+    name: &'static str,
+    flags: Vec<&'static str>,
+    parts: Vec<Self>,
 }
 
 pub(super) fn document(commands: &[&Command], out: &mut Writer<'_>) {
     out.map(commands.len());
     for command in commands {
-        let arguments = arguments(command);
+        let mut syntax =
+            SYNTAX.lines().find_map(|line| line.strip_prefix(command.name)?.strip_prefix(' ')).unwrap_or("");
+        let arguments = parse_sequence(&mut syntax);
         out.bulk(command.name.as_bytes());
         out.map(2 + usize::from(!arguments.is_empty()) + usize::from(!command.subcommands.is_empty()));
         text_field(out, "summary", &summary(command));
         text_field(out, "group", command.group());
-        if !arguments.is_empty() {
-            out.bulk(b"arguments");
-            out.array(arguments.len());
-            arguments.iter().for_each(|argument| write_argument(argument, out));
-        }
+        write_arguments(&arguments, &mut (0, command.key_specs().len()), out);
         if !command.subcommands.is_empty() {
             out.bulk(b"subcommands");
             document(&command.subcommands.iter().collect::<Vec<_>>(), out);
@@ -44,38 +50,85 @@ fn summary(command: &Command) -> String {
     )
 }
 
-/// The arguments that the command needs, and one more for all that may follow.
-fn arguments(command: &Command) -> Vec<Argument> {
-    if !command.subcommands.is_empty() {
-        return Vec::new();
-    }
-    let ((first, last, step), needed, specs) = (command.key_range(), command.arity.abs(), command.key_specs());
-    let (last_key, repeats_key) = (if last < 0 { needed + last } else { last }, last < 0 && step == 1);
-    let argument = |position| {
-        let is_key = (first..=last_key).contains(&position) && (position - first) % step == 0;
-        let key_spec =
-            specs.iter().rposition(|(spec, _)| spec.keyword.is_none() && (1..=position).contains(&spec.position));
-        Argument {
-            key_spec: key_spec.filter(|_| is_key && command.group() != "pubsub"),
-            flags: if repeats_key && position == last_key { &["multiple"] } else { &[] },
-        }
-    };
-    let mut arguments: Vec<_> = (1 + i32::from(command.name.contains('|'))..needed).map(argument).collect();
-    if command.arity < 0 && arguments.iter().all(|argument| argument.flags.is_empty()) {
-        arguments.push(Argument { key_spec: None, flags: &["optional", "multiple"] });
-    }
-    arguments
+/// Reads up to the next `|` or closing bracket.
+fn parse_sequence(text: &mut &'static str) -> Vec<Argument> {
+    std::iter::from_fn(|| parse_argument(text)).collect()
 }
 
-fn write_argument(Argument { key_spec, flags }: &Argument, out: &mut Writer<'_>) {
-    let (name, kind) = if key_spec.is_some() { ("key", "key") } else { ("arg", "string") };
-    out.map(2 + usize::from(key_spec.is_some()) + usize::from(!flags.is_empty()));
-    text_field(out, "name", name);
-    text_field(out, "type", kind);
-    key_spec.iter().for_each(|index| integer_field(out, "key_spec_index", *index as i64));
-    if !flags.is_empty() {
-        out.bulk(b"flags");
-        out.set(flags.len());
-        flags.iter().for_each(|flag| out.simple(flag));
+fn parse_argument(text: &mut &'static str) -> Option<Argument> {
+    *text = text.trim_start();
+    let mut argument = if let Some(inside) = text.strip_prefix(['[', '<']) {
+        let is_optional = text.starts_with('[');
+        *text = inside;
+        let mut choices = vec![combine("block", parse_sequence(text))];
+        while let Some(rest) = text.strip_prefix('|') {
+            *text = rest;
+            choices.push(combine("block", parse_sequence(text)));
+        }
+        *text = text.strip_prefix([']', '>'])?;
+        let mut argument = combine("oneof", choices);
+        argument.flags.extend(is_optional.then_some("optional"));
+        argument
+    } else {
+        let word;
+        (word, *text) = text.split_at(text.find([' ', '|', ']', '>', '.']).unwrap_or(text.len()));
+        let (kind, name) = match word.strip_prefix('@') {
+            _ if word.is_empty() => return None,
+            Some(name) => ("key", name),
+            None if word.starts_with(char::is_lowercase) => ("string", word),
+            None => ("pure-token", word),
+        };
+        Argument { kind, name, ..Argument::default() }
+    };
+    if let Some(rest) = text.strip_prefix("...") {
+        *text = rest;
+        argument.flags.push("multiple");
+    }
+    Some(argument)
+}
+
+fn combine(kind: &'static str, parts: Vec<Argument>) -> Argument {
+    match <[_; 1]>::try_from(parts) {
+        Ok([only]) => only,
+        Err(parts) => Argument { kind, name: kind, flags: Vec::new(), parts },
+    }
+}
+
+/// `keys` holds the number of keys so far, and that of the command's key specifications.
+fn write_arguments(arguments: &[Argument], keys: &mut (usize, usize), out: &mut Writer<'_>) {
+    if !arguments.is_empty() {
+        out.bulk(b"arguments");
+        out.array(arguments.len());
+    }
+    for Argument { kind, name, flags, parts } in arguments {
+        out.map(2 + usize::from(*kind != "string") + usize::from(!flags.is_empty()));
+        text_field(out, "name", &name.to_lowercase());
+        text_field(out, "type", kind);
+        if *kind == "key" {
+            integer_field(out, "key_spec_index", keys.0.min(keys.1.saturating_sub(1)) as i64);
+            keys.0 += 1;
+        } else if *kind == "pure-token" {
+            text_field(out, "token", name);
+        }
+        if !flags.is_empty() {
+            out.bulk(b"flags");
+            out.set(flags.len());
+            flags.iter().for_each(|flag| out.simple(flag));
+        }
+        write_arguments(parts, keys, out);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_line_of_the_syntax_names_a_command_and_is_read_to_its_end() {
+        for line in SYNTAX.lines() {
+            let (name, mut syntax) = line.split_once(' ').unwrap();
+            assert!(Command::find_row(name.as_bytes()).is_some(), "{line}");
+            assert!(!parse_sequence(&mut syntax).is_empty() && syntax.is_empty(), "{line}");
+        }
     }
 }

@@ -245,6 +245,7 @@ fn idle_time_counts_from_the_last_use() {
         world.check(conn, "SET k 1;HSET h f v;HPEXPIRE h 9000 FIELDS 1 f;HSET h g v", "+OK :1 *1 :1 :1");
         world.cluster.advance(20_000);
         world.check(conn, "EXISTS k;TYPE k;TTL k;OBJECT IDLETIME k;OBJECT IDLETIME none", ":1 +string :-1 :12 $-1");
+        world.check(conn, "EVAL \"return #redis.call('dump', 'k')\" 0;OBJECT IDLETIME k", ":13 :12");
         world.check(conn, "CLIENT NO-TOUCH on;GET k;SET k 10;OBJECT IDLETIME k", "+OK $1 1 +OK :12");
         world.check(conn, "EVAL \"return redis.call('get', 'k')\" 0;OBJECT IDLETIME k", "$2 10 :12");
         world.check(conn, "TOUCH k;OBJECT IDLETIME k;OBJECT IDLETIME h", ":1 :0 :12");

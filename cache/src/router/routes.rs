@@ -95,7 +95,8 @@ impl Router {
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
             link.tick();
-            if !*connected || is_listening {
+            // The owner may have closed an idle link, and then cannot pass a `CLIENT KILL` on.
+            if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
                 link.probe();
             }
         }
@@ -165,3 +166,5 @@ pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
 const CONGESTION_BYTES: usize = 8 << 20;
+
+const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);

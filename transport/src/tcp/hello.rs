@@ -24,8 +24,9 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// The version of the handshake and of everything sent after it. Peers with any other version are rejected.
 ///
 /// Version 2 changed the frames that members forward to a leader, version 3 the format of snapshots,
-/// version 4 the stamps of commands and the classes of cache databases, and version 5 the settings of topics.
-pub const PROTOCOL_VERSION: u16 = 5;
+/// version 4 the stamps of commands and the classes of cache databases, version 5 the settings of topics, and version 6
+/// the cache's messages for `CLIENT LIST`.
+pub const PROTOCOL_VERSION: u16 = 6;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.

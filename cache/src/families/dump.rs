@@ -10,6 +10,7 @@ use crate::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
+    cx.db.counts_uses = false;
     cx.db.entry(key);
     cx.out.or_null(cx.db.peek(key), |out, entry| {
         let mut payload = Encoder::default();

@@ -34,6 +34,10 @@ impl Translator {
 
     pub(super) fn record(&mut self, record: Record, sink: &mut dyn Sink) -> Result<(), Error> {
         match record {
+            // Triune refuses a library that it has already, and so it is reported as skipped.
+            Record::Functions(code) if self.databases.existing == Existing::Refuse => {
+                sink.send(0, first_line(&code), &[b"FUNCTION", b"LOAD", &code])
+            }
             Record::Functions(code) => sink.send(0, first_line(&code), &[b"FUNCTION", b"LOAD", b"REPLACE", &code]),
             Record::Key { database, name, deadline_ms, value } => match self.databases.open(database, sink)? {
                 Some(database) => self.values.send(Destination { sink, database, key: &name }, value, deadline_ms),

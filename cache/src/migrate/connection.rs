@@ -1,5 +1,6 @@
 //! A blocking client for RESP2.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::time::Duration;
 
@@ -65,6 +66,13 @@ impl Connection {
 
     pub(super) fn select(&mut self, database: u8) -> Result<(), Error> {
         self.call(&[b"SELECT", database.to_string().as_bytes()]).map(drop)
+    }
+
+    /// Returns the fields of a section of `INFO`.
+    pub(super) fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, Error> {
+        let text = self.call(&[b"INFO", section.as_bytes()])?.into_text().unwrap_or_default();
+        let field = |line: &str| line.split_once(':').map(|(name, value)| (name.into(), value.into()));
+        Ok(String::from_utf8_lossy(&text).lines().filter_map(field).collect())
     }
 
     /// Calls `visit` with each page of keys of the selected database.

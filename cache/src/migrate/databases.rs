@@ -39,6 +39,10 @@ impl Databases {
         self.chosen.clone().into_keys().try_for_each(|source| self.open(source, sink).map(drop))
     }
 
+    pub(super) fn includes(&self, source: u64) -> bool {
+        self.chosen.is_empty() || self.chosen.contains_key(&source)
+    }
+
     /// Returns the destination, or `None` if this database of the source is left out.
     pub(super) fn open(&mut self, source: u64, sink: &mut dyn Sink) -> Result<Option<u8>, Error> {
         let is_durable = |database: &u8| *database < DATABASES && self.classes.of(*database) == Class::Durable;

@@ -14,7 +14,7 @@ use super::pipeline::Pipeline;
 use super::replica::Replica;
 use super::values::Values;
 use super::{Error, Event, FileError, REPORT_INTERVAL, Sink};
-use crate::classes::{Classes, DATABASES};
+use crate::classes::{Class, Classes, DATABASES};
 use crate::rdb::{FileReader, Record};
 
 /// Copies the keys and functions of a Redis 5 to 8.8 or a Valkey up to 9.1.
@@ -43,6 +43,8 @@ struct Run<'a> {
     pipeline: Pipeline<'a>,
     stop: &'a AtomicBool,
     keys: u64,
+    /// Triune's count at the start.
+    evicted_keys: u64,
 }
 
 /// Sends nothing.
@@ -68,7 +70,7 @@ impl Import {
         dry_run(&mut file, run.translator.databases.clone())?;
         let length = file.seek(SeekFrom::End(0)).and_then(|length| file.rewind().map(|()| length));
         run.copy(&mut file, Some(length.map_err(|cause| FileError { offset: 0, key: None, cause })?))?;
-        Ok(run.summary())
+        run.summary(&self.triune)
     }
 
     /// Follows a running server as its replica until `switch` is set. Then it applies all that the source has accepted so far,
@@ -76,7 +78,8 @@ impl Import {
     ///
     /// # Errors
     /// If the source fails after its snapshot is loaded, Triune keeps the state of one moment of the source, with true
-    /// deadlines. After any other error, the keys are incomplete and do not expire.
+    /// deadlines. After any other error, and with [`Existing::Merge`] after that one too, the keys do not expire until an
+    /// import into their database succeeds.
     pub fn follow(
         &self,
         source: &Server,
@@ -87,7 +90,11 @@ impl Import {
         run.translator.databases.clone().open_chosen(&mut DryRun)?;
         let mut replica = Replica::start(source, switch)?;
         replica.snapshot(switch, |file, length| run.copy(file, length))?;
-        let followed = run.follow(&mut replica)?;
+        let followed = match run.follow(&mut replica)? {
+            // The release would also reach the keys of other imports, which are still following.
+            Err(error) if self.existing == Existing::Merge => return Err(error),
+            followed => followed,
+        };
         (run.pipeline.report)(Event::Switching);
         let mut triune = Connection::open_triune(&self.triune)?;
         for database in &run.translator.databases.opened {
@@ -97,8 +104,8 @@ impl Import {
         }
         (run.pipeline.report)(Event::Switched);
         followed?;
-        match late_writes(&mut replica) {
-            0 => Ok(run.summary()),
+        match run.late_writes(&mut replica)? {
+            0 => run.summary(&self.triune),
             count => Err(Error::LateWrites(count)),
         }
     }
@@ -121,7 +128,8 @@ impl Import {
         let (chosen, existing) = (self.databases.clone(), self.existing);
         let databases = Databases { chosen, existing, classes, occupied, opened: BTreeSet::new() };
         let translator = Translator::new(databases, Values::new(hold));
-        Ok(Run { translator, pipeline: Pipeline::new(triune, report), stop, keys: 0 })
+        let evicted_keys = evicted_keys(&mut triune)?;
+        Ok(Run { translator, pipeline: Pipeline::open(&self.triune, report)?, stop, keys: 0, evicted_keys })
     }
 }
 
@@ -130,6 +138,7 @@ impl Run<'_> {
         let (mut reader, mut reported) = (FileReader::open(file)?, Instant::now());
         self.translator.databases.open_chosen(&mut self.pipeline)?;
         (self.pipeline.report)(Event::Copying { keys: 0, bytes: 0, total_bytes });
+        self.pipeline.is_unordered = true;
         while let Some(record) = reader.next()? {
             if let Record::Key { database, .. } = record {
                 self.keys += u64::from(self.translator.databases.open(database, &mut self.pipeline)?.is_some());
@@ -144,6 +153,7 @@ impl Run<'_> {
             }
         }
         self.translator.selected = reader.stream_database;
+        self.pipeline.is_unordered = false;
         self.pipeline.settle()
     }
 
@@ -194,8 +204,34 @@ impl Run<'_> {
         Ok(Ok(()))
     }
 
-    fn summary(&self) -> Summary {
-        Summary { keys: self.keys, skipped: self.pipeline.skipped.len() as u64 }
+    /// Counts the writes that the source has sent since the switch. Deletions may be expiry, so they are applied instead.
+    fn late_writes(&mut self, replica: &mut Replica<'_>) -> Result<u64, Error> {
+        // The operator may have stopped the source already.
+        let (last_offset, mut count) = (replica.source_offset().unwrap_or(0), 0);
+        let mut apply = |args: &[&[u8]]| {
+            match &*args.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default() {
+                b"ping" | b"replconf" | b"multi" | b"exec" | b"publish" | b"spublish" => {}
+                b"select" | b"del" | b"unlink" | b"hdel" => self.translator.command(args, 0, &mut self.pipeline)?,
+                _ => count += u64::from(self.translator.databases.includes(self.translator.selected)),
+            }
+            Ok(())
+        };
+        while replica.offset < last_offset {
+            if replica.receive(&mut apply)?.is_err() {
+                replica.resume()?;
+            }
+        }
+        self.pipeline.settle().map(|()| count)
+    }
+
+    fn summary(&self, triune: &Server) -> Result<Summary, Error> {
+        let Databases { classes, opened, .. } = &self.translator.databases;
+        // The count covers both classes. Evictions in other memory databases are normal.
+        let is_concerned = *classes == Classes::ALL_DURABLE || opened.iter().any(|db| classes.of(*db) == Class::Memory);
+        if is_concerned && evicted_keys(&mut Connection::open_triune(triune)?)? > self.evicted_keys {
+            return Err(Error::Evicted);
+        }
+        Ok(Summary { keys: self.keys, skipped: self.pipeline.skipped.len() as u64 })
     }
 }
 
@@ -217,17 +253,7 @@ fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
     Ok(())
 }
 
-/// Counts the writes that the source has sent since the switch. Deletions look like expiry, and are not counted.
-fn late_writes(replica: &mut Replica<'_>) -> u64 {
-    const HARMLESS: [&str; 10] =
-        ["ping", "replconf", "select", "multi", "exec", "publish", "spublish", "del", "unlink", "hdel"];
-    // The operator may have stopped the source already.
-    let (last_offset, mut count) = (replica.source_offset().unwrap_or(0), 0);
-    let mut note = |args: &[&[u8]]| {
-        let is_harmless = |name: &&[u8]| HARMLESS.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
-        count += u64::from(!args.first().is_none_or(is_harmless));
-        Ok(())
-    };
-    while replica.offset < last_offset && matches!(replica.receive(&mut note), Ok(Ok(()))) {}
-    count
+fn evicted_keys(triune: &mut Connection) -> Result<u64, Error> {
+    let count = triune.info("stats")?.get("evicted_keys").and_then(|count| count.parse().ok());
+    count.ok_or_else(|| triune.unexpected())
 }

@@ -117,6 +117,9 @@ pub enum Error {
     /// Clients still write to the source.
     #[error("the source took {0} writes after the switch began, which Triune does not have; stop its clients first")]
     LateWrites(u64),
+    /// A key that is evicted and then changed has a wrong value.
+    #[error("Triune has evicted keys during the import, so values may be incomplete; raise --maxmemory")]
+    Evicted,
     /// The import was stopped before the snapshot was loaded.
     #[error("stopped before all keys were copied")]
     Stopped,

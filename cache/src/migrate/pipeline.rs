@@ -2,45 +2,53 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::connection::{Connection, Reply};
+use super::connection::{Connection, Reply, Server};
 use super::{Error, Event, Sink};
 use crate::resp::encode_request;
 
 pub(super) struct Pipeline<'a> {
-    connection: Connection,
+    lanes: Vec<Lane>,
+    /// Whether commands on different keys may overtake each other, as those of a snapshot may.
+    pub(super) is_unordered: bool,
     pub(super) report: &'a mut dyn FnMut(Event<'_>),
     selected: Option<u8>,
-    batch: Vec<u8>,
-    /// The database and key of each command without a reply. The last `unsent` ones are in `batch`.
-    waiting: VecDeque<(u8, Vec<u8>)>,
-    unsent: usize,
     pub(super) skipped: BTreeSet<(u8, Vec<u8>)>,
 }
 
+struct Lane {
+    connection: Connection,
+    batch: Vec<u8>,
+    /// The key of each command without a reply. The last `unsent` ones are in `batch`.
+    waiting: VecDeque<Vec<u8>>,
+    unsent: usize,
+}
+
 impl<'a> Pipeline<'a> {
-    pub(super) fn new(connection: Connection, report: &'a mut dyn FnMut(Event<'_>)) -> Self {
-        let (batch, waiting, skipped) = Default::default();
-        Self { connection, report, selected: None, batch, waiting, unsent: 0, skipped }
+    pub(super) fn open(triune: &Server, report: &'a mut dyn FnMut(Event<'_>)) -> Result<Self, Error> {
+        let lane = |connection| Lane { connection, batch: Vec::new(), waiting: VecDeque::new(), unsent: 0 };
+        let lanes = (0..LANES).map(|_| Connection::open_triune(triune).map(lane)).collect::<Result<_, _>>()?;
+        Ok(Self { lanes, is_unordered: false, report, selected: None, skipped: BTreeSet::new() })
     }
 
     /// Returns when Triune has answered every command.
     pub(super) fn settle(&mut self) -> Result<(), Error> {
-        self.flush(0)
+        (0..LANES).try_for_each(|lane| self.flush(lane, 0))
     }
 
-    fn flush(&mut self, unanswered_max: usize) -> Result<(), Error> {
-        self.connection.write(&self.batch)?;
-        self.batch.clear();
-        self.unsent = 0;
-        while self.waiting.len() > unanswered_max
-            && let Some((database, key)) = self.waiting.pop_front()
-        {
-            match self.connection.receive()? {
-                Reply::Error(reply) if concerns_one_key(&reply) => self.skip(database, &key, &reply),
-                Reply::Error(reply) => return Err(self.connection.refused(&key, reply)),
+    fn flush(&mut self, lane: usize, unanswered_max: usize) -> Result<(), Error> {
+        let Some(Lane { connection, batch, waiting, unsent }) = self.lanes.get_mut(lane) else { return Ok(()) };
+        connection.write(batch)?;
+        batch.clear();
+        *unsent = 0;
+        let mut refused = Vec::new();
+        for key in waiting.drain(..waiting.len().saturating_sub(unanswered_max)) {
+            match connection.receive()? {
+                Reply::Error(reply) if concerns_one_key(&reply) => refused.push((key, reply)),
+                Reply::Error(reply) => return Err(connection.refused(&key, reply)),
                 _ => {}
             }
         }
+        refused.iter().for_each(|(key, reply)| self.skip(self.selected.unwrap_or(0), key, reply));
         Ok(())
     }
 }
@@ -50,13 +58,22 @@ impl Sink for Pipeline<'_> {
         if self.selected != Some(database) {
             // Had it failed in the middle of a batch, the rest would go to the wrong database.
             self.settle()?;
-            self.connection.select(database)?;
+            self.lanes.iter_mut().try_for_each(|lane| lane.connection.select(database))?;
             self.selected = Some(database);
         }
-        encode_request(args, &mut self.batch);
-        self.waiting.push_back((database, key.to_vec()));
-        self.unsent += 1;
-        if self.unsent < BATCH_COMMANDS && self.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(self.unsent) }
+        let changes_all_keys =
+            |name: &&[u8]| [b"flushdb", &b"swapdb"[..]].iter().any(|it| name.eq_ignore_ascii_case(it));
+        if args.first().is_some_and(changes_all_keys) {
+            self.settle()?;
+            return self.lanes.iter_mut().take(1).try_for_each(|lane| lane.connection.call(args).map(drop));
+        }
+        let at = if self.is_unordered { usize::from(crate::slot(key)) % LANES } else { 0 };
+        let Some(lane) = self.lanes.get_mut(at) else { return Ok(()) };
+        encode_request(args, &mut lane.batch);
+        lane.waiting.push_back(key.to_vec());
+        lane.unsent += 1;
+        let unsent = lane.unsent;
+        if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(at, unsent) }
     }
 
     fn skip(&mut self, database: u8, key: &[u8], reason: &str) {
@@ -66,10 +83,12 @@ impl Sink for Pipeline<'_> {
     }
 }
 
-/// Other errors, such as `OOM`, `MISCONF` and `LOADING`, would hit any key.
+/// Other errors, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more keys.
 fn concerns_one_key(reply: &str) -> bool {
-    ["ERR ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP ", "CROSSSLOT "].iter().any(|code| reply.starts_with(code))
+    ["ERR ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "].iter().any(|code| reply.starts_with(code))
 }
 
-const BATCH_COMMANDS: usize = 4000;
+/// A connection has one log entry under way, so with only one the members would take turns to be idle.
+const LANES: usize = 4;
+const BATCH_COMMANDS: usize = 2000;
 const BATCH_BYTES: usize = 1 << 20;

@@ -158,10 +158,11 @@ fn next_line(link: &mut Connection, stop: &AtomicBool) -> Result<String, Error> 
 }
 
 fn replication_offset(control: &mut Connection) -> Result<u64, Error> {
-    let info = control.call(&[b"INFO", b"replication"])?.into_text().unwrap_or_default();
-    let offset =
-        String::from_utf8_lossy(&info).lines().find_map(|it| it.strip_prefix("master_repl_offset:")?.parse().ok());
-    offset.ok_or_else(|| control.unexpected())
+    let info = control.info("replication")?;
+    if info.get("master_link_status").is_some_and(|status| status != "up") {
+        return Err(control.refused(b"PSYNC", "it is a replica that has lost its primary".into()));
+    }
+    info.get("master_repl_offset").and_then(|offset| offset.parse().ok()).ok_or_else(|| control.unexpected())
 }
 
 /// The source only begins to send commands after an acknowledgement, and may miss the first. So each wait is short.

@@ -342,7 +342,8 @@ impl Payload {
     /// Returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines stay as they are stored.
     pub(crate) fn decode(&self, clocks: &Keyspace, hasher: Hasher) -> Option<Value> {
         // The entries of a stream can share long field names.
-        let bytes = self.plain_bytes.saturating_mul(256).saturating_add(1 << 16);
+        let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
+        let bytes = bytes.saturating_add(1 << 16);
         let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
         Decoder { rest: &self.body, room: 0, version: self.version }.value(target)
     }

@@ -133,7 +133,8 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
         import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event))
     };
     status.clear();
-    let Summary { keys, skipped } = result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error)))?;
+    let Summary { keys, skipped } =
+        result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error, existing)))?;
     print_line(&format!("imported {keys} keys in {:.1} s", began.elapsed().as_secs_f64()));
     ensure!(skipped == 0, "{skipped} keys are missing or incomplete; they are listed above");
     Ok(ExitCode::SUCCESS)
@@ -142,7 +143,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
 pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
     let (ExportOptions { file, reader, target }, mut status) = (options, Status::new());
     let product = if matches!(reader, Reader::Valkey) { Product::Valkey } else { Product::Redis };
-    let (triune, part) = (target.server()?, PartFile::create(&file, "an RDB file", &[b"REDIS", b"VALKEY"]));
+    let (triune, part) = (target.server()?, PartFile::create(&file, "an RDB file", &[b"REDIS00", b"VALKEY0"]));
     let mut part = part.with_context(|| format!("cannot write {}", file.display()))?;
     let output = BufWriter::with_capacity(BUFFER_BYTES, &mut part.file);
     let keys = migrate::export(&triune, product, output, &mut |event| status.show(&event));
@@ -214,8 +215,12 @@ impl Status {
     }
 
     /// Says in which state an error has left Triune.
-    fn advice(&self, error: &Error) -> &'static str {
-        match (error, self.has_switched, self.has_copied) {
+    fn advice(&self, error: &Error, existing: Existing) -> &'static str {
+        match (error, self.has_switched && !matches!(error, Error::Evicted), self.has_copied) {
+            (_, _, true) if existing == Existing::Merge => {
+                "\nThe import is incomplete, and its keys may not expire. Repeat it. Keys that the source has deleted \
+                 meanwhile will stay."
+            }
             (Error::LateWrites(_), ..) | (_, true, _) => {
                 "\nTriune has an earlier state of the source, and its keys expire as usual. To get the rest, repeat the \
                  import with --replace."

@@ -43,7 +43,7 @@ pub(crate) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 }
 
 async fn save(options: &Options) -> anyhow::Result<()> {
-    let mut part = PartFile::create(&options.file, "a backup", &[&MAGIC[..]])?;
+    let mut part = PartFile::create(&options.file, "a backup", &[MAGIC])?;
     let (mut download, mut first) = match Download::from_any(options, "linearizable").await {
         Err(error) if options.allow_stale => {
             eprintln!("warning: this backup may lack recent writes: {error}");

@@ -9,6 +9,7 @@ use rustls::{ClientConfig, ClientConnection};
 use triune_transport::tcp::server_name;
 
 use crate::handshake_failed;
+use crate::http::HANDSHAKE_TIMEOUT;
 
 /// A server's port.
 #[derive(Clone, Debug)]
@@ -42,7 +43,13 @@ impl Endpoint {
         socket.set_write_timeout(Some(timeout))?;
         let Some(config) = self.tls.clone() else { return Ok(Stream { socket, session: None }) };
         let mut session = ClientConnection::new(config, server_name(&self.addr)?).map_err(io::Error::other)?;
-        session.complete_io(&mut socket).map_err(handshake_failed)?;
+        // A plain Redis port never answers a handshake.
+        socket.set_read_timeout(Some(timeout.min(HANDSHAKE_TIMEOUT)))?;
+        session.complete_io(&mut socket).map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => handshake_failed(io::ErrorKind::TimedOut.into()),
+            _ => handshake_failed(error),
+        })?;
+        socket.set_read_timeout(Some(timeout))?;
         Ok(Stream { socket, session: Some(Box::new(session)) })
     }
 }

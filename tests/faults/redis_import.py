@@ -352,6 +352,7 @@ def bad_sources(cluster, source, target):
     source.redis.execute_command("ACL", "SETUSER", "mover", "on", ">secret", "+psync", "+replconf", "+ping", "+info")
     env = os.environ | {"REDISCLI_AUTH": "wrong"}
     triune(cluster, f"import redis --replace --follow {source.address} --source-user mover", "WRONGPASS", status=1, env=env)
+    assert "incomplete" not in triune(cluster, f"import redis --follow {source.address}", "has keys", status=1)
     assert target.dbsize() == 1000
 
     follower = Follower(cluster, source.address, "--replace", "--source-user=mover", env=env | {"REDISCLI_AUTH": "secret"})

@@ -87,7 +87,7 @@ impl Import {
         report: &mut dyn FnMut(Event<'_>),
     ) -> Result<Summary, Error> {
         let mut run = self.begin(Hold::on(), switch, report)?;
-        run.translator.databases.clone().open_chosen(&mut DryRun)?;
+        check_destinations(source, run.translator.databases.clone())?;
         let mut replica = Replica::start(source, switch)?;
         replica.snapshot(switch, |file, length| run.copy(file, length))?;
         let followed = match run.follow(&mut replica)? {
@@ -251,6 +251,14 @@ fn dry_run(file: impl BufRead, mut databases: Databases) -> Result<(), Error> {
         translator.record(record, &mut DryRun)?;
     }
     Ok(())
+}
+
+/// A snapshot can be read only once, so the source's list of databases stands in for a dry run.
+fn check_destinations(source: &Server, mut databases: Databases) -> Result<(), Error> {
+    databases.open_chosen(&mut DryRun)?;
+    let keyspace = Connection::open(source)?.info("keyspace")?;
+    let mut numbers = keyspace.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok());
+    numbers.try_for_each(|number| databases.open(number, &mut DryRun).map(drop))
 }
 
 fn evicted_keys(triune: &mut Connection) -> Result<u64, Error> {

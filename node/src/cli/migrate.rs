@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
 use triune_listener::blocking::Endpoint;
 
 use super::credentials::{Credentials, tls_config};
 use super::output::print_line;
 use super::part_file::PartFile;
-use crate::run::start::on_signals;
+use crate::run::start::EXIT_INTERRUPTED;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImportAction {
@@ -119,10 +120,11 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     };
     let import = Import { triune: target.server()?, databases: database.iter().copied().collect(), existing };
     ensure!(import.databases.len() == database.len(), "--database names a database of the source twice");
+    let changes = if follow.is_some() { " and the later changes" } else { "" };
     let result = if let Some(addr) = follow {
         let (source, switch) = (source.server(addr)?, Arc::new(AtomicBool::new(false)));
-        let (mut signals, setter) = (on_signals()?, Arc::clone(&switch));
-        tokio::spawn(async move { setter.store(signals.wait_for(|stop| *stop).await.is_ok(), Ordering::Relaxed) });
+        let signals = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        tokio::spawn(obey_signals(signals, Arc::clone(&switch)));
         let follow = move || (import.follow(&source, &switch, &mut |event| status.show(&event)), status);
         let result;
         (result, status) = tokio::task::spawn_blocking(follow).await?;
@@ -135,9 +137,23 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     status.clear();
     let Summary { keys, skipped } =
         result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error, existing)))?;
-    print_line(&format!("imported {keys} keys in {:.1} s", began.elapsed().as_secs_f64()));
+    print_line(&format!("imported {keys} keys{changes} in {:.1} s", began.elapsed().as_secs_f64()));
     ensure!(skipped == 0, "{skipped} keys are missing or incomplete; they are listed above");
     Ok(ExitCode::SUCCESS)
+}
+
+/// The first signal switches over. A later Ctrl-C gives up.
+async fn obey_signals((mut interrupt, mut terminate): (Signal, Signal), switch: Arc<AtomicBool>) {
+    tokio::select! {
+        _ = interrupt.recv() => {}
+        _ = terminate.recv() => {}
+    }
+    switch.store(true, Ordering::Relaxed);
+    let switched = Instant::now();
+    // A key can bounce, and `timeout` sends its signal twice.
+    while interrupt.recv().await.is_some() && switched.elapsed() < Duration::from_secs(1) {}
+    eprintln!("\ntriune: interrupted. The import is incomplete, and its keys may never expire. Repeat it.");
+    std::process::exit(EXIT_INTERRUPTED);
 }
 
 pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
@@ -148,7 +164,7 @@ pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Resu
     let output = BufWriter::with_capacity(BUFFER_BYTES, &mut part.file);
     let keys = migrate::export(&triune, product, output, &mut |event| status.show(&event));
     status.clear();
-    let keys = keys?;
+    let keys = keys.with_context(|| format!("cannot export to {}", file.display()))?;
     part.rename(&file)?;
     print_line(&format!("exported {keys} keys to {}", file.display()));
     Ok(ExitCode::SUCCESS)
@@ -217,6 +233,12 @@ impl Status {
     /// Says in which state an error has left Triune.
     fn advice(&self, error: &Error, existing: Existing) -> &'static str {
         match (error, self.has_switched && !matches!(error, Error::Evicted), self.has_copied) {
+            (Error::NotEmpty(_), _, true) => {
+                "\nThe import is incomplete. Empty the databases that it has filled, and repeat it."
+            }
+            (Error::Connection { .. } | Error::Refused { .. }, _, false) => {
+                "\nFor TLS and a login, the source has --source-cacert and REDISCLI_AUTH, and Triune has --cacert and --user."
+            }
             (_, _, true) if existing == Existing::Merge => {
                 "\nThe import is incomplete, and its keys may not expire. Repeat it. Keys that the source has deleted \
                  meanwhile will stay."

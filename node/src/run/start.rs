@@ -17,7 +17,7 @@ pub(super) const EXIT_PANICKED: u8 = 70;
 pub(super) const EXIT_POISONED: u8 = 74;
 const WORKERS_MAX: usize = 8;
 /// A second Ctrl-C.
-const EXIT_INTERRUPTED: i32 = 130;
+pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
 /// Runs the member until it stops, and returns the exit code.
 #[must_use]

@@ -23,7 +23,7 @@ use redb::Database;
 
 use super::{Backend, Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
 use crate::guarded::{Guard, GuardedFile};
-use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
+use crate::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 /// A defragmentation in progress. Dropping it abandons the work and removes the copy.
 #[derive(Debug)]
@@ -40,6 +40,11 @@ impl Defragmentation {
     /// # Errors
     /// When the store is already being defragmented, and as [`Defragmentation::step`].
     pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+        // A store can fill its disk to the last block. Once its rows are deleted, one commit frees their pages, and each
+        // further one cuts half of the free end off the file. That makes room for the copy.
+        if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
+            (0..3).try_for_each(|_| store.commit(StoreBatch::default()))?;
+        }
         match &mut *store.lock_journal() {
             Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
             journal => *journal = Some(Journal::default()),
@@ -229,13 +234,15 @@ const COPY_CACHE_BYTES: usize = 16 << 20;
 const SPARE_UNIT_BYTES: u64 = 256 << 10;
 /// The copy leaves this much of the disk free, but no more than its own size or an eighth of the disk.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
+/// The copy of an emptied store fits into this, with its reserve.
+const START_BYTES: u64 = 8 << 20;
 /// How long a step waits for the views of the old file.
 const RETIRE_PAUSE: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Fate, MemDisk, MemStore, OrderedStore};
+    use crate::{Fate, MemDisk, MemStore};
 
     const TABLES: [Table; 3] = [Table(0), Table(7), Table(255)];
 

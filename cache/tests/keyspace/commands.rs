@@ -153,6 +153,7 @@ fn a_field_exists_up_to_its_deadline_and_the_last_one_takes_the_key_with_it() {
         "*2 $1 d $1 4 *2 $1 0 *1 $1 d *2 $1 d $1 d"
     );
     assert_eq!(client.run("RPUSH l g; SORT l BY none GET *->a GET *->d; DEL l"), ":1 *2 $-1 $1 4 :1");
+    assert!(client.run("RPUSH l w; SET w 2; SETRANGE w 2 0; SORT l BY *; DEL l w").contains("can't be converted"));
     assert_eq!(client.run("HEXISTS g a; HPERSIST g FIELDS 1 a; HLEN g"), ":0 *1 :-2 :3");
     for left in [":2", ":1", ":1"] {
         client.keyspace.expire(2_401, 1);

@@ -1,6 +1,6 @@
 //! The command line: parses the arguments and runs one command.
 //!
-//! `start` and `dev` run members. `status`, `member` and `bench etcd` work with any etcd-compatible server.
+//! `start` and `dev` run members. `member` and `bench etcd` work with any etcd-compatible server.
 
 #[cfg(feature = "all-stores")]
 mod backup;
@@ -27,6 +27,8 @@ mod slots;
 mod source;
 #[cfg(feature = "kv")]
 mod start_command;
+#[cfg(feature = "all-stores")]
+mod status;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod table;
 
@@ -61,8 +63,8 @@ pub fn run() -> ExitCode {
             }
             Err(error) => run::start::fail(&error),
         },
-        #[cfg(feature = "kv")]
-        Action::Status(options) => client::run(client::status(options)),
+        #[cfg(feature = "all-stores")]
+        Action::Status(options) => client::run(status::run(options)),
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
         #[cfg(feature = "all-stores")]
@@ -121,9 +123,9 @@ enum Action {
     Dev(dev::Options),
     /// Run one member of a cluster
     Start(StartSettings),
-    /// Show each member's version, role, log position and store size
-    #[cfg(feature = "kv")]
-    Status(client::Target),
+    /// Show the whole cluster: its problems, and each member's version, role, lag and disk
+    #[cfg(feature = "all-stores")]
+    Status(status::Options),
     /// List, add, remove or change the members of a cluster
     #[command(subcommand)]
     #[cfg(feature = "kv")]

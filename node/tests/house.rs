@@ -12,8 +12,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 12] =
-    ["transport", "storage", "sim", "consensus", "member", "listener", "txn", "kv", "cache", "mq", "bench", "node"];
+const CRATES: [&str; 13] = [
+    "transport",
+    "storage",
+    "sim",
+    "consensus",
+    "member",
+    "listener",
+    "txn",
+    "kv",
+    "cache",
+    "mq",
+    "console",
+    "bench",
+    "node",
+];
 
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its seeded world, which is an
 /// option of its own: see [`the_seeded_world_is_an_option_of_consensus`].
@@ -29,6 +42,7 @@ fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
         "kv" | "cache" | "mq" => {
             (&["transport", "storage", "consensus", "member", "listener", "txn"], &["storage", "sim"])
         }
+        "console" => (&["transport", "member", "listener", "txn", "kv", "cache", "mq"], &[]),
         "bench" => (&["listener", "kv"], &[]),
         "node" => (&CRATES, &CRATES),
         other => panic!("{other} is not one of the crates"),

@@ -115,6 +115,10 @@ impl Clients {
         }
     }
 
+    pub(crate) fn counters(&self) -> Counters {
+        Counters { command_micros: self.activity.statistics.micros(), ..self.counters }
+    }
+
     pub(crate) fn connect(&mut self, client: Client) -> ConnectionId {
         self.counters.connections += 1;
         let id = ConnectionId(self.router.client_id_base() + self.counters.connections);

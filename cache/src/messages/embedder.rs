@@ -247,6 +247,8 @@ pub struct Counters {
     pub connections: u64,
     /// Commands answered.
     pub commands: u64,
+    /// The time of all commands in µs, as `INFO commandstats` has it. `CONFIG RESETSTAT` sets it to 0.
+    pub command_micros: u64,
     /// Bytes that clients have sent.
     pub input_bytes: u64,
     /// Bytes for clients that the embedder has taken.

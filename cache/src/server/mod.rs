@@ -172,7 +172,7 @@ impl Server {
 
     /// Returns the totals since the start.
     pub fn counters(&self) -> Counters {
-        Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters }
+        Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters() }
     }
 
     /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.

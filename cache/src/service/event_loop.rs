@@ -24,7 +24,7 @@ use super::scripts::{Asked, Host};
 use super::users::{self, UserFeed};
 use super::{Source, durable, saved};
 use crate::hosting::{self, SERVICE};
-use crate::server::{DurableRequest, Effect, Input, Settings, SourceEvent};
+use crate::server::{DurableRequest, Effect, Input, Mode, Settings, SourceEvent};
 
 pub(super) struct EventLoop {
     redis: Rc<Redis>,
@@ -93,6 +93,13 @@ impl EventLoop {
                     Message::Listen(port) => {
                         self.limit = Some(port.limit.clone());
                         self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
+                    }
+                    Message::Connect(stream, client) => {
+                        let redis = Rc::clone(&self.redis);
+                        self.tasks.spawn_local(async move {
+                            connection::serve(&redis, stream, &client, Mode::Standalone).await;
+                            Ok(None)
+                        });
                     }
                     Message::Commits(commits) => self.commits = Some(commits),
                     Message::Departure(sender) => _ = sender.send(self.redis.server.borrow().departure()),

@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
+use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_listener::metrics::{Collector, Page};
-use triune_listener::{Acceptor, ConnectionLimit};
+use triune_listener::{Acceptor, Client, ConnectionLimit};
 use triune_member::Observer;
 use triune_member::api::{Header, Output, Status};
 use triune_member::clock::SharedClock;
+use triune_member::host::Totals;
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 
@@ -50,6 +52,7 @@ pub(super) struct Shared {
 pub(super) enum Message {
     Input(Input),
     Listen(Port),
+    Connect(DuplexStream, Client),
     Commits(Arc<dyn Commits>),
     Departure(oneshot::Sender<Departure>),
     Load(Arc<dyn Disk>, oneshot::Sender<()>),
@@ -83,6 +86,8 @@ impl Figures {
         page.gauge("triune_redis_clients", "Open Redis connections", *clients);
         page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
         page.counter("triune_redis_commands", "Redis commands answered", counters.commands);
+        let seconds = counters.command_micros as f64 / 1e6;
+        page.counter("triune_redis_command_seconds", "Time to answer them, without blocking", seconds);
         page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
         page.counter("triune_redis_near_hits", "Reads answered from a near copy", counters.near_hits);
         page.counter("triune_redis_invalidations", "Messages for tracking clients", counters.invalidations);
@@ -143,6 +148,13 @@ impl CacheService {
 
     pub(crate) fn listen(&self, port: Port) {
         self.send(Message::Listen(port));
+    }
+
+    /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s user.
+    pub fn connect(&self, client: Client) -> DuplexStream {
+        let (near, far) = duplex(16 << 10);
+        self.send(Message::Connect(far, client));
+        near
     }
 
     /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
@@ -268,5 +280,10 @@ impl Collector for CacheService {
         };
         page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", holds);
         page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
+    }
+
+    fn requests(&self) -> Option<(&'static str, Totals)> {
+        let Counters { commands, command_micros, .. } = self.shared.figures.lock().counters;
+        Some(("cache", Totals { count: commands, micros: command_micros }))
     }
 }

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use triune_member::api::AuthError;
+use triune_member::users::{Account, Principal};
 
 use super::audience::{Audience, remote_ip};
 use crate::client::Client;
@@ -21,6 +22,33 @@ use crate::login::Logins;
 #[derive(Debug)]
 pub struct Authorized;
 
+/// A handler that takes this runs for any user, and checks the rights itself. The router's state must yield [`Logins`].
+#[derive(Clone, Debug, Default)]
+pub struct Visitor {
+    /// For calls that the member checks.
+    pub principal: Principal,
+    /// `None` while authentication is off.
+    pub account: Option<Arc<Account>>,
+}
+
+impl Visitor {
+    /// Whether it may see the names and counts of the whole cluster.
+    pub fn may_monitor(&self) -> bool {
+        self.account.as_ref().is_none_or(|account| account.is_root() || account.has_role("monitor"))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Visitor
+where
+    Logins: FromRef<S>,
+{
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
+        identify(&Logins::from_ref(state), request).await.map_err(|error| reject(error, "log in as one of the users\n"))
+    }
+}
+
 impl<S: Sync> FromRequestParts<S> for Authorized
 where
     Logins: FromRef<S>,
@@ -28,18 +56,16 @@ where
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
-        let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"triune\"")];
-        authorize(&Logins::from_ref(state), request).await.map(|()| Self).map_err(|error| match error {
-            AuthError::NotReady => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n").into_response(),
-            AuthError::PermissionDenied => (StatusCode::FORBIDDEN, ADVICE).into_response(),
-            _ => (StatusCode::UNAUTHORIZED, challenge, ADVICE).into_response(),
-        })
+        let visitor = identify(&Logins::from_ref(state), request).await.map_err(|error| reject(error, ADVICE))?;
+        let is_root = visitor.account.as_ref().is_none_or(|account| account.is_root());
+        let is_allowed = is_root || (request.method == Method::GET && visitor.may_monitor());
+        is_allowed.then_some(Self).ok_or_else(|| reject(AuthError::PermissionDenied, ADVICE))
     }
 }
 
-async fn authorize(logins: &Logins, request: &Parts) -> Result<(), AuthError> {
+async fn identify(logins: &Logins, request: &Parts) -> Result<Visitor, AuthError> {
     if !logins.accounts().is_enabled() {
-        return Ok(());
+        return Ok(Visitor::default());
     }
     let principal = match basic_credentials(request).as_deref().and_then(|text| text.split_once(':')) {
         Some((name, password)) => {
@@ -49,7 +75,17 @@ async fn authorize(logins: &Logins, request: &Parts) -> Result<(), AuthError> {
         }
         None => Audience::Users.admit(logins, &request.headers, &request.extensions).await?.unwrap_or_default(),
     };
-    logins.accounts().authorize(&principal, |account| request.method == Method::GET && account.has_role("monitor"))
+    let accounts = logins.accounts();
+    let account = accounts.is_enabled().then(|| accounts.resolve(&principal).cloned()).transpose()?;
+    Ok(Visitor { principal, account })
+}
+
+fn reject(error: AuthError, advice: &'static str) -> Response {
+    match error {
+        AuthError::NotReady => (StatusCode::SERVICE_UNAVAILABLE, "no leader\n").into_response(),
+        AuthError::PermissionDenied => (StatusCode::FORBIDDEN, advice).into_response(),
+        _ => (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"triune\"")], advice).into_response(),
+    }
 }
 
 fn basic_credentials(request: &Parts) -> Option<String> {

@@ -15,7 +15,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
 use tower_service::Service;
 
-pub use self::access::Authorized;
+pub use self::access::{Authorized, Visitor};
 pub use self::audience::{Audience, client, remote_ip};
 use crate::accept::Acceptor;
 use crate::client::Client;

@@ -57,11 +57,14 @@ const READY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
 
 pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
-    let wal_sync = host.metrics.wal_sync.clone();
+    let metrics = Arc::clone(&host.metrics);
     let driver = Driver::<Member>::new(DriverConfig {
         name: host.settings.name.clone(),
         clock: Arc::new(boot_time),
-        on_sync: Arc::new(move |took: Duration| wal_sync.observe(took.as_secs_f64())),
+        on_sync: Arc::new(move |took: Duration| {
+            metrics.wal_sync.observe(took.as_secs_f64());
+            metrics.wal_sync_timer.add(1, took);
+        }),
         ..DriverConfig::default()
     });
     let transport = match bind(&mut host, network, &driver).await {

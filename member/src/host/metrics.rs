@@ -1,6 +1,7 @@
-//! What the host measures about its disk.
+//! What the host measures about its disk, and a timer for it and the ports.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
@@ -9,6 +10,8 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub struct Metrics {
     /// The time to append to the log and sync it.
     pub wal_sync: Histogram,
+    /// The same, for readers in this process.
+    pub wal_sync_timer: Timer,
     /// The time to commit a flush.
     pub store_commit: Histogram,
     /// The time to prepare a snapshot for a peer.
@@ -28,6 +31,7 @@ impl Default for Metrics {
         let histogram = |first, count| Histogram::new(exponential_buckets(first, 2.0, count));
         Self {
             wal_sync: histogram(0.001, 14),
+            wal_sync_timer: Timer::default(),
             store_commit: histogram(0.001, 14),
             snapshot: histogram(0.01, 17),
             defragmentation: histogram(0.1, 13),
@@ -35,5 +39,34 @@ impl Default for Metrics {
             disk_free_bytes: AtomicU64::new(0),
             snapshot_lacks_space: AtomicBool::new(false),
         }
+    }
+}
+
+/// Counts operations and adds up their durations. Unlike a [`Histogram`], it can be read without a scrape.
+#[derive(Debug, Default)]
+pub struct Timer {
+    count: AtomicU64,
+    micros: AtomicU64,
+}
+
+/// A reading of a [`Timer`]. The difference of two gives a rate and a mean latency.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// The operations that have ended.
+    pub count: u64,
+    /// The sum of their durations, in µs.
+    pub micros: u64,
+}
+
+impl Timer {
+    /// Records `count` operations of the same duration.
+    pub fn add(&self, count: u64, each: Duration) {
+        self.count.fetch_add(count, Ordering::Relaxed);
+        self.micros.fetch_add(count.saturating_mul(each.as_micros() as u64), Ordering::Relaxed);
+    }
+
+    /// A concurrent [`Self::add`] may show in only one of the two fields.
+    pub fn totals(&self) -> Totals {
+        Totals { count: self.count.load(Ordering::Relaxed), micros: self.micros.load(Ordering::Relaxed) }
     }
 }

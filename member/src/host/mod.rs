@@ -9,6 +9,7 @@
 //! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
+//! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag` | background work on the state files |
 //! | `local` | a whole cluster in one process, for tests |
 //! | [`recover`], [`restore`] | a new cluster from the remains of an old one, or from a backup |
@@ -27,6 +28,7 @@ mod outputs;
 mod peers;
 mod port;
 pub mod recover;
+mod relay;
 pub mod restore;
 mod running;
 mod settings;
@@ -39,7 +41,8 @@ mod store_thread;
 pub use self::data_dir::{lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
-pub use self::metrics::Metrics;
+pub use self::metrics::{Metrics, Timer, Totals};
+pub use self::relay::Relay;
 pub use self::running::Running;
 pub use self::settings::{ConsensusSettings, Settings, StorageSettings};
 pub use self::setup::{Departure, Host, Resident};

@@ -9,6 +9,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::time::Instant;
 use triune_listener::metrics::{Collector, Page};
 use triune_member::api::{Header, Status};
+use triune_member::host::{Timer, Totals};
 
 use crate::wire::{ApiKey, ErrorCode};
 
@@ -22,14 +23,18 @@ pub(crate) struct KafkaMetrics {
     pub(crate) throttled_requests: Counter,
     pub(crate) shortened_fetches: Counter,
     pub(crate) seconds: Mutex<BTreeMap<ApiKey, Histogram>>,
+    produce: Timer,
     pub(crate) errors: Mutex<BTreeMap<ErrorCode, Counter>>,
 }
 
 impl KafkaMetrics {
     pub(super) fn served(&self, api: ApiKey, requests: usize, began: Instant) {
-        let (elapsed, mut seconds) = (began.elapsed().as_secs_f64(), self.seconds.lock());
+        let (elapsed, mut seconds) = (began.elapsed(), self.seconds.lock());
+        if api == ApiKey::Produce {
+            self.produce.add(requests as u64, elapsed);
+        }
         let histogram = seconds.entry(api).or_insert_with(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 17)));
-        (0..requests).for_each(|_| histogram.observe(elapsed));
+        (0..requests).for_each(|_| histogram.observe(elapsed.as_secs_f64()));
     }
 
     /// Counts the code if it is an error, and returns it.
@@ -52,6 +57,7 @@ impl KafkaMetrics {
             shortened_fetches,
             throttled_requests,
             seconds,
+            produce: _,
             errors,
         } = self;
         page.gauge("triune_kafka_connections", "Open connections", connections.get());
@@ -77,5 +83,10 @@ impl KafkaMetrics {
 impl Collector for KafkaMetrics {
     async fn collect(&self, page: &mut Page, _: Option<(&Header, &Status)>) {
         self.export(page);
+    }
+
+    /// Only Produce counts. A fetch waits as long as its client wants.
+    fn requests(&self) -> Option<(&'static str, Totals)> {
+        Some(("mq", self.produce.totals()))
     }
 }

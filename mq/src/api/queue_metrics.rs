@@ -59,7 +59,7 @@ fn export_repair(page: &mut Page, stats: RepairStats) {
     page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
 }
 
-async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
+pub(super) async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
     let QueueReply::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
     let mut reports = Vec::new();
     for group in 0..shard?.count {
@@ -69,7 +69,7 @@ async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
     Some(reports)
 }
 
-async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
+pub(super) async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
     let call =
         bridge.call(Call::read::<MqStore>(query, false).in_group(GroupId(group)), Some(READ_TIMEOUT.into()), false);
     tokio::time::timeout(READ_TIMEOUT, call).await.ok()?.ok()?.1.answer()

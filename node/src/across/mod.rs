@@ -5,6 +5,7 @@ mod commit;
 pub(crate) mod read_through;
 pub(crate) mod slots;
 pub(crate) mod sources;
+pub(crate) mod status;
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Request, Status};
 use triune_cache::service::CacheService;
+use triune_console::Console;
 use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, decode, unary};
 use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
@@ -31,15 +33,16 @@ struct AllStores {
     commits: Arc<Commits>,
     /// A permit for each backup that may be sent.
     backups: Arc<Semaphore>,
+    console: Console,
 }
 
-/// Connects the cache to the other stores, and returns what the etcd port gains from them.
+/// Connects the cache to the other stores, and returns what the etcd port and the admin port gain from them.
 pub(crate) fn connect(
     host: &mut Host,
     listeners: &Listeners,
     config: &Resolved,
     cache: CacheService,
-) -> Arc<dyn Extension> {
+) -> (Arc<dyn Extension>, Console) {
     host.add_store::<triune_txn::global::Cursors>(());
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
@@ -54,7 +57,9 @@ pub(crate) fn connect(
         sources::start(host, listeners, &commits);
     }
     cache.set_commits(Arc::clone(&commits) as _);
-    Arc::new(AllStores { commits, backups: Arc::new(Semaphore::new(backup::BACKUPS_MAX)) })
+    let console = Console::add(host, listeners, cache, commits.sources.clone());
+    let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
+    (Arc::new(AllStores { commits, backups, console: console.clone() }), console)
 }
 
 #[tonic::async_trait]
@@ -80,12 +85,13 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH]
+        &[slots::PATH, sources::PATH, status::PATH]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         match path {
             sources::PATH => sources::serve(etcd, &self.commits.sources, decode(request)?).await.and_then(unary),
+            status::PATH => unary(status::serve(&self.console).await),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

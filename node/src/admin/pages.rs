@@ -1,4 +1,5 @@
-//! The admin port: `/healthz`, `/readyz` and `/groups`, over HTTP/1. The `metrics` module adds `/metrics`.
+//! The admin port: `/healthz`, `/readyz` and `/groups`, over HTTP/1. The `metrics` module adds `/metrics`, and
+//! `triune-console` its pages.
 
 use std::time::Duration;
 

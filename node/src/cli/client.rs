@@ -1,4 +1,4 @@
-//! `triune status`, and what all client commands share: connecting and errors.
+//! What all client commands share: connecting and errors.
 
 use std::io;
 use std::process::ExitCode;
@@ -14,15 +14,12 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::service::Interceptor;
 use tonic::transport::{Endpoint, Uri};
 use tonic::{Request, Status};
+use triune_kv::pb::etcdserverpb::AuthenticateRequest;
 use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
-use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use triune_kv::pb::etcdserverpb::{AuthenticateRequest, StatusRequest, StatusResponse};
 use triune_listener::{Dialer, handshake_failed};
 use triune_transport::tcp::Stream;
 
 use super::credentials::Credentials;
-use super::output::print_line;
-use super::table::Table;
 
 pub(super) type Channel = InterceptedService<tonic::transport::Channel, Token>;
 
@@ -140,29 +137,6 @@ pub(super) fn run(command: impl Future<Output = anyhow::Result<ExitCode>>) -> Ex
     }
 }
 
-/// Prints the status or the error of each endpoint. Fails if any endpoint did not answer.
-pub(super) async fn status(target: Target) -> anyhow::Result<ExitCode> {
-    let mut table =
-        Table::new(&["ENDPOINT", "MEMBER", "VERSION", "ROLE", "TERM", "INDEX", "APPLIED", "REVISION", "SIZE"]);
-    let mut code = ExitCode::SUCCESS;
-    for endpoint in &target.endpoints {
-        match ask_status(&target, endpoint).await {
-            Ok(status) => table.push(status_row(endpoint, &status)),
-            Err(error) => {
-                code = ExitCode::FAILURE;
-                table.push(vec![endpoint.clone(), format!("{error:#}")]);
-            }
-        }
-    }
-    print_line(&table.to_string());
-    Ok(code)
-}
-
-async fn ask_status(target: &Target, endpoint: &str) -> anyhow::Result<StatusResponse> {
-    let mut client = MaintenanceClient::new(target.connect(endpoint).await?);
-    Ok(client.status(StatusRequest {}).await.map_err(|status| refused(endpoint, &status))?.into_inner())
-}
-
 /// Starts an HTTP/2 handshake and describes the server if it speaks another protocol. A member has six ports, and
 /// gRPC reports only "transport error" for five of them.
 async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
@@ -194,49 +168,4 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
 pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
     let advice = if status.message().ends_with("user name is empty") { "; log in with --user" } else { "" };
     anyhow::anyhow!("{endpoint} returned {:?}: {}{advice}", status.code(), status.message())
-}
-
-fn status_row(endpoint: &str, status: &StatusResponse) -> Vec<String> {
-    let header = status.header.unwrap_or_default();
-    let role = match status.leader {
-        0 => "no leader",
-        leader if leader == header.member_id => "leader",
-        _ if status.is_learner => "learner",
-        _ => "follower",
-    };
-    vec![
-        endpoint.to_owned(),
-        format!("{:016x}", header.member_id),
-        status.version.clone(),
-        role.to_owned(),
-        status.raft_term.to_string(),
-        status.raft_index.to_string(),
-        status.raft_applied_index.to_string(),
-        header.revision.to_string(),
-        size(status.db_size),
-    ]
-}
-
-fn size(bytes: i64) -> String {
-    let bytes = u64::try_from(bytes).unwrap_or(0);
-    match bytes {
-        0..=1_023 => format!("{bytes} B"),
-        1_024..=1_048_575 => format!("{} KiB", bytes >> 10),
-        1_048_576..=1_073_741_823 => format!("{} MiB", bytes >> 20),
-        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_are_short() {
-        for (bytes, text) in
-            [(-1, "0 B"), (1023, "1023 B"), (20_480, "20 KiB"), (1 << 21, "2 MiB"), (3 << 29, "1.5 GiB")]
-        {
-            assert_eq!(size(bytes), text);
-        }
-    }
 }

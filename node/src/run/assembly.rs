@@ -78,7 +78,9 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
     #[cfg(feature = "all-stores")]
-    let etcd = etcd.with_extension(across::connect(host, listeners, config, cache));
+    let (extension, console) = across::connect(host, listeners, config, cache);
+    #[cfg(feature = "all-stores")]
+    let etcd = etcd.with_extension(extension);
     #[cfg(feature = "kv")]
     if let Some(port) = config.port(Listener::Etcd) {
         triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, exporter.routes()).await?;
@@ -86,6 +88,8 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
         let routes = pages::routes(listeners.logins().clone()).merge(exporter.routes());
+        #[cfg(feature = "all-stores")]
+        let routes = routes.merge(console.routes());
         host.serve(http::serve(acceptor, routes, host.closing()));
     }
     Ok(())
@@ -133,5 +137,5 @@ async fn add_cache(
 }
 
 const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);
-/// A metrics scraper needs one.
+/// A metrics scraper needs one, and a browser up to six.
 const ADMIN_CONNECTIONS_MAX: usize = 64;

@@ -24,6 +24,9 @@ pub(super) fn print(dev: &Dev) {
             .filter(|_| cfg!(feature = "all-stores"))
             .map(|etcdctl| format!("printf '{EXAMPLE_TXN}' | {etcdctl} txn\n")),
     ];
+    if let Some(addr) = advertised(Listener::Admin).filter(|_| cfg!(feature = "all-stores")) {
+        eprintln!("The console is at {}://{addr}/", if scheme.is_empty() { "http" } else { "https" });
+    }
     let mut stdout = std::io::stdout().lock();
     let heading = if stdout.is_terminal() { "Triune is ready. Try these in another terminal:\n" } else { "" };
     let text: String = lines.into_iter().flatten().collect();

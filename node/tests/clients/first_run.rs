@@ -60,7 +60,8 @@ fn run_printed_commands(flags: &str) {
     let notes = dev.stderr();
     assert!(notes.starts_with("Cache databases 8-15 "), "{notes}");
     assert_eq!(notes.contains("not for measuring"), cfg!(debug_assertions), "{notes}");
-    assert_eq!(notes.lines().count(), 1 + usize::from(cfg!(debug_assertions)), "{notes}");
+    assert!(notes.contains("The console is at http://127.0.0.1:"), "{notes}");
+    assert_eq!(notes.lines().count(), 2 + usize::from(cfg!(debug_assertions)), "{notes}");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");
         let output = shell.args(["90", "sh", "-c", line]).env("ETCDCTL_COMMAND_TIMEOUT", "60s").output().unwrap();
@@ -100,7 +101,7 @@ fn status_at_the_wrong_port_says_which_port_to_use() {
     for (port, expected) in [(2379, "leader"), (6379, "Redis"), (9092, "Kafka"), (2380, "peer"), (8379, "admin")] {
         let endpoint = format!("127.0.0.1:{}", port + offset);
         let output = Command::new(TRIUNE).args(["status", "--timeout", "60", "--endpoints", &endpoint]).output();
-        let text = String::from_utf8(output.unwrap().stdout).unwrap();
+        let text = output.map(|output| String::from_utf8([output.stdout, output.stderr].concat())).unwrap().unwrap();
         assert!(text.contains(expected) && text.contains("--etcd-addr") == (port != 2379), "{text}");
     }
     drop(dev);

@@ -26,7 +26,6 @@
 mod cursor;
 mod outbox;
 mod reader;
-mod relay;
 mod sources;
 mod store;
 mod task;

@@ -10,12 +10,12 @@ use prost::Message;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use triune_member::host::Host;
+use triune_member::host::{Host, Relay};
 use triune_member::{Bridge, Handle};
+use triune_transport::{Channel, ServiceId};
 
 use super::cursor::Cursor;
 use super::outbox::{Backlog, Outbox};
-use super::relay::{Relay, SERVICE};
 use super::store::{Answer, Query, SourceStore};
 use super::task::{Signals, Sink, Task, leads};
 
@@ -119,12 +119,10 @@ impl Sources {
             connect,
         };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
-        let (relay, inbox) = Relay::new(Arc::clone(host.bridge()));
-        let (bridge, store, relay) = (Arc::clone(host.bridge()), host.add_store(()), Arc::new(relay));
-        host.route(SERVICE, relay.clone());
+        let (bridge, store, relay) = (Arc::clone(host.bridge()), host.add_store(()), Relay::add(host, SERVICE));
         let sources = Self(Arc::new(Shared { bridge, store, relay: Arc::clone(&relay), databases }));
         let served = sources.clone();
-        host.spawn(async move { relay.serve(inbox, move |body| served.clone().respond(body)).await });
+        host.spawn(relay.serve(move |body| served.clone().respond(body)));
         sources
     }
 
@@ -270,4 +268,5 @@ async fn report((name, database): (String, Arc<Database>)) -> Report {
     Report { name, is_configured: true, cursor: None, backlog: backlog.unwrap_or_default(), failure }
 }
 
+const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Forward };
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);

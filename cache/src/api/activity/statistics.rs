@@ -90,6 +90,10 @@ impl Statistics {
         }
     }
 
+    pub(crate) fn micros(&self) -> u64 {
+        self.rows.iter().map(|(_, row)| row.total.0 / 1000).sum()
+    }
+
     pub(crate) fn command_lines(&self) -> String {
         let line = |(name, Row { calls, total, rejected, failed, .. }): (_, &Row)| {
             let (us, each) = (total.0 / 1000, total.0 as f64 / 1000.0 / (*calls).max(1) as f64);

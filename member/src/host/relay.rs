@@ -1,35 +1,39 @@
-//! Carries a request to the leader of group 0 and its response back, beside the log.
+//! Carries a request to another member and its response back, beside the log.
 //!
-//! Frames can be lost, so a request is repeated with growing pauses until a response arrives. Serving one twice is
-//! harmless.
+//! Frames can be lost, so a request is repeated with growing pauses until a response arrives. Serving one twice must
+//! be harmless.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use triune_member::Bridge;
-use triune_transport::{Channel, NodeId, Service, ServiceId};
+use triune_transport::{NodeId, Service, ServiceId};
 
-pub(super) const SERVICE: ServiceId = ServiceId { number: 0x102, channel: Channel::Forward };
+use super::setup::Host;
+use crate::handle::Bridge;
 
-/// One member's end.
+/// One member's end of requests between members. A request is repeated until it is answered, so it may be served twice.
 #[derive(Debug)]
-pub(super) struct Relay {
+pub struct Relay {
+    service: ServiceId,
     bridge: Arc<Bridge>,
     next_id: AtomicU64,
     /// The requests of this member that have no response yet.
     open: Mutex<BTreeMap<u64, oneshot::Sender<Bytes>>>,
     inbox: mpsc::Sender<(NodeId, Frame)>,
+    /// The other end of `inbox`, until [`Self::serve`] takes it.
+    requests: Mutex<Option<mpsc::Receiver<(NodeId, Frame)>>>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Frame {
+struct Frame {
     #[prost(fixed64, tag = "1")]
     id: u64,
     #[prost(bool, tag = "2")]
@@ -38,21 +42,26 @@ pub(super) struct Frame {
     body: Bytes,
 }
 
-/// The requests of other members.
-pub(super) type Inbox = mpsc::Receiver<(NodeId, Frame)>;
-
 impl Relay {
-    pub(super) fn new(bridge: Arc<Bridge>) -> (Self, Inbox) {
+    /// Routes the frames of `service` to a new relay. Call [`Self::serve`] next.
+    pub fn add(host: &mut Host, service: ServiceId) -> Arc<Self> {
         // A response to an earlier run of this member must not answer a new request.
         let first_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let (inbox, requests) = mpsc::channel(REQUESTS_MAX);
-        (Self { bridge, next_id: first_id.into(), open: Mutex::default(), inbox }, requests)
+        let (bridge, requests) = (Arc::clone(host.bridge()), Mutex::new(Some(requests)));
+        let relay =
+            Arc::new(Self { service, bridge, next_id: first_id.into(), open: Mutex::default(), inbox, requests });
+        host.route(service, relay.clone());
+        relay
     }
 
     /// Returns the response of the member `to`, however long that takes.
-    pub(super) async fn ask(&self, to: NodeId, body: Bytes) -> Bytes {
+    ///
+    /// # Cancel safety
+    /// Dropping the future ends the repetitions. The request may still be served.
+    pub async fn ask(&self, to: NodeId, body: Bytes) -> Bytes {
         let (id, (sender, mut response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
-        self.open().insert(id, sender);
+        self.open.lock().insert(id, sender);
         let (_open, request, mut pause) = (Open(self, id), Frame { id, is_response: false, body }, RESEND_MIN);
         loop {
             self.send(to, &request);
@@ -64,11 +73,14 @@ impl Relay {
     }
 
     /// Answers the requests of other members, many at a time. Runs until it is dropped.
-    pub(super) async fn serve<F>(&self, mut inbox: Inbox, respond: impl Fn(Bytes) -> F)
+    ///
+    /// # Panics
+    /// If it is called twice.
+    pub async fn serve<F>(self: Arc<Self>, respond: impl Fn(Bytes) -> F)
     where
         F: Future<Output = Bytes> + Send + 'static,
     {
-        let mut running = JoinSet::new();
+        let (mut inbox, mut running) = (self.requests.lock().take().expect("a relay has one server"), JoinSet::new());
         loop {
             tokio::select! {
                 Some((from, Frame { id, body, .. })) = inbox.recv(), if running.len() < REQUESTS_MAX => {
@@ -86,12 +98,9 @@ impl Relay {
 
     fn send(&self, to: NodeId, frame: &Frame) {
         if let Some(transport) = self.bridge.transport() {
-            let _asked_again_if_lost = transport.send(to, SERVICE.channel, SERVICE.frame(&frame.encode_to_vec()));
+            let _asked_again_if_lost =
+                transport.send(to, self.service.channel, self.service.frame(&frame.encode_to_vec()));
         }
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Bytes>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -99,12 +108,12 @@ impl Service for Relay {
     fn receive(&self, from: NodeId, body: Bytes) {
         match Frame::decode(body) {
             Ok(Frame { id, is_response: true, body }) => {
-                if let Some(sender) = self.open().remove(&id) {
+                if let Some(sender) = self.open.lock().remove(&id) {
                     let _gave_up = sender.send(body);
                 }
             }
             Ok(request) => drop(self.inbox.try_send((from, request))),
-            Err(error) => tracing::warn!(peer = %from, %error, "dropped a frame about sources that cannot be decoded"),
+            Err(error) => tracing::warn!(peer = %from, service = self.service.number, %error, "cannot decode a frame"),
         }
     }
 }
@@ -114,7 +123,7 @@ struct Open<'a>(&'a Relay, u64);
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.0.open().remove(&self.1);
+        self.0.open.lock().remove(&self.1);
     }
 }
 

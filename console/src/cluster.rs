@@ -1,0 +1,216 @@
+//! Combines the reports of all members into one view.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use triune_member::Topology;
+use triune_member::system::MemberRecord;
+
+use crate::problems;
+use crate::report::{Event, LOG, Point, Problem, Report, Role};
+use crate::text::{count, size};
+
+/// The whole cluster, as one member has found it. Its JSON form is the output of `triune status --json`.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Cluster {
+    /// In hexadecimal. All zeros until the member has joined a cluster.
+    pub id: String,
+    /// The name of the member that asked the others.
+    pub seen_from: String,
+    /// When it asked, in ms since 1970.
+    pub at_ms: u64,
+    /// The name of the leader of group 0, as far as that member knows.
+    pub leader: Option<String>,
+    /// In the order in which they were added.
+    pub members: Vec<Member>,
+    /// Empty if all is well.
+    pub problems: Vec<Problem>,
+    /// Newest first. A member remembers its last hundred until it stops.
+    pub events: Vec<Event>,
+}
+
+/// One member of a [`Cluster`]. Its figures are `None` if it has not answered.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Member {
+    /// Empty if it was added without a name and has not started.
+    pub name: String,
+    /// The `host:port` that other members connect to.
+    pub peer_addr: String,
+    /// The version of Triune that it last started with.
+    pub version: String,
+    /// Its part in group 0.
+    pub role: Role,
+    /// How many groups it leads.
+    pub groups_led: Option<u64>,
+    /// The committed entries of all groups that it has not applied. Under load, a few always show.
+    pub lag: Option<u64>,
+    /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
+    pub sync_ms: Option<f32>,
+    /// Of the file system of its data directory.
+    pub disk_free_bytes: Option<u64>,
+    /// The last five minutes of `kv`, `cache`, `mq` and `log`, oldest first. The JSON form leaves them out.
+    #[serde(skip)]
+    pub series: BTreeMap<String, VecDeque<Point>>,
+}
+
+/// A member's latest report.
+pub(crate) struct Answer {
+    pub(crate) report: Report,
+    /// If not, only its past counts.
+    pub(crate) is_current: bool,
+}
+
+impl Cluster {
+    /// `answers` are in the order of the topology's members.
+    pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[Answer]) -> Self {
+        let current = || answers.iter().filter(|answer| answer.is_current).map(|answer| &answer.report);
+        let commit = |group: usize| current().filter_map(|report| Some(report.positions.get(group)?.0)).max();
+        let members =
+            topology.members.iter().zip(answers).map(|(record, answer)| Member::new(record, answer, at_ms, commit));
+        let members = Vec::from_iter(members);
+        // A process that hangs keeps its connections, so no member reports it.
+        let silent = members.iter().filter(|member| member.role == Role::Unreachable);
+        let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
+        let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
+        Self {
+            id: format!("{:016x}", topology.cluster_id),
+            seen_from: own_name.into(),
+            at_ms,
+            leader: leader.map(|leader| leader.name.clone()),
+            problems: merge_problems(current().flat_map(|report| report.problems.clone()).chain(silent)),
+            events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
+            members,
+        }
+    }
+
+    /// Returns a sentence that names the cluster and its leader.
+    pub fn summary(&self) -> String {
+        let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
+        format!("Cluster {} {leader}, as seen from {}.", self.id, self.seen_from)
+    }
+}
+
+impl Member {
+    /// The headings of [`Self::cells`].
+    pub const COLUMNS: [&str; 8] =
+        ["Name", "Role", "Version", "Groups led", "Lag", "Log sync", "Disk free", "Peer address"];
+
+    fn new(record: &MemberRecord, answer: &Answer, now_ms: u64, commit: impl Fn(usize) -> Option<u64>) -> Self {
+        let report = answer.is_current.then_some(&answer.report);
+        let lag = |report: &Report| {
+            let groups = report.positions.iter().enumerate();
+            groups
+                .map(|(group, (_, applied))| commit(group).unwrap_or(0).saturating_sub(*applied))
+                .reduce(u64::saturating_add)
+        };
+        let silent = if record.is_started() { Role::Unreachable } else { Role::Unstarted };
+        Self {
+            name: record.name.clone(),
+            peer_addr: record.peer_addr.clone(),
+            version: record.version.clone(),
+            role: report.map_or(silent, |report| report.role),
+            groups_led: report.map(|report| report.groups_led),
+            lag: report.and_then(lag),
+            sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
+            disk_free_bytes: report.map(|report| report.disk_free_bytes),
+            series: answer.report.series.clone(),
+        }
+    }
+
+    /// Returns its row in a table for people.
+    pub fn cells(&self) -> [String; 8] {
+        let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        let cells = [
+            text(&self.name),
+            Some(self.role.to_string()),
+            text(&self.version),
+            self.groups_led.map(count),
+            self.lag.map(count),
+            self.sync_ms.map(|ms| format!("{ms:.1} ms")),
+            self.disk_free_bytes.map(size),
+            text(&self.peer_addr),
+        ];
+        cells.map(|cell| cell.unwrap_or_else(|| "-".into()))
+    }
+}
+
+fn mean_ms(points: &VecDeque<Point>, since_ms: u64) -> Option<f32> {
+    let recent = points.iter().filter(|point| point.at_ms >= since_ms);
+    let (time, rate) =
+        recent.filter_map(|it| Some((it.mean_ms? * it.rate, it.rate))).reduce(|a, b| (a.0 + b.0, a.1 + b.1))?;
+    Some(time / rate)
+}
+
+fn merge_problems(problems: impl Iterator<Item = Problem>) -> Vec<Problem> {
+    let mut merged = Vec::<Problem>::new();
+    for problem in problems {
+        match merged.iter_mut().find(|known| known.text == problem.text) {
+            Some(known) => add_names(&mut known.members, problem.members),
+            None => merged.push(problem),
+        }
+    }
+    merged
+}
+
+/// Members notice the same thing within moments of each other. If one of them notices it twice, it has happened twice.
+fn merge_events(mut events: Vec<Event>) -> Vec<Event> {
+    events.sort_by_key(|event| event.at_ms);
+    let mut merged = Vec::<Event>::new();
+    for event in events {
+        let mut recent = merged.iter_mut().rev().take_while(|known| event.at_ms - known.at_ms < SAME_EVENT_MS);
+        let known = recent.find(|known| known.text == event.text);
+        match known.filter(|known| event.members.iter().all(|name| !known.members.contains(name))) {
+            Some(known) => add_names(&mut known.members, event.members),
+            None => merged.push(event),
+        }
+    }
+    merged.reverse();
+    merged
+}
+
+fn add_names(names: &mut Vec<String>, more: Vec<String>) {
+    names.extend(more);
+    names.sort();
+    names.dedup();
+}
+
+const SAME_EVENT_MS: u64 = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(answers: &[Answer]) -> Cluster {
+        let record = |disk: u64| {
+            let mut record = MemberRecord::default();
+            (record.name, record.disk) = (format!("m{disk}"), disk);
+            record
+        };
+        Cluster::new("m1", 0, &Topology { members: (1..=3).map(record).collect(), ..Topology::default() }, answers)
+    }
+
+    #[test]
+    fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
+        let answer = |positions: [(u64, u64); 2], is_current| Answer {
+            report: Report { positions: positions.into(), ..Report::default() },
+            is_current,
+        };
+        let found =
+            cluster(&[answer([(10, 10), (7, 7)], true), answer([(8, 6), (9, 9)], true), answer([(99, 0); 2], false)]);
+        assert_eq!(Vec::from_iter(found.members.iter().map(|member| member.lag)), [Some(2), Some(4), None]);
+        assert_eq!(found.problems, [problems::unreachable("m1", "m3")]);
+    }
+
+    #[test]
+    fn an_event_is_listed_once_for_all_members_but_again_if_it_repeats() {
+        let answer = |name: &str, times: &[u64]| {
+            let events = times.iter().map(|&at_ms| Event { at_ms, text: "it".into(), members: vec![name.into()] });
+            Answer { report: Report { events: events.collect(), ..Report::default() }, is_current: true }
+        };
+        let found = cluster(&[answer("m1", &[0, 4_000]), answer("m2", &[1_000]), answer("m3", &[60_000])]);
+        let events = Vec::from_iter(found.events.iter().map(|event| (event.at_ms, event.members.join(" "))));
+        assert_eq!(events, [(60_000, "m3".into()), (4_000, "m1".into()), (0, "m1 m2".into())]);
+    }
+}

@@ -1,0 +1,37 @@
+//! Adds the console to a member.
+
+use std::sync::Arc;
+
+use axum::Router;
+use triune_cache::service::CacheService;
+use triune_listener::Listeners;
+use triune_member::host::Host;
+use triune_txn::source::Sources;
+
+use crate::cluster::Cluster;
+use crate::pages::{self, Site};
+use crate::recorder::Recorder;
+use crate::survey::Survey;
+
+/// One member's console. A clone shares it.
+#[derive(Clone, Debug)]
+pub struct Console(Site);
+
+impl Console {
+    /// Makes the member record its rates and events, and report them to the others. Every member needs this, even one that
+    /// serves no pages. The member must have the key-value store and the queue.
+    pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
+        let recorder = Recorder::new(host, listeners);
+        Self(Site { survey: Arc::new(Survey::add(host, recorder)), logins: listeners.logins().clone(), cache, sources })
+    }
+
+    /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.
+    pub async fn cluster(&self) -> Arc<Cluster> {
+        self.0.survey.cluster().await
+    }
+
+    /// Returns the pages, for [`triune_listener::http::serve`]. They ask for a login while authentication is enabled.
+    pub fn routes(&self) -> Router {
+        pages::routes(self.0.clone())
+    }
+}

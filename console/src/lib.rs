@@ -1,0 +1,30 @@
+//! Web pages that show a whole cluster from any member. They only read.
+//!
+//! ```text
+//! each member:       its status, every 2 s ─▶ Recorder: five minutes of rates, and recent events ─▶ Report
+//! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, `triune status`
+//!                    its own replicas ─▶ topics, consumer groups, keys
+//! ```
+//! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.
+//! 2. While nobody looks, the members send each other nothing for the console.
+//! 3. Each store checks a visitor's rights as it does on its own port.
+//! 4. Stored bytes reach a page only as escaped text, and the content security policy forbids inline scripts.
+//!
+//! Add a [`Console`] to a member that has all three stores, and serve its [routes](Console::routes) on an HTTP port. It is not
+//! a time series database: for more than five minutes, scrape the metrics.
+
+mod cluster;
+mod console;
+mod overview;
+mod pages;
+mod plot;
+mod problems;
+mod recorder;
+mod report;
+mod survey;
+mod text;
+
+pub use cluster::{Cluster, Member};
+pub use console::Console;
+pub use overview::overview_html;
+pub use report::{Event, Point, Problem, Role};

@@ -1,0 +1,82 @@
+//! The keys of the key-value store that have a prefix.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use bytes::Bytes;
+use maud::{Markup, html};
+use triune_kv::mvcc::RangeOp;
+use triune_kv::store::{KvReply, KvStore, Query};
+use triune_member::api::{Call, Refusal};
+use triune_member::users::Permission;
+
+use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
+use crate::text::{count, preview};
+
+pub(super) async fn keys(visit: Visit) -> Response {
+    let fields = html! { label { "Prefix " input type="search" name="prefix" value=(visit.text("prefix")); } };
+    visit.respond(Page::still("keys", "Keys").with_fields(fields), content(&visit).await)
+}
+
+async fn content(visit: &Visit) -> Result<Markup, Failure> {
+    visit.require_current_users()?;
+    let prefix = visit.bytes("prefix");
+    // No key is empty.
+    let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
+    let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
+    let call = Call::read::<KvStore>(Query::Range(range), false).by(visit.visitor.principal.clone());
+    let found = match visit.bridge().ask(call).await.map(|reply| reply.answer()) {
+        Ok(Some(KvReply::Range(found))) => found,
+        Ok(_) => unreachable!("the store answers a range with a range"),
+        Err(Refusal::Auth(_) | Refusal::Denied { .. }) => return denied(visit),
+        Err(refusal) => return Err(Failure::unavailable(format!("Cannot read the keys: {refusal}."))),
+    };
+    Ok(html! {
+        table {
+            tr { th { "Key" } th { "Value" } th.number { "Version" } th.number { "Changed at revision" } th { "Lease" } }
+            @for pair in &found.kvs {
+                tr {
+                    td { code { (preview(&pair.key)) } }
+                    td { code { (preview(&pair.value)) } }
+                    td.number { (count(pair.version)) }
+                    td.number { (count(pair.mod_revision)) }
+                    td.whole { @if pair.lease != 0 { (format!("{:x}", pair.lease)) } }
+                }
+            }
+        }
+        p.pager {
+            span.dim { (found.kvs.len()) " of " (count(found.count)) " keys from here on, at revision " (count(found.revision)) }
+            @if let Some(last) = found.kvs.last().filter(|_| found.more) {
+                a href=(visit.link_with("from", [&last.key[..], &[0]].concat())) { "Next" }
+            }
+        }
+    })
+}
+
+/// Without a prefix, a user with few rights gets the prefixes that it may read.
+fn denied(visit: &Visit) -> Result<Markup, Failure> {
+    if !visit.bytes("prefix").is_empty() {
+        return Err(Failure(StatusCode::FORBIDDEN, "You may not read all keys with this prefix.".into()));
+    }
+    let accounts = visit.site.logins.accounts();
+    let roles =
+        visit.visitor.account.iter().flat_map(|account| &account.user.roles).filter_map(|name| accounts.role(name));
+    let readable = roles.flat_map(|role| &role.permissions).filter(|Permission { kind, key, range_end }| {
+        *kind != Permission::WRITE && !key.starts_with(b".triune/") && *range_end == prefix_end(key)
+    });
+    Ok(html! {
+        p { "You may not read all keys. Choose a prefix that your roles allow." }
+        ul { @for Permission { key, .. } in readable { li { a href=(link("", [("prefix", &key[..])])) { code { (preview(key)) } } } } }
+    })
+}
+
+/// As in etcd, one zero byte stands for no end.
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            return end;
+        }
+    }
+    vec![0]
+}

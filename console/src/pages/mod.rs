@@ -1,0 +1,63 @@
+//! The routes. All links are relative, so a proxy may add a prefix.
+
+mod cache;
+mod keys;
+mod queue;
+mod sources;
+mod visit;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::FromRef;
+use axum::http::header;
+use axum::response::Response;
+use axum::routing::get;
+use maud::PreEscaped;
+use triune_cache::service::CacheService;
+use triune_listener::login::Logins;
+use triune_txn::source::Sources;
+
+use self::visit::{Page, Visit, blocking};
+use crate::overview::overview_html;
+use crate::survey::Survey;
+
+/// What the pages read from.
+#[derive(Clone, Debug)]
+pub(crate) struct Site {
+    pub(crate) survey: Arc<Survey>,
+    pub(crate) logins: Logins,
+    pub(crate) cache: CacheService,
+    pub(crate) sources: Sources,
+}
+
+impl FromRef<Site> for Logins {
+    fn from_ref(site: &Site) -> Self {
+        site.logins.clone()
+    }
+}
+
+pub(crate) fn routes(site: Site) -> Router {
+    let file = |kind: &'static str, text: &'static str| get(async move || ([(header::CONTENT_TYPE, kind)], text));
+    Router::new()
+        .route("/", get(overview))
+        .route("/topics", get(queue::topics))
+        .route("/topic", get(queue::topic))
+        .route("/consumer-groups", get(queue::consumer_groups))
+        .route("/consumer-group", get(queue::consumer_group))
+        .route("/keys", get(keys::keys))
+        .route("/cache", get(cache::key))
+        .route("/sources", get(sources::sources))
+        .route("/console.css", file("text/css", include_str!("console.css")))
+        .route("/console.js", file("text/javascript", include_str!("console.js")))
+        .with_state(site)
+}
+
+async fn overview(visit: Visit) -> Response {
+    let content = async {
+        visit.require_monitor()?;
+        let cluster = visit.site.survey.cluster().await;
+        Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
+    };
+    visit.respond(Page::live("./", "Cluster"), content.await)
+}

@@ -1,0 +1,41 @@
+//! The SQL databases whose transactions take effect in the cluster.
+
+use axum::response::Response;
+use maud::{Markup, html};
+
+use super::visit::{Failure, Page, Visit};
+use crate::text::{count, duration};
+
+pub(super) async fn sources(visit: Visit) -> Response {
+    visit.respond(Page::live("sources", "Sources"), content(&visit).await)
+}
+
+async fn content(visit: &Visit) -> Result<Markup, Failure> {
+    visit.require_monitor()?;
+    let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");
+    let reports = visit.site.sources.reports().await.map_err(no_leader)?;
+    Ok(html! {
+        @for report in &reports {
+            @if let (state, Some(reason)) = report.state() { div.problem { strong { (report.name) " is " (state) } br; (reason) } }
+            @if report.backlog.is_some_and(|backlog| backlog.rejected > 0) {
+                div.problem {
+                    strong { (report.name) " has rejected transactions" } br;
+                    "They have had no effect here. The table " code { "triune.rejected" } " in that database has them, with the reasons."
+                }
+            }
+        }
+        table {
+            tr { th { "Source" } th { "State" } @for heading in ["Applied", "Backlog", "Oldest", "Rejected"] { th.number { (heading) } } }
+            @for report in &reports {
+                @let backlog = report.backlog.map(|it| [count(it.transactions), duration(it.oldest_ms), count(it.rejected)]);
+                tr {
+                    td { (report.name) }
+                    td { (report.state().0) }
+                    td.number { (count(report.cursor.as_ref().map_or(0, |cursor| cursor.applied))) }
+                    @for cell in backlog.unwrap_or_else(|| ["-"; 3].map(String::from)) { td.number { (cell) } }
+                }
+            }
+        }
+        @if reports.is_empty() { p.dim { "No sources. Add one with " code { "--source NAME=URL" } "." } }
+    })
+}

@@ -1,0 +1,223 @@
+//! One request for a page: who sent it, what it asks for, and the frame around the answer.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{StatusCode, header};
+use axum::response::{Html, IntoResponse as _, Response};
+use maud::{DOCTYPE, Markup, html};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use triune_listener::http::{self, Visitor};
+use triune_listener::{Client, User};
+use triune_member::Bridge;
+
+use super::Site;
+use crate::text::count;
+
+pub(super) struct Visit {
+    pub(super) site: Site,
+    pub(super) visitor: Visitor,
+    pub(super) client: Arc<Client>,
+    /// Keys can be any bytes.
+    parameters: BTreeMap<String, Vec<u8>>,
+    /// See [`Visit::require_current_users`].
+    had_current_users: bool,
+}
+
+/// What surrounds a page's content.
+pub(super) struct Page {
+    /// The link of its section in [`TABS`].
+    tab: &'static str,
+    title: String,
+    /// The script fetches the content again and again.
+    is_live: bool,
+    /// The fields of a form. They stay while the content is replaced.
+    fields: Option<Markup>,
+}
+
+/// Shown in place of the content.
+pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
+
+impl FromRequestParts<Site> for Visit {
+    type Rejection = Response;
+
+    async fn from_request_parts(request: &mut Parts, site: &Site) -> Result<Self, Response> {
+        let had_current_users = site.logins.is_ready();
+        let visitor = Visitor::from_request_parts(request, site).await?;
+        let client = Arc::clone(http::client(&request.extensions).expect("the listener adds the client"));
+        if visitor.account.is_none() && may_be_rebound(request, &client) {
+            return Err((StatusCode::FORBIDDEN, "without users, open the console as localhost or by IP address\n")
+                .into_response());
+        }
+        let decode = |text: &str| Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
+        let pairs = request.uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
+        let parameters = pairs.map(|(name, value)| (name.to_owned(), decode(value))).collect();
+        Ok(Self { site: site.clone(), visitor, client, parameters, had_current_users })
+    }
+}
+
+/// A page of another site can reach a loopback port by pointing its own name there (DNS rebinding). It has no password
+/// and no certificate, and sends its own name as the host.
+fn may_be_rebound(request: &Parts, client: &Client) -> bool {
+    let host = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let is_local = |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    client.local.ip().to_canonical().is_loopback()
+        && client.user == User::Anonymous
+        && !host.is_some_and(|host| is_local(host.host()))
+}
+
+impl Visit {
+    pub(super) fn bridge(&self) -> &Bridge {
+        self.site.logins.bridge()
+    }
+
+    /// Empty if the parameter is missing.
+    pub(super) fn bytes(&self, name: &str) -> &[u8] {
+        self.parameters.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn text(&self, name: &str) -> String {
+        String::from_utf8_lossy(self.bytes(name)).into_owned()
+    }
+
+    pub(super) fn number<N: FromStr>(&self, name: &str) -> Option<N> {
+        self.text(name).parse().ok()
+    }
+
+    /// Links to this page with one parameter changed.
+    pub(super) fn link_with(&self, name: &str, value: impl AsRef<[u8]>) -> String {
+        let others =
+            self.parameters.iter().map(|(name, value)| (name.as_str(), &**value)).filter(|(it, _)| *it != name);
+        link("", others.chain([(name, value.as_ref())]))
+    }
+
+    /// Returns the part of a long table that was asked for, and the links to its other parts.
+    pub(super) fn part<'a, T>(&self, rows: &'a [T]) -> (&'a [T], Markup) {
+        let first = self.number("skip").filter(|skip| *skip < rows.len()).unwrap_or(0);
+        let end = rows.len().min(first + ROWS_MAX);
+        let links = html! {
+            @if end - first < rows.len() {
+                p.pager {
+                    span.dim { (count(first as u64 + 1)) " to " (count(end as u64)) " of " (count(rows.len() as u64)) }
+                    @if first > 0 { a href=(self.link_with("skip", first.saturating_sub(ROWS_MAX).to_string())) { "Previous" } }
+                    @if end < rows.len() { a href=(self.link_with("skip", end.to_string())) { "Next" } }
+                }
+            }
+        };
+        (rows.get(first..end).unwrap_or_default(), links)
+    }
+
+    pub(super) fn require_monitor(&self) -> Result<(), Failure> {
+        let text = "This page needs the role monitor or root. The others show what your roles allow.";
+        self.visitor.may_monitor().then_some(()).ok_or_else(|| Failure(StatusCode::FORBIDDEN, text.into()))
+    }
+
+    /// A member that has had no leader since its start may not know that authentication is on, or that a right is gone.
+    pub(super) fn require_current_users(&self) -> Result<(), Failure> {
+        let text = "This member cannot check rights until it has reached a leader. Open the console of another member.";
+        self.had_current_users.then_some(()).ok_or_else(|| Failure::unavailable(text))
+    }
+
+    pub(super) fn respond(&self, page: Page, content: Result<Markup, Failure>) -> Response {
+        let (status, content) = match content {
+            Ok(content) => (StatusCode::OK, content),
+            Err(failure) => (failure.0, failure.markup()),
+        };
+        let headers = [
+            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::CACHE_CONTROL, "no-store"),
+        ];
+        (status, headers, Html(self.frame(page, &content).into_string())).into_response()
+    }
+
+    fn frame(&self, Page { tab, title, is_live, fields }: Page, content: &Markup) -> Markup {
+        html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (title) " · Triune" }
+                    link rel="icon" href="data:,";
+                    link rel="stylesheet" href="console.css";
+                    @if is_live { script defer src="console.js" {} }
+                }
+                body {
+                    header {
+                        strong { "Triune" }
+                        nav { @for (href, name) in TABS { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
+                        span.dim {
+                            @if let Some(account) = &self.visitor.account { (account.user.name) " at " }
+                            (self.site.survey.recorder.name)
+                        }
+                        @if is_live { label { input id="live" type="checkbox" checked; " Live" } }
+                    }
+                    main {
+                        div id="stale" role="alert" {}
+                        h1 { (title) }
+                        @if let Some(fields) = fields { form { (fields) button { "Show" } } }
+                        div id="content" { (content) }
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Page {
+    pub(super) fn live(tab: &'static str, title: &str) -> Self {
+        Self { is_live: true, ..Self::still(tab, title) }
+    }
+
+    pub(super) fn still(tab: &'static str, title: &str) -> Self {
+        Self { tab, title: title.into(), is_live: false, fields: None }
+    }
+
+    pub(super) fn with_fields(self, fields: Markup) -> Self {
+        Self { fields: Some(fields), ..self }
+    }
+}
+
+impl Failure {
+    pub(super) fn unavailable(text: impl ToString) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, text.to_string())
+    }
+
+    pub(super) fn markup(&self) -> Markup {
+        html! { div.problem { (self.1) } }
+    }
+}
+
+pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
+    let encode = |bytes: &[u8]| percent_encode(bytes, NON_ALPHANUMERIC).to_string();
+    let pairs = parameters.into_iter().map(|(name, value)| format!("{}={}", encode(name.as_bytes()), encode(value)));
+    format!("{path}?{}", Vec::from_iter(pairs).join("&"))
+}
+
+/// The member shares the runtime, so work that takes milliseconds runs beside it.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down and will drop this task.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+const TABS: [(&str, &str); 6] = [
+    ("./", "Cluster"),
+    ("topics", "Topics"),
+    ("consumer-groups", "Consumer groups"),
+    ("keys", "Keys"),
+    ("cache", "Cache"),
+    ("sources", "Sources"),
+];
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+pub(super) const ROWS_MAX: usize = 100;

@@ -1,0 +1,74 @@
+//! Turns a member's status into problems, each with what to do about it.
+
+use triune_member::api::{AlarmKind, DiskLevel, Status};
+use triune_member::limits::Usage;
+
+use crate::report::Problem;
+use crate::text::size;
+
+/// Lists the problems of the member `name`. `status` is `None` if the member does not answer.
+pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut add = |text: &str, advice: &str| problems.push(problem(name, text, advice));
+    let Some(status) = status else {
+        add("The member does not serve", "It is forming or joining a cluster, or is overloaded. Its log says which.");
+        return problems;
+    };
+    if !status.has_leader {
+        add("There is no leader", "Writes fail until a majority of the voters run and reach each other.");
+    } else if status.groups_leaderless > 0 {
+        add("A group has no leader", "Its partitions and slots wait. /groups on this port lists the groups.");
+    }
+    let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
+    alarms.sort();
+    alarms.dedup();
+    for alarm in alarms {
+        match alarm {
+            AlarmKind::Quota => add(
+                &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
+                "Puts fail. Delete and compact keys, or raise --etcd-quota-bytes. Then run `etcdctl alarm disarm`.",
+            ),
+            AlarmKind::NoSpace => add(
+                "Alarm NOSPACE: it was raised through etcd's API",
+                "All three stores refuse new data until you run `etcdctl alarm disarm`.",
+            ),
+            AlarmKind::Corrupt => add(
+                "Alarm CORRUPT: a member's state is reported as damaged",
+                "Reads and writes fail. Replace the member that `etcdctl alarm list` names, then disarm the alarm.",
+            ),
+        }
+    }
+    match status.room.own {
+        DiskLevel::Ample => {}
+        DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
+        DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member drops behind until you free space."),
+    }
+    match status.room.quorum {
+        DiskLevel::Ample => {}
+        DiskLevel::Low | DiskLevel::Tight => {
+            add("Too many disks are nearly full", "Producers are refused. Delete a topic, or enlarge the disks.");
+        }
+        DiskLevel::Full | DiskLevel::Stuck => {
+            add("Too many disks are full", "All stores refuse new data. Delete data, or enlarge the disks.");
+        }
+    }
+    if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
+        add("The clock differs from the majority's", "Check the machine's time synchronization.");
+    }
+    for (limit, level) in usage.iter().filter(|(_, level)| level.reaches_percent(80)) {
+        let advice = format!("{} of {} are in use. Reduce the use, or raise the limit.", level.used, level.max);
+        add(&format!("The limit {limit} is near"), &advice);
+    }
+    problems
+}
+
+pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
+    problem(name, &format!("{peer} is unreachable"), "Check its process and the network, or replace the member.")
+}
+
+fn problem(name: &str, text: &str, advice: &str) -> Problem {
+    Problem { text: text.into(), advice: advice.into(), members: vec![name.into()] }
+}
+
+/// From here on, the member logs a warning too.
+const CLOCK_SKEW_MS_MAX: u64 = 1_000;

@@ -1,0 +1,165 @@
+//! Samples one member every two seconds, and keeps its recent rates and events in memory.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use triune_listener::Listeners;
+use triune_listener::metrics::Collectors;
+use triune_member::api::{self, Call, Reply, Status};
+use triune_member::host::{Host, Metrics, Totals};
+use triune_member::{Bridge, Topology};
+
+use crate::problems;
+use crate::report::{Event, HISTORY_MS, INTERVAL_MS, LOG, Point, Problem, Report, Role, Series};
+
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    pub(crate) name: String,
+    pub(crate) bridge: Arc<Bridge>,
+    disk: Arc<Metrics>,
+    collectors: Collectors,
+    series: Mutex<Series>,
+    events: Mutex<VecDeque<Event>>,
+}
+
+/// What the events are derived from.
+#[derive(Default)]
+struct Facts {
+    /// The name of group 0's leader, and its term.
+    leader: Option<(String, u64)>,
+    members: BTreeSet<String>,
+    problems: BTreeSet<String>,
+}
+
+impl Recorder {
+    pub(crate) fn new(host: &Host, listeners: &Listeners) -> Self {
+        Self {
+            name: host.settings().name.clone(),
+            bridge: Arc::clone(host.bridge()),
+            disk: Arc::clone(host.metrics()),
+            collectors: listeners.collectors().clone(),
+            series: Mutex::default(),
+            events: Mutex::default(),
+        }
+    }
+
+    /// Runs until it is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        self.note(format!("{} started, version {}", self.name, env!("CARGO_PKG_VERSION")));
+        let (mut facts, mut totals, mut sampled) = (Facts::default(), self.totals(), Instant::now());
+        loop {
+            tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;
+            let (before, elapsed) = (std::mem::replace(&mut totals, self.totals()), sampled.elapsed());
+            sampled += elapsed;
+            for (name, now) in &totals {
+                self.add_point(name, point(self.now_ms(), before.get(name).copied().unwrap_or(*now), *now, elapsed));
+            }
+            let problems = self.problems(self.bridge.status().await.as_ref().map(|(_, status)| &**status));
+            let now = Facts::new(&self.bridge.topology().borrow(), problems);
+            now.changes_since(&facts).into_iter().for_each(|text| self.note(text));
+            facts = now;
+        }
+    }
+
+    pub(crate) async fn report(&self) -> Report {
+        let status = self.bridge.status().await.map(|(_, status)| status);
+        let positions = match self.bridge.call(Call::Groups, None, false).await {
+            Ok((_, Reply::Groups(groups))) => groups.iter().map(|group| (group.commit, group.applied)).collect(),
+            _ => Vec::new(),
+        };
+        let role = status.as_ref().map_or(Role::Unknown, |status| match status.role {
+            api::Role::Leader => Role::Leader,
+            api::Role::Follower => Role::Follower,
+            api::Role::PreCandidate | api::Role::Candidate => Role::Candidate,
+            api::Role::Learner => Role::Learner,
+        });
+        Report {
+            role,
+            positions,
+            groups_led: status.as_ref().map_or(0, |status| status.groups_led),
+            disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
+            problems: self.problems(status.as_deref()),
+            events: self.events.lock().clone(),
+            series: self.series.lock().clone(),
+        }
+    }
+
+    /// The cluster's time, so that the points of all members line up.
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.bridge.clock.now().day_ms()
+    }
+
+    fn problems(&self, status: Option<&Status>) -> Vec<Problem> {
+        let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
+        status.inspect(|status| usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes));
+        self.bridge.gauges().report(&mut usage);
+        let mut problems = problems::of_member(&self.name, status, &usage);
+        let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
+        if let Some(transport) = self.bridge.transport() {
+            let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
+            let lost = peers.filter(|peer| peer.name != self.name && !transport.is_connected(peer.node()));
+            problems.extend(lost.map(|peer| problems::unreachable(&self.name, &peer.name)));
+        }
+        problems
+    }
+
+    fn totals(&self) -> BTreeMap<&'static str, Totals> {
+        self.collectors.requests().into_iter().chain([(LOG, self.disk.wal_sync_timer.totals())]).collect()
+    }
+
+    fn add_point(&self, name: &str, point: Point) {
+        let mut series = self.series.lock();
+        push_within(series.entry(name.into()).or_default(), point, (HISTORY_MS / INTERVAL_MS) as usize);
+    }
+
+    fn note(&self, text: String) {
+        let event = Event { at_ms: self.now_ms(), text, members: vec![self.name.clone()] };
+        push_within(&mut self.events.lock(), event, EVENTS_MAX);
+    }
+}
+
+impl Facts {
+    fn new(topology: &Topology, problems: Vec<Problem>) -> Self {
+        let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
+        let started = topology.members.iter().filter(|member| member.is_started());
+        Self {
+            leader: leader.map(|leader| (leader.name.clone(), topology.epoch)),
+            members: started.map(|member| member.name.clone()).collect(),
+            problems: problems.into_iter().map(|problem| problem.text).collect(),
+        }
+    }
+
+    fn changes_since(&self, before: &Self) -> Vec<String> {
+        let mut texts = Vec::new();
+        if let Some((name, term)) = self.leader.as_ref().filter(|_| self.leader != before.leader) {
+            texts.push(format!("{name} is the leader in term {term}"));
+        }
+        // The first member table that a process sees is no change.
+        if !before.members.is_empty() {
+            texts.extend(self.members.difference(&before.members).map(|name| format!("{name} joined")));
+            texts.extend(before.members.difference(&self.members).map(|name| format!("{name} was removed")));
+        }
+        texts.extend(self.problems.difference(&before.problems).cloned());
+        texts.extend(before.problems.difference(&self.problems).map(|text| format!("Resolved: {text}")));
+        texts
+    }
+}
+
+/// A client can reset the totals of the cache.
+fn point(at_ms: u64, before: Totals, now: Totals, elapsed: Duration) -> Point {
+    let (count, micros) = (now.count.saturating_sub(before.count), now.micros.saturating_sub(before.micros));
+    let mean_ms = (count > 0).then(|| micros as f32 / 1_000.0 / count as f32);
+    Point { at_ms, rate: count as f32 / elapsed.as_secs_f32(), mean_ms }
+}
+
+fn push_within<T>(items: &mut VecDeque<T>, item: T, len_max: usize) {
+    if items.len() == len_max {
+        items.pop_front();
+    }
+    items.push_back(item);
+}
+
+const EVENTS_MAX: usize = 100;

@@ -1,0 +1,91 @@
+//! What one member says about itself. It travels as JSON, so that members of different versions understand each other.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(crate) struct Report {
+    pub(crate) role: Role,
+    /// For each group, the last index that is known to be committed, and the last one applied.
+    pub(crate) positions: Vec<(u64, u64)>,
+    pub(crate) groups_led: u64,
+    pub(crate) disk_free_bytes: u64,
+    pub(crate) problems: Vec<Problem>,
+    pub(crate) events: VecDeque<Event>,
+    pub(crate) series: Series,
+}
+
+/// The points of each store and of the [`LOG`], oldest first.
+pub(crate) type Series = BTreeMap<String, VecDeque<Point>>;
+
+/// A member's part in group 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Role {
+    /// It orders the writes.
+    Leader,
+    /// It votes.
+    Follower,
+    /// It asks for votes.
+    Candidate,
+    /// It gets the log, but does not vote.
+    Learner,
+    /// It was added, but its process has never joined.
+    Unstarted,
+    /// It has not answered within a second.
+    Unreachable,
+    /// Its process answers, but its replicas do not.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// Something that an operator should look at now.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Problem {
+    /// What is wrong. It stays the same as long as the problem lasts.
+    pub text: String,
+    /// The consequence, and what to do.
+    pub advice: String,
+    /// The names of the members that report it.
+    pub members: Vec<String>,
+}
+
+/// An election, a change of members, or the beginning or end of a [`Problem`].
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Event {
+    /// When it was noticed, in ms since 1970. That may be two seconds late.
+    pub at_ms: u64,
+    /// One sentence, without a full stop.
+    pub text: String,
+    /// The names of the members that noticed it.
+    pub members: Vec<String>,
+}
+
+/// The operations of about two seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
+pub struct Point {
+    /// The end of the interval, in ms since 1970.
+    pub at_ms: u64,
+    /// Operations per second.
+    pub rate: f32,
+    /// Their mean duration. `None` if there were none.
+    pub mean_ms: Option<f32>,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// The name of the series of syncs.
+pub(crate) const LOG: &str = "log";
+/// How far back the points reach.
+pub(crate) const HISTORY_MS: u64 = 300_000;
+/// The time between two points.
+pub(crate) const INTERVAL_MS: u64 = 2_000;

@@ -1,0 +1,86 @@
+//! Asks all members for their reports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use triune_member::Topology;
+use triune_member::host::{Host, Relay};
+use triune_member::system::MemberRecord;
+use triune_transport::{Channel, ServiceId};
+
+use crate::cluster::{Answer, Cluster};
+use crate::recorder::Recorder;
+use crate::report::Report;
+
+#[derive(Debug)]
+pub(crate) struct Survey {
+    pub(crate) recorder: Arc<Recorder>,
+    relay: Arc<Relay>,
+    /// The lock lets concurrent visitors share one survey.
+    last: Mutex<Last>,
+}
+
+#[derive(Debug, Default)]
+struct Last {
+    cluster: Option<(Instant, Arc<Cluster>)>,
+    /// By name. The past of a member that has died is what an operator wants to see.
+    reports: BTreeMap<String, Report>,
+}
+
+impl Survey {
+    /// Makes the member record, and answer the surveys of others.
+    pub(crate) fn add(host: &mut Host, recorder: Recorder) -> Self {
+        let (recorder, relay) = (Arc::new(recorder), Relay::add(host, SERVICE));
+        host.spawn(Arc::clone(&recorder).run());
+        let asked = Arc::clone(&recorder);
+        host.spawn(Arc::clone(&relay).serve(move |_| respond(Arc::clone(&asked))));
+        Self { recorder, relay, last: Mutex::default() }
+    }
+
+    pub(crate) async fn cluster(&self) -> Arc<Cluster> {
+        let mut last = self.last.lock().await;
+        if let Some((_, cluster)) = last.cluster.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return Arc::clone(cluster);
+        }
+        let (own_name, mut topology) = (&self.recorder.name, self.recorder.bridge.topology().borrow().clone());
+        if topology.members.iter().all(|member| member.name != *own_name) {
+            let mut own = MemberRecord::default();
+            (own.name, own.version) = (own_name.clone(), env!("CARGO_PKG_VERSION").into());
+            topology.members.push(own);
+        }
+        let Topology { members, .. } = &topology;
+        let reports = join_all(members.iter().map(|member| self.ask(member))).await;
+        let answers = members.iter().zip(reports).map(|(member, report)| Answer {
+            is_current: report.is_some(),
+            report: report.or_else(|| last.reports.remove(&member.name)).unwrap_or_default(),
+        });
+        let answers = Vec::from_iter(answers);
+        let cluster = Arc::new(Cluster::new(own_name, self.recorder.now_ms(), &topology, &answers));
+        last.reports = members.iter().zip(answers).map(|(member, it)| (member.name.clone(), it.report)).collect();
+        last.cluster = Some((Instant::now(), Arc::clone(&cluster)));
+        cluster
+    }
+
+    async fn ask(&self, member: &MemberRecord) -> Option<Report> {
+        if member.name == self.recorder.name {
+            return Some(self.recorder.report().await);
+        }
+        let node = Some(member.node())
+            .filter(|node| self.recorder.bridge.transport().is_some_and(|it| it.is_connected(*node)))?;
+        serde_json::from_slice(&timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?).ok()
+    }
+}
+
+async fn respond(recorder: Arc<Recorder>) -> Bytes {
+    serde_json::to_vec(&recorder.report().await).expect("all its keys are strings").into()
+}
+
+const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Forward };
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// However many people look, a member makes at most one survey in this time.
+const SHARED_FOR: Duration = Duration::from_secs(1);

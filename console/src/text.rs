@@ -1,0 +1,81 @@
+//! Writes numbers, times and stored bytes for people. The results are plain text, which the templates escape.
+
+use std::fmt::Write as _;
+
+use time::OffsetDateTime;
+
+/// Groups the digits in threes.
+pub(crate) fn count(number: impl Into<i128>) -> String {
+    let mut text = number.into().to_string();
+    let first_digit = usize::from(text.starts_with('-'));
+    for at in (first_digit + 1..=text.len().saturating_sub(3)).rev().step_by(3) {
+        text.insert(at, ',');
+    }
+    text
+}
+
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes.checked_ilog2().unwrap_or(0) / 10 {
+        0 => format!("{bytes} B"),
+        1 => format!("{} KiB", bytes >> 10),
+        2 => format!("{} MiB", bytes >> 20),
+        _ => format!("{:.1} GiB", bytes as f64 / f64::from(1 << 30)),
+    }
+}
+
+pub(crate) fn duration(ms: u64) -> String {
+    match ms / 1_000 {
+        0..120 => format!("{:.1} s", ms as f64 / 1_000.0),
+        seconds @ 120..7_200 => format!("{} min", seconds / 60),
+        seconds @ 7_200..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", count(seconds / 86_400)),
+    }
+}
+
+/// Takes ms since 1970. A producer may send any number, and one that is no date is shown as it is.
+pub(crate) fn utc(ms: impl Into<i128>) -> String {
+    let ms = ms.into();
+    match OffsetDateTime::from_unix_timestamp_nanos(ms * 1_000_000) {
+        Ok(at) if ms >= 0 => format!("{} {:02}:{:02}:{:02}", at.date(), at.hour(), at.minute(), at.second()),
+        _ => ms.to_string(),
+    }
+}
+
+/// Shows the beginning of stored bytes. What is not printable text is escaped as in Rust.
+pub(crate) fn preview(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in bytes.get(..PREVIEW_BYTES_MAX).unwrap_or(bytes).utf8_chunks() {
+        for char in chunk.valid().chars() {
+            if matches!(char, '"' | '\'') { text.push(char) } else { text.extend(char.escape_debug()) }
+        }
+        let _infallible = write!(text, "{}", chunk.invalid().escape_ascii());
+    }
+    if bytes.len() > PREVIEW_BYTES_MAX { format!("{text}… ({})", size(bytes.len() as u64)) } else { text }
+}
+
+const PREVIEW_BYTES_MAX: usize = 1_024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_short() {
+        assert_eq!(
+            [0, 999, 1_000, -100, -1_234_567].map(|number: i64| count(number)),
+            ["0", "999", "1,000", "-100", "-1,234,567"]
+        );
+        assert_eq!([0, 1_023, 20_480, 1 << 21, 3 << 29].map(size), ["0 B", "1023 B", "20 KiB", "2 MiB", "1.5 GiB"]);
+    }
+
+    #[test]
+    fn any_timestamp_can_be_shown() {
+        assert_eq!([86_461_000, -1, i64::MAX].map(utc), ["1970-01-02 00:01:01", "-1", "9223372036854775807"]);
+    }
+
+    #[test]
+    fn invisible_characters_and_invalid_bytes_are_escaped() {
+        assert_eq!(preview(&["\"é\n\u{202e}".as_bytes(), b"\xff"].concat()), r#""é\n\u{202e}\xff"#);
+        assert!(preview(&[b'a'; 4_096]).ends_with("a… (4 KiB)"));
+    }
+}

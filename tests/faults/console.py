@@ -1,0 +1,289 @@
+"""Usage: console.py [SCREENSHOTS | cost]
+
+Uses the console as an operator would. `scripts/check-console` runs it.
+"""
+
+import os
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from cluster import MEMBERS, PATIENCE_SECONDS, Cluster
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
+from playwright.sync_api import expect, sync_playwright
+from postgres import Postgres
+
+MARKUP = "<script>document.title='ran'</script><b id=stored>"
+TOPICS = 10_000
+expect.set_options(timeout=30_000)
+
+
+def run(*command, **options):
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=PATIENCE_SECONDS, **options).stdout
+
+
+def etcdctl(cluster, *words, **options):
+    return run("etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", *words, **options)
+
+
+def redis(cluster, program, *words):
+    return run(program, "-p", str(cluster.ports[0]["redis"]), *words)
+
+
+class Visitor:
+    """One browser tab. It fails if a page loads anything from elsewhere, or if a script fails."""
+
+    def __init__(self, browser, cluster, member, user=None, scheme="light"):
+        self.origin, self.faults = f"http://{cluster.addresses('admin')[member]}/", []
+        login = user and {"username": user, "password": "secret"}
+        self.page = browser.new_page(http_credentials=login, color_scheme=scheme, viewport={"width": 1280, "height": 720})
+        self.page.on("request", lambda it: it.url.startswith(self.origin) or self.faults.append(it.url))
+        self.page.on("pageerror", lambda error: self.faults.append(error))
+        self.page.on("console", lambda it: "Content Security Policy" in it.text and self.faults.append(it.text))
+
+    def open(self, path, *texts, status=200):
+        assert self.page.goto(self.origin + path).status == status, self.page.inner_text("body")
+        self.sees(*texts)
+
+    def sees(self, *texts):
+        for text in texts:
+            expect(self.page.locator("body")).to_contain_text(text)
+        assert not self.faults and self.page.title() != "ran" and not self.page.locator("#stored").count(), self.faults
+
+    def tab_to(self, text):
+        """Uses only the keyboard."""
+        for _ in range(40):
+            self.page.keyboard.press("Tab")
+            if self.focus().startswith(text):
+                return
+        raise AssertionError(f"the keyboard does not reach {text}")
+
+    def focus(self):
+        return self.page.evaluate("(document.activeElement.closest('label') ?? document.activeElement).innerText")
+
+    def enter(self, text=""):
+        self.page.keyboard.type(text)
+        with self.page.expect_navigation():
+            self.page.keyboard.press("Enter")
+
+    def first_cells(self):
+        return self.page.locator("#content tr td:first-child").all_inner_texts()
+
+    def screenshot(self, name):
+        for folder in sys.argv[1:]:
+            self.page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
+
+
+def fill(cluster, postgres):
+    servers = {"bootstrap.servers": ",".join(cluster.addresses("kafka"))}
+    admin, orders = AdminClient(servers), NewTopic("orders", 3, config={"retention.ms": "86400000"})
+    topics = [orders, *(NewTopic(f"topic{n}", 1) for n in range(TOPICS))]
+    for first in range(0, len(topics), 500):
+        for created in admin.create_topics(topics[first : first + 500], request_timeout=PATIENCE_SECONDS).values():
+            created.result()
+    producer = Producer(servers | {"transactional.id": "shop", "compression.type": "lz4"})
+    producer.init_transactions()
+    for values, end in ([f"order {n}" for n in range(300)], producer.commit_transaction), (["aborted"], producer.abort_transaction):
+        producer.begin_transaction()
+        for value in *values, MARKUP:
+            producer.produce("orders", value, key=MARKUP, partition=0, headers={MARKUP: b"\xff"})
+        producer.flush()
+        end()
+    for group, offset in ("audit", 290), ("billing", 7), (MARKUP, 200):
+        consumer = Consumer(servers | {"group.id": group})
+        consumer.commit(offsets=[TopicPartition("orders", 0, offset)], asynchronous=False)
+        consumer.close()
+    redis(cluster, "redis-cli", "hset", "order:1", "state", "paid")
+    redis(cluster, "redis-cli", "expire", "order:1", "36000")
+    redis(cluster, "redis-cli", "-n", "9", "set", "session", "1")
+    etcdctl(cluster, "txn", input="\n" + "".join(f"put order/{n:03} paid\n" for n in range(120)) + "\n\n")
+    etcdctl(cluster, "put", f"private/{MARKUP}", MARKUP)
+    postgres.sql("SELECT triune.publish('topic1', 'key', 'value')")
+    postgres.sql("SELECT triune.publish('topic1', 'key', 'value', partition => 999)")
+    return servers
+
+
+def add_users(cluster):
+    grants = "--prefix order/", ".triune/mq/orders", ".triune/group/audit", ".triune/cache/*/order:*"
+    lines = ["role add shop", "role add monitor", *(f"role grant-permission shop read {grant}" for grant in grants)]
+    for user, role in ("root", "root"), ("anna", "shop"), ("watcher", "monitor"):
+        lines += [f"user add {user}:secret", f"user grant-role {user} {role}"]
+    for line in *lines, "auth enable":
+        etcdctl(cluster, *line.split())
+
+
+def healthy(root):
+    root.open("", "No problems", "is the leader in term")
+    expect(root.page.locator("#members")).to_contain_text(re.compile(r"(follower.* ms.*GiB.*){2}"))
+    for plot in root.page.get_by_role("img").all():
+        assert plot.locator("polyline[stroke-width='2'], circle").count(), plot.inner_html()
+    root.screenshot("cluster")
+
+
+def queue(root):
+    root.tab_to("Topics")
+    root.enter()
+    root.sees("1 to 100 of 10,001")
+    root.tab_to("Name contains")
+    root.enter("topic9999")
+    assert root.first_cells() == ["topic9999"]
+    root.open("topics?skip=10000", "topic9999")
+    root.open("topics")
+    root.screenshot("topics")
+
+    root.tab_to("Consumer groups")
+    root.enter()
+    assert root.first_cells() == ["billing", MARKUP, "audit"]
+    root.screenshot("consumer-groups")
+    root.tab_to("billing")
+    # An update keeps the focus.
+    old = root.page.query_selector("#content table")
+    old.wait_for_element_state("hidden")
+    root.enter()
+    root.screenshot("consumer-group")
+    root.tab_to("7")
+    root.enter()
+    root.sees("order 7", "order 26", "retention.ms=86400000")
+    root.open("topic?name=orders", "order 299", MARKUP, "\\xff")
+    assert "aborted" not in root.page.inner_text("main")
+    root.screenshot("topic")
+    root.open("topic?name=orders&partition=3", "does not exist")
+    root.open("topic?name=orders&offset=9223372036854775807", "No committed records")
+    root.open(f"topic?name={MARKUP}", "does not exist", status=404)
+
+
+def other_stores(root):
+    root.open("keys?prefix=order/", "100 of 120 keys")
+    root.page.get_by_role("link", name="Next").click()
+    root.sees("order/100", "20 of 20 keys")
+    root.open("keys?prefix=private", MARKUP)
+    root.screenshot("keys")
+    root.open("cache?database=9&key=session", "string", "never")
+    root.open("cache?key=session", "does not have this key")
+    root.open("cache?database=16&key=session", "out of range", status=503)
+    root.open("cache?key=order:1", "hash", "in 9 h")
+    root.screenshot("cache")
+    root.open("sources", "running", "shop has rejected transactions")
+    root.screenshot("sources")
+
+
+def rights(cluster, visit):
+    for path in "/", "/topics", "/keys", "/cache", "/sources":
+        assert cluster.page(0, path) is None, path
+    anna, watcher = visit(1, "anna"), visit(2, "watcher")
+    for path in "", "sources", "keys?prefix=private", "topic?name=topic1", "cache?key=other", "cache?database=9&key=session":
+        anna.open(path, status=403)
+    anna.open("consumer-group?id=billing", status=404)
+    for path, expected in ("topics", ["orders"]), ("consumer-groups", ["audit"]), ("cache?key=order:1", ["order:1"]):
+        anna.open(path)
+        assert anna.first_cells() == expected
+    anna.open("topic?name=orders", "order 299")
+    anna.open("keys", "order/")
+    anna.screenshot("few-rights")
+    watcher.open("", "Members")
+    watcher.open("topic?name=orders", "may not read this topic", "Next offset")
+    for path in "keys?prefix=order/", "cache?key=order:1":
+        watcher.open(path, status=403)
+    anna.open("topics", "orders")
+    etcdctl(cluster, "user", "revoke-role", "anna", "shop")
+    anna.sees("No topics")
+    anna.page.close()
+    watcher.page.close()
+
+
+def faults(cluster, visit, leader):
+    """The page is opened once, and follows by itself."""
+    survivor, other = (leader + 1) % 3, (leader + 2) % 3
+    dark, doomed = visit(survivor, "root", "dark"), visit(leader, "root")
+    dark.open("")
+    doomed.open("")
+    for _ in range(5):
+        subprocess.run(["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "put", "large"], input=b"x" * 10**6, capture_output=True)
+    dark.sees("Alarm NOSPACE: the key-value store has reached its quota of 4 MiB", "etcdctl alarm disarm")
+
+    cluster.processes[f"m{other}"].send_signal(signal.SIGSTOP)
+    dark.sees(f"m{other} is unreachable")
+    cluster.processes[f"m{other}"].send_signal(signal.SIGCONT)
+    expect(dark.page.locator("#members")).not_to_contain_text("unreachable")
+
+    cluster.stop(f"m{leader}")
+    dark.sees(f"m{leader} is unreachable", re.compile(f"is led by m[{survivor}{other}]"))
+    dark.screenshot("killed-leader")
+    doomed.sees("This member does not answer")
+    doomed.screenshot("stale")
+
+    cluster.stop(f"m{other}")
+    dark.sees("has no leader", "There is no leader")
+    dark.screenshot("no-leader")
+    dark.open("topic?name=orders", "order 299")
+    dark.open("keys?prefix=order/", "order/000")
+    dark.open("cache?key=order:1", status=503)
+
+    cluster.stop(f"m{survivor}")
+    cluster.start(survivor)
+    cluster.until("the member answers", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}"))
+    dark.open("keys?prefix=order/", "cannot check rights", status=503)
+
+
+def check(browser):
+    with Cluster(["--groups=3", "--cache-memory-databases=9", "--etcd-quota-bytes=4MiB"], proxied=False) as cluster:
+        with Postgres([next(cluster.free_ports)]) as postgres:
+            postgres.sql(run(cluster.binary, "source", "sql", "postgres"))
+            cluster.flags.append(f"--source=shop={postgres.url}")
+            cluster.start_all()
+            fill(cluster, postgres)
+            leader = cluster.leader()
+            add_users(cluster)
+
+            def visit(*arguments):
+                return Visitor(browser, cluster, *arguments)
+
+            root = visit(0, "root")
+            for part in healthy, queue, other_stores:
+                part(root)
+                print(f"{part.__name__}: ok")
+            root.page.close()
+            rights(cluster, visit)
+            print("rights: ok")
+            faults(cluster, visit, leader)
+            print("faults: ok")
+
+
+def cost(browser):
+    """A fixed number of durable writes, in turn with and without the first page open at the leader."""
+    with Cluster(proxied=False) as cluster:
+        cluster.start_all()
+        visitor, port = Visitor(browser, cluster, cluster.leader()), str(cluster.ports[cluster.leader()]["redis"])
+
+        def cpu_seconds(work):
+            def read():
+                fields = (Path(f"/proc/{cluster.processes[f'm{n}'].pid}/stat").read_text().split() for n in MEMBERS)
+                return [(int(it[13]) + int(it[14])) / os.sysconf("SC_CLK_TCK") for it in fields]
+
+            before = read()
+            work()
+            return [now - then for now, then in zip(read(), before)]
+
+        def closed_and_open(work):
+            visitor.page.goto("about:blank")
+            closed = cpu_seconds(work)
+            visitor.open("")
+            return closed, cpu_seconds(work)
+
+        load = ["redis-benchmark", "-q", "-p", port, *"-t set -n 400000 -r 200000 -d 64 -P 16".split()]
+        run(*load)
+        ratios = sorted(sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7)))
+        print(f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
+        time.sleep(15)
+        closed, seen = (max(seconds) / 30 for seconds in closed_and_open(lambda: time.sleep(30)))
+        print(f"the busiest idle member: {closed:.1%} of a core closed, {seen:.1%} open")
+
+
+with sync_playwright() as playwright, playwright.chromium.launch(executable_path=shutil.which("chromium")) as chromium:
+    cost(chromium) if sys.argv[1:] == ["cost"] else check(chromium)

@@ -1,5 +1,5 @@
 //! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
-//! holds without the bug. This test prints the first part of `docs/internals/known-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
+//! holds without the bug. This test prints the first part of `docs/internals/planted-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
 //! `TRIUNE_MUTANT` names one bug, `TRIUNE_MUTANT_SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
@@ -65,14 +65,14 @@ fn every_known_bug_of_zab_is_found() {
 
 /// The text before the table.
 const WORDS: &str = "\
-# Known bugs
+# Planted bugs
 
-Each of these was met in a real system, in a published protocol, or here. Each can be switched on in a build with the
-feature `mutants`, in every replica of a seeded world, and is found there: `consensus/tests/mutants.rs` fails when one
-survives its budget of seeds, or when the seed that finds it also fails without it. The first table is made from their list
-(`consensus/src/mutants.rs`).
+Triune does not have these bugs. They are planted on purpose, in builds with the feature `mutants`, to show that the simulation
+finds them. Each comes from a real system, a published protocol or Triune's own history. `consensus/tests/mutants.rs` fails if one
+survives its budget of seeds, or if the seed that finds it also fails without it. The first table is generated from
+`consensus/src/mutants.rs`.
 
-One seed with a bug, told step by step:
+This prints the trace of a seed that finds one:
 `cargo run -p triune-node --features mutants -- sim --protocol raft --mutant commit-older-term --seeds 3000`
 
 | bug | protocol | what goes wrong | met in | seeds |
@@ -90,13 +90,13 @@ fn page() -> String {
 
 #[test]
 fn the_page_of_the_book_lists_every_known_bug() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/known-bugs.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/planted-bugs.md");
     let written = std::fs::read_to_string(path).unwrap();
     let (generated, by_hand) = written.split_at(written.find("\n## ").unwrap_or(written.len()));
     if std::env::var_os("TRIUNE_MUSEUM_WRITE").is_some() {
         return std::fs::write(path, page() + by_hand).unwrap();
     }
-    assert!(generated == page(), "docs/internals/known-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
+    assert!(generated == page(), "docs/internals/planted-bugs.md is old: run this test with TRIUNE_MUSEUM_WRITE=1");
 }
 
 #[test]

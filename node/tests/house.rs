@@ -7,6 +7,9 @@
 
 #[path = "house/markdown.rs"]
 mod markdown;
+#[cfg(feature = "all-stores")]
+#[path = "house/settings.rs"]
+mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,5 @@
 //! Seeded runs of near copies, fill tokens, read-through and tracking, with crashes, pauses, partitions, leadership
-//! transfers, expiry, eviction, flushes and unreliable frames. `docs/using/cache-consistency.md` defines the invariants.
+//! transfers, expiry, eviction, flushes and unreliable frames. `docs/internals/guarantees.md` defines the invariants.
 //!
 //! Values are rising numbers. A key's *floor* is the highest one that was acknowledged, and no later read may be lower.
 //! Unlike in `seeds.rs`, a step is much shorter than a copy's life. `CACHE_SEEDS=N` runs the first N seeds.

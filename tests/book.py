@@ -1,0 +1,140 @@
+"""Runs the code blocks of the book's first pages as they are printed. `scripts/book` starts it.
+
+Each session is one shell in an empty directory. It has its own network and process namespaces, so the default ports
+are free and no process outlives it.
+
+- Every command of a `sh` block must succeed.
+- In a `console` block, each `$ command` must also print exactly the lines below it.
+- A `python` block that begins with `# NAME.py` is saved under that name.
+- `triune dev` without `&` runs as if in another terminal. The commands that the page shows as its output must be
+  among those that it prints, and are run too.
+"""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+SECONDS_MAX = 300
+
+PRELUDE = r"""
+set -eE
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+ip link set lo up
+# The binary is built already.
+cargo() { [[ $* == build ]] && mkdir -p target/debug && ln -s "$(command -v triune)" target/debug; }
+another_terminal() {
+    "$@" &>dev.out &
+    dev=$!
+    until grep -q 'txn$' dev.out 2>/dev/null; do kill -0 $dev; sleep 0.1; done
+}
+"""
+
+# Makes the clients log in as the user that Security adds.
+AS_ANNA = """
+export ETCDCTL_USER=anna:secret
+redis-cli() { command redis-cli --user anna --pass secret --no-auth-warning -e "$@"; }
+kcat() {
+    command kcat -X security.protocol=SASL_PLAINTEXT -X sasl.mechanism=SCRAM-SHA-256 \\
+        -X sasl.username=anna -X sasl.password=secret "$@"
+}
+"""
+
+# The database that the SQL examples assume. PostgreSQL refuses to run as root.
+DATABASE = """
+export PGHOST=localhost
+postgres_runs() { unshare --map-user=1 --map-group=1 "$TRIUNE_POSTGRES_DIR/$1" "${@:2}"; }
+postgres_runs initdb --no-sync --auth=trust --encoding=UTF8 --username=root db >&2
+postgres_runs pg_ctl start --wait --pgdata=db --options="-c unix_socket_directories=" >&2
+psql() { "$TRIUNE_POSTGRES_DIR/psql" "$@"; }
+psql postgres -c 'CREATE DATABASE shop'
+psql shop -c "CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new')"
+"""
+EFFECTS = "redis-cli -e source.wait shop 60000; redis-cli kv.get order/42; redis-cli llen jobs; triune consume orders\n"
+
+
+def sessions():
+    """Returns each session's script, and a pattern for what its `sh` blocks print."""
+    security = page("docs/operating/security.md", "### Turn authentication on", "### Rights")
+    sources = page("docs/using/sources.md", end="## Read your own write", languages="sh|sql")
+    return {
+        "readme": (page("README.md"), r"order/1\npaid\npaid\npaid\n.*the three stores agree\n"),
+        "guide": (page("docs/using/guide.md"), r"world\nSUCCESS\n.*leader.*triune start .*m4"),
+        "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
+        "security": (
+            security + AS_ANNA + page("docs/using/transactions.md"),
+            r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",
+        ),
+        "sql": (
+            DATABASE + sources + page("README.md", languages="sql") + EFFECTS,
+            r'OK\npaid\n1\n({[^\n]*"paid".*?\n){3}$',
+        ),
+    }
+
+
+def page(path, start="", end=None, languages="sh|console|python"):
+    """Translates the blocks of a page, or those between two of its headings, into a script."""
+    text = (ROOT / path).read_text()
+    text = text[text.index(start) : end and text.index(end)]
+    script = ""
+    for language, block in re.findall(rf"^```({languages})\n(.*?)^```$", text, re.M | re.S):
+        if language == "sh":
+            script += re.sub(r"^triune dev\b[^&\n]*$", r"another_terminal \g<0>", block, flags=re.M)
+        elif language == "console":
+            script += "".join(map(exchange, re.split(r"^\$ ", block, flags=re.M)[1:]))
+        elif language == "sql":
+            script += f"psql -qX -v ON_ERROR_STOP=1 shop <<<{shlex.quote(block)}\n"
+        elif name := re.match(r"# (\w+\.py)\n", block):
+            script += f"printf %s {shlex.quote(block)} >{name[1]}\n"
+    return script
+
+
+def exchange(text):
+    """Translates one command of a `console` block, with its output."""
+    command, output = text.split("\n", 1)
+    if command != "triune dev":
+        return f"{{ {command}; }} >actual\nprintf %s {shlex.quote(output)} | diff -u - actual >&2\n"
+    commands = [line for line in output.splitlines() if line[:1].islower()]
+    checks = [f"grep -qFx -- {shlex.quote(line)} dev.out" for line in commands]
+    return "\n".join([f"another_terminal {command}", *checks, *commands, "kill $dev", "wait $dev", ""])
+
+
+def run(name, script, expected):
+    folder, start = Path(tempfile.mkdtemp(prefix=f"triune-book-{name}-")), time.monotonic()
+    shutil.copytree(ROOT / "examples/order", folder / "examples/order", ignore=shutil.ignore_patterns(".venv"))
+    (folder / "bin").mkdir()
+    (folder / "bin/triune").symlink_to(Path(os.environ["TRIUNE"]).resolve())
+    (folder / "session.sh").write_text(PRELUDE + script)
+    environment = {
+        "PATH": f"{folder}/bin:{os.environ['PATH']}:/usr/sbin",
+        **{name: os.environ[name] for name in ("PIP_FIND_LINKS", "TRIUNE_POSTGRES_DIR")},
+        "PIP_NO_INDEX": "1",
+        "PIP_NO_COMPILE": "0",  # pip reads this as `compile = false`
+    }
+    isolated = ["unshare", "--map-root-user", "--net", "--pid", "--kill-child"]
+    with open(folder / "stdout", "w") as stdout, open(folder / "stderr", "w") as stderr:
+        command = ["timeout", "--signal=KILL", str(SECONDS_MAX), *isolated, "bash", "session.sh"]
+        files = {"stdin": subprocess.DEVNULL, "stdout": stdout, "stderr": stderr}
+        status = subprocess.run(command, cwd=folder, env=environment, **files).returncode
+    output = (folder / "stdout").read_text()
+    if status == 0 and re.search(expected, output, re.S):
+        print(f"{name}: ok, {time.monotonic() - start:.0f} s")
+        shutil.rmtree(folder)
+        return True
+    reason = f"exit status {status}" if status else f"the output does not match {expected}"
+    print(f"{name}: FAILED, {reason}; see {folder}\n{output[-2000:]}{(folder / 'stderr').read_text()[-2000:]}")
+    return False
+
+
+if __name__ == "__main__":
+    known = sessions()
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(lambda name: run(name, *known[name]), sys.argv[1:] or known))
+    sys.exit(not all(results))

@@ -1,0 +1,207 @@
+# Run with `promtool test rules alerts.test.yml`. Each series has one sample a minute.
+#
+# Most cases compare all firing alerts, so they also fail if another rule fires, or fires for another cluster.
+rule_files: [alerts.yml]
+tests:
+  - name: a healthy cluster is quiet, also through a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'up{job="triune", instance="a"}', values: 1x30 0 0 1x150}
+      - {series: 'up{job="triune", instance="b"}', values: 1x33 0 0 1x147}
+      - {series: 'up{job="triune", instance="c"}', values: 1x36 0 0 1x144}
+      - {series: 'etcd_network_peer_sent_failures_total{job="triune", instance="a", To="b"}', values: 1x180}
+      - {series: 'etcd_network_peer_sent_failures_total{job="triune", instance="a", To="c"}', values: 1x180}
+      - {series: 'etcd_server_has_leader{job="triune", instance="a"}', values: 1x30 stale _ 0 1x147}
+      - {series: 'triune_groups_leaderless{job="triune", instance="a"}', values: 0x30 stale _ 1 0x147}
+      - {series: 'triune_groups_leaderless{job="triune", instance="b"}', values: 0x33 stale _ 1 0x144}
+      - {series: 'etcd_server_leader_changes_seen_total{job="triune", instance="c"}', values: 1x30 2x2 3x2 0 1 2 3x141}
+      - {series: 'etcd_server_proposals_committed_total{job="triune", instance="a"}', values: 900+1000x180}
+      - {series: 'etcd_server_proposals_applied_total{job="triune", instance="b"}', values: 0+1000x180}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="0.016"}', values: 0+995x180}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="2.048"}', values: 0+1000x180}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="+Inf"}', values: 0+1000x180}
+      # Slow growth; a small disk; one large import.
+      - {series: 'triune_disk_free_bytes{job="triune", instance="a"}', values: 50e9-1e7x180}
+      - {series: 'triune_disk_free_bytes{job="triune", instance="b"}', values: 3e9-1e3x180}
+      - {series: 'triune_disk_free_bytes{job="triune", instance="c"}', values: 50e9x70 30e9x110}
+      - {series: 'triune_disk_level{job="triune", instance="a"}', values: 0x180}
+      - {series: 'triune_disk_quorum_level{job="triune", instance="a"}', values: 0x180}
+      - {series: 'triune_alarms{job="triune", instance="a", kind="nospace"}', values: 0x180}
+      - {series: 'triune_mq_damaged_chunks{job="triune", instance="a"}', values: 0x50 1 0x130}
+      - {series: 'triune_limit_used{job="triune", instance="a", limit="etcd.calls_max"}', values: 79x50 100 79x130}
+      - {series: 'triune_limit_max{job="triune", instance="a", limit="etcd.calls_max"}', values: 100x180}
+      - {series: 'triune_limit_used{job="triune", instance="a", limit="cache.tracking_bytes_max"}', values: 100x180}
+      - {series: 'triune_limit_max{job="triune", instance="a", limit="cache.tracking_bytes_max"}', values: 100x180}
+      - {series: 'triune_source_state{job="triune", instance="a", source="shop", state="running"}', values: 1x50 0 1x130}
+      - {series: 'triune_source_state{job="triune", instance="a", source="shop", state="waiting"}', values: 0x50 1 0x130}
+      - {series: 'triune_source_oldest_seconds{job="triune", instance="a", source="shop"}', values: 0x50 70 0x130}
+      - {series: 'triune_source_rejections{job="triune", instance="a", source="shop"}', values: 0x180}
+      - {series: 'triune_clock_skew_seconds{job="triune", instance="a"}', values: -0.2x180}
+      - {series: 'triune_tls_reload_failed{job="triune", instance="a"}', values: 0x50 1 0x130}
+      # A second cluster, with a shorter log and one election.
+      - {series: 'up{job="crm-triune", instance="d"}', values: 1x180}
+      - {series: 'triune_groups_leaderless{job="crm-triune", instance="d"}', values: 0x50 1 0x130}
+      - {series: 'etcd_server_proposals_applied_total{job="crm-triune", instance="d"}', values: 7x180}
+      - {series: 'etcd_server_proposals_committed_total{job="crm-triune", instance="d"}', values: 7x180}
+      # An etcd cluster in trouble.
+      - {series: 'up{job="etcd", instance="e"}', values: 0x180}
+      - {series: 'etcd_server_has_leader{job="etcd", instance="f"}', values: 0x180}
+      - {series: 'etcd_server_leader_changes_seen_total{job="etcd", instance="f"}', values: 0+5x180}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="f", le="2.048"}', values: 0+9x180}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="etcd", instance="f", le="+Inf"}', values: 0+9x180}
+    promql_expr_test:
+      - {eval_time: 3h, expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', exp_samples: []}
+
+  - name: a cluster loses its majority, and another loses all members
+    interval: 1m
+    input_series:
+      - {series: 'up{job="triune-1", instance="a"}', values: 1x20}
+      - {series: 'etcd_server_has_leader{job="triune-1", instance="a"}', values: 1 0x20}
+      - {series: 'triune_groups_leaderless{job="triune-1", instance="a"}', values: 0 1x20}
+      - {series: 'up{job="triune-2", instance="b"}', values: 1 0x20}
+      - {series: 'triune_groups_leaderless{job="triune-2", instance="b"}', values: 0 stale}
+      - {series: 'up{job="triune-3", instance="c"}', values: 1x20}
+      - {series: 'triune_groups_leaderless{job="triune-3", instance="c"}', values: 0x20}
+    promql_expr_test:
+      - eval_time: 2m
+        expr: &firing count without (alertstate, severity) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneNoLeader", job="triune-1"}'}
+          - {value: 1, labels: '{alertname="TriuneNoLeader", job="triune-2"}'}
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneNoLeader", job="triune-1"}'}
+          - {value: 1, labels: '{alertname="TriuneNoLeader", job="triune-2"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberDown", job="triune-2", instance="b"}'}
+
+  - name: one member is down, and another is not a target
+    interval: 1m
+    input_series:
+      - {series: 'up{job="triune", instance="a"}', values: 1x20}
+      - {series: 'up{job="triune", instance="b"}', values: 0x20}
+      - {series: 'up{job="triune", instance="c"}', values: 1 stale}
+      - {series: 'triune_groups_leaderless{job="triune", instance="a"}', values: 0x20}
+      - {series: 'etcd_network_peer_sent_failures_total{job="triune", instance="a", To="b"}', values: 0x20}
+      - {series: 'etcd_network_peer_sent_failures_total{job="triune", instance="a", To="c"}', values: 0x20}
+    promql_expr_test:
+      - eval_time: 11m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneMemberDown", job="triune", instance="b"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberMissing", job="triune"}'}
+
+  - name: members cannot join, lack the leader of one group, or apply too slowly
+    interval: 1m
+    input_series:
+      - {series: 'triune_groups_leaderless{job="triune", instance="a"}', values: 0x20}
+      - {series: 'etcd_server_proposals_committed_total{job="triune", instance="a"}', values: 0+100x20}
+      - {series: 'etcd_server_proposals_applied_total{job="triune", instance="a"}', values: 0+100x20}
+      - {series: 'etcd_server_has_leader{job="triune", instance="b"}', values: 0x20}
+      - {series: 'triune_groups_leaderless{job="triune", instance="c"}', values: 1x20}
+      - {series: 'etcd_server_proposals_applied_total{job="triune", instance="d"}', values: 0+50x20}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneMemberBehind", job="triune", instance="b"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberBehind", job="triune", instance="c"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberBehind", job="triune", instance="d"}'}
+
+  - name: a slow disk causes elections
+    interval: 1m
+    input_series:
+      - {series: 'etcd_server_leader_changes_seen_total{job="triune", instance="a"}', values: 0+1x20}
+      - {series: 'etcd_server_leader_changes_seen_total{job="triune", instance="b"}', values: 0+1x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="0.512"}', values: 0+90x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="1.024"}', values: 0+100x20}
+      - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="+Inf"}', values: 0+100x20}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneFrequentElections", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneDiskSlow", job="triune", instance="a"}'}
+
+  - name: a large disk approaches the space that the queue leaves free, and a small one its end
+    interval: 1m
+    input_series:
+      - {series: 'triune_disk_free_bytes{job="triune", instance="a"}', values: 6e9-3e6x130}
+      - {series: 'triune_disk_free_bytes{job="triune", instance="b"}', values: 2e9-3e6x130}
+    promql_expr_test:
+      - eval_time: 2h
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneDiskFilling", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneDiskFilling", job="triune", instance="b"}'}
+
+  - name: one disk is full, and then writes are refused at times
+    interval: 1m
+    input_series:
+      - {series: 'triune_disk_level{job="triune", instance="a"}', values: 3x10}
+      - {series: 'triune_disk_quorum_level{job="triune", instance="a"}', values: 0x5 1 0 1 0 0}
+      - {series: 'triune_disk_quorum_level{job="triune", instance="b"}', values: 0x5 1 0 1 0 0}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneDiskLow", job="triune", instance="a"}'}
+      - eval_time: 9m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneDiskLow", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneDisksFull", job="triune"}'}
+
+  - name: the key-value store nears its quota, and reaches it
+    interval: 1m
+    input_series:
+      - {series: 'triune_limit_used{job="triune", instance="a", limit="etcd.quota_bytes"}', values: 81+2x10}
+      - {series: 'triune_limit_used{job="triune", instance="b", limit="etcd.quota_bytes"}', values: 81+2x10}
+      - {series: 'triune_limit_max{job="triune", instance="a", limit="etcd.quota_bytes"}', values: 100x10}
+      - {series: 'triune_limit_max{job="triune", instance="b", limit="etcd.quota_bytes"}', values: 100x10}
+      - {series: 'triune_alarms{job="triune", instance="a", kind="nospace"}', values: 0x9 1}
+      - {series: 'triune_alarms{job="triune", instance="b", kind="nospace"}', values: 0x9 1}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: TriuneLimitNear
+        exp_alerts:
+          - exp_labels: {job: triune, limit: etcd.quota_bytes, severity: warning}
+            exp_annotations:
+              summary: triune uses 91% of the limit etcd.quota_bytes.
+              runbook: docs/operating/monitoring.md#triunelimitnear
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneLimitNear", job="triune", limit="etcd.quota_bytes"}'}
+          - {value: 1, labels: '{alertname="TriuneAlarm", job="triune", kind="nospace"}'}
+
+  - name: the alerts of sources continue when the leader changes
+    interval: 1m
+    input_series:
+      - {series: 'triune_source_state{job="triune", instance="a", source="shop", state="running"}', values: 0x2 stale}
+      - {series: 'triune_source_state{job="triune", instance="b", source="shop", state="running"}', values: _ _ _ 0x10}
+      - {series: 'triune_source_state{job="triune", instance="a", source="crm", state="running"}', values: 1x10}
+      - {series: 'triune_source_oldest_seconds{job="triune", instance="a", source="crm"}', values: 90x10}
+      - {series: 'triune_source_rejections{job="triune", instance="a", source="crm"}', values: 0 2x3 stale}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneSourceStalled", job="triune", source="shop"}'}
+          - {value: 1, labels: '{alertname="TriuneSourceStalled", job="triune", source="crm"}'}
+          - {value: 1, labels: '{alertname="TriuneSourceRejections", job="triune", source="crm"}'}
+
+  - name: members have damaged records, a slow clock and an unusable certificate
+    interval: 1m
+    input_series:
+      - {series: 'triune_mq_damaged_chunks{job="triune", instance="a"}', values: 1x10}
+      - {series: 'triune_clock_skew_seconds{job="triune", instance="b"}', values: -3x10}
+      - {series: 'triune_tls_reload_failed{job="triune", instance="c"}', values: 1x10}
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneRecordsDamaged", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneClockSkew", job="triune", instance="b"}'}
+          - {value: 1, labels: '{alertname="TriuneCertificateUnusable", job="triune", instance="c"}'}

@@ -1,0 +1,156 @@
+# Prometheus alert rules for Triune. docs/operating/monitoring.md says what to do about each alert.
+#
+# Each cluster is one job, and the job's name contains "triune". The name keeps these rules away from other programs
+# that have `up` or etcd's metrics. What concerns a whole cluster is one alert without an instance, so that it
+# continues when the leader changes.
+groups:
+  - name: triune
+    rules:
+      # Based on `up`, so that it also fires when no member answers.
+      - alert: TriuneNoLeader
+        expr: count by (job) (up{job=~".*triune.*"}) unless on (job) triune_groups_leaderless == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no leader, or Prometheus cannot reach any member that has one."
+          runbook: docs/operating/monitoring.md#triunenoleader
+
+      - alert: TriuneMemberDown
+        expr: up{job=~".*triune.*"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }} of {{ $labels.job }}."
+          runbook: docs/operating/monitoring.md#triunememberdown
+
+      # Service discovery drops a pod that has no address, so its `up` is absent instead of 0.
+      # A member has one series of sent failures for each other member.
+      - alert: TriuneMemberMissing
+        expr: |
+          1 + max by (job) (count by (job, instance) (etcd_network_peer_sent_failures_total{job=~".*triune.*"}))
+            - count by (job) (up{job=~".*triune.*"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus has no target for {{ $value }} of the members of {{ $labels.job }}."
+          runbook: docs/operating/monitoring.md#triunemembermissing
+
+      # Members are scraped at different moments, so a member is compared with what was committed a minute earlier.
+      # The last line leaves a cluster without a leader to TriuneNoLeader.
+      - alert: TriuneMemberBehind
+        expr: |
+          (
+            etcd_server_has_leader{job=~".*triune.*"} == 0
+            or triune_groups_leaderless > 0
+            or etcd_server_proposals_applied_total{job=~".*triune.*"}
+              < on (job) group_left () max by (job) (etcd_server_proposals_committed_total{job=~".*triune.*"} offset 1m)
+          )
+          and on (job) triune_groups_leaderless == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is cut off from the leader, or is over a minute behind it."
+          runbook: docs/operating/monitoring.md#triunememberbehind
+
+      # A rolling restart of five members stays below this.
+      - alert: TriuneFrequentElections
+        expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job=~".*triune.*"}[30m])) > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} changed {{ $value | printf \"%.0f\" }} times in 30 minutes."
+          runbook: docs/operating/monitoring.md#triunefrequentelections
+
+      - alert: TriuneDiskSlow
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*triune.*"}[5m])) > 0.5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the syncs on {{ $labels.instance }} of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
+          runbook: docs/operating/monitoring.md#triunediskslow
+
+      # Producers stop at 4 GiB free by default. A disk that has less and still works is small, and is compared with 0.
+      # The last line requires an hour of history, which passes over the first copy of a new member.
+      - alert: TriuneDiskFilling
+        expr: |
+          predict_linear(triune_disk_free_bytes[1h], 12 * 3600) < (triune_disk_free_bytes > bool 4 * 2^30) * 4 * 2^30
+          and triune_disk_free_bytes offset 1h
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "At the present rate, {{ $labels.instance }} of {{ $labels.job }} runs out of disk space within 12 hours."
+          runbook: docs/operating/monitoring.md#triunediskfilling
+
+      - alert: TriuneDiskLow
+        expr: triune_disk_level > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is short of disk space."
+          runbook: docs/operating/monitoring.md#triunedisklow
+
+      # While retention frees a little at a time, writes are refused and accepted in turns.
+      - alert: TriuneDisksFull
+        expr: max by (job) (max_over_time(triune_disk_quorum_level[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses writes, because too many of its disks are full."
+          runbook: docs/operating/monitoring.md#triunedisksfull
+
+      - alert: TriuneAlarm
+        expr: max by (job, kind) (triune_alarms) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} refuses writes, because the alarm {{ $labels.kind | toUpper }} is active."
+          runbook: docs/operating/monitoring.md#triunealarm
+
+      - alert: TriuneRecordsDamaged
+        expr: triune_mq_damaged_chunks > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot repair damaged records."
+          runbook: docs/operating/monitoring.md#triunerecordsdamaged
+
+      # Scripts and tracked keys are dropped to make room, so it is normal for those two to be full.
+      - alert: TriuneLimitNear
+        expr: max by (job, limit) (triune_limit_used{limit!~"cache.(script|tracking)_bytes_max"} / triune_limit_max) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}."
+          runbook: docs/operating/monitoring.md#triunelimitnear
+
+      - alert: TriuneSourceStalled
+        expr: |
+          max by (job, source) (triune_source_state{state="running"}) == 0
+          or max by (job, source) (triune_source_oldest_seconds) > 60
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Transactions of the source {{ $labels.source }} take effect late or not at all in {{ $labels.job }}."
+          runbook: docs/operating/monitoring.md#triunesourcestalled
+
+      # The series is absent during an election, and while the database does not answer.
+      - alert: TriuneSourceRejections
+        expr: max by (job, source) (last_over_time(triune_source_rejections[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has rejected {{ $value }} of the transactions of the source {{ $labels.source }}."
+          runbook: docs/operating/monitoring.md#triunesourcerejections
+
+      - alert: TriuneClockSkew
+        expr: abs(triune_clock_skew_seconds) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} of {{ $labels.job }} is off by {{ $value | humanizeDuration }}."
+          runbook: docs/operating/monitoring.md#triuneclockskew
+
+      - alert: TriuneCertificateUnusable
+        expr: triune_tls_reload_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its new TLS files, and could not restart."
+          runbook: docs/operating/monitoring.md#triunecertificateunusable

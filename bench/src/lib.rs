@@ -30,6 +30,7 @@ pub use workload::Workload;
 pub struct Options {
     /// Comma-separated client addresses (host:port) of the members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
     /// Type of requests
     #[arg(long, value_enum, default_value_t = Workload::Put)]

@@ -9,6 +9,8 @@ mod client;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod credentials;
 mod dev;
+#[cfg(feature = "mq")]
+mod listing;
 #[cfg(feature = "kv")]
 mod member;
 #[cfg(feature = "all-stores")]
@@ -16,6 +18,8 @@ mod migrate;
 mod output;
 #[cfg(feature = "all-stores")]
 mod part_file;
+#[cfg(feature = "all-stores")]
+mod ports;
 #[cfg(feature = "mq")]
 mod queue;
 mod settings;
@@ -31,21 +35,27 @@ mod start_command;
 mod status;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod table;
+#[cfg(feature = "all-stores")]
+mod user;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use triune_member::host::recover::{Recover, recover};
 
-use crate::config::{ConfigError, Resolved};
+use crate::config::{ConfigError, Resolved, variables};
 use crate::{run, stores};
 use settings::StartSettings;
 
 /// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn run() -> ExitCode {
-    match Cli::try_parse().unwrap_or_else(|error| without_url(error).exit()).command {
+    let action = Cli::try_parse().unwrap_or_else(|error| without_url(error).exit()).command;
+    if !matches!(action, Action::Dev(_) | Action::Start(_)) {
+        warn(&variables::misspelt_options());
+    }
+    match action {
         Action::Dev(options) => dev::run(options).unwrap_or_else(usage_error),
         Action::Start(settings) => start(settings).unwrap_or_else(usage_error),
         #[cfg(feature = "all-stores")]
@@ -68,6 +78,8 @@ pub fn run() -> ExitCode {
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
         #[cfg(feature = "all-stores")]
+        Action::User(action) => client::run(user::run(action)),
+        #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
         #[cfg(feature = "all-stores")]
         Action::Source(action) => client::run(source::run(action)),
@@ -81,6 +93,12 @@ pub fn run() -> ExitCode {
         Action::ConsumerGroup(options) => queue::finish(queue::consumer_group::run(options)),
         #[cfg(feature = "kv")]
         Action::Bench(action) => action.run().unwrap_or_else(|error| run::start::fail(&error)),
+        Action::Completion { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "triune", &mut script);
+            output::print_line(String::from_utf8_lossy(&script).trim_end());
+            ExitCode::SUCCESS
+        }
         #[cfg(feature = "sim")]
         Action::Sim(options) => sim::run(&options),
     }
@@ -88,21 +106,18 @@ pub fn run() -> ExitCode {
 
 fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
     let config = Resolved::start(&settings.layers()?)?;
-    print_settings(&config);
     Ok(run::start::run(config))
 }
 
 fn usage_error(error: ConfigError) -> ExitCode {
+    // The log has not started, and a misspelt variable may be the cause.
+    warn(&variables::misspelt_settings());
     eprintln!("triune: {:#}", anyhow::Error::new(error));
     ExitCode::from(EXIT_USAGE)
 }
 
-/// Prints the effective settings and their origins to stderr.
-fn print_settings(resolved: &Resolved) {
-    eprintln!("# {}: settings", resolved.node.name);
-    for setting in resolved.settings() {
-        eprintln!("{} = {:?}  # {}", setting.key, setting.value, setting.origin);
-    }
+fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
 }
 
 /// A key-value store (etcd), a cache (Redis) and a queue (Kafka), with one transaction across them
@@ -130,6 +145,10 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "kv")]
     Member(member::MemberAction),
+    /// Add, list or remove users, with their rights in all three stores
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    User(user::Action),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
@@ -170,6 +189,12 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "kv")]
     Bench(BenchAction),
+    /// Print the script that lets a shell complete these commands and their options
+    #[command(after_help = "To try it in bash: source <(triune completion bash)")]
+    Completion {
+        /// The shell that will run the script
+        shell: clap_complete::Shell,
+    },
     /// Run a protocol in a deterministic simulation with faults, and check its invariants at every step
     #[cfg(feature = "sim")]
     Sim(sim::Options),
@@ -236,8 +261,6 @@ fn without_url(mut error: clap::Error) -> clap::Error {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
     use crate::config::Layers;
     use crate::config::keys::KEYS;
@@ -259,6 +282,16 @@ mod tests {
         assert_eq!(settings.flags.len(), 6);
         let layers = Layers::read(None, std::iter::empty(), settings.flags).expect("read");
         assert_eq!(Resolved::start(&layers).expect("holds").node.name, "m0");
+    }
+
+    #[test]
+    fn the_variables_of_the_client_commands_are_known() {
+        for command in Cli::command().get_subcommands().flat_map(|it| it.get_subcommands().chain([it])) {
+            let names = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
+            let names = Vec::from_iter(names.filter(|name| name.starts_with("TRIUNE_")));
+            assert!(names.iter().all(|name| variables::OF_CLIENTS.contains(name)), "{names:?}");
+            assert_eq!(names.contains(&"TRIUNE_USER"), names.contains(&"TRIUNE_ENDPOINTS"), "{}", command.get_name());
+        }
     }
 
     #[test]

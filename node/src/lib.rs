@@ -19,6 +19,7 @@ mod admin;
 pub mod backup;
 pub mod cli;
 pub mod config;
+mod progress;
 pub mod run;
 mod shell;
 pub mod stores;

@@ -7,7 +7,7 @@ use triune_member::api::{Call, Header, Refusal};
 use triune_member::system::{self, MemberRecord};
 
 use super::errors::status_of;
-use super::{CallOptions, EtcdApi, SETTING_HEADER, header, mismatch};
+use super::{CallOptions, EtcdApi, PORT_HEADER, SETTING_HEADER, header, mismatch};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -63,7 +63,11 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let options = CallOptions::of(&request);
         let linearizable = request.into_inner().linearizable;
         let (header, members) = self.ask_members(&options, Call::MemberList { linearizable }).await?;
-        Ok(Response::new(pb::MemberListResponse { header, members }))
+        let mut response = Response::new(pb::MemberListResponse { header, members });
+        for port in self.config.ports.iter().filter_map(|port| port.parse().ok()) {
+            response.metadata_mut().append(PORT_HEADER, port);
+        }
+        Ok(response)
     }
 
     async fn member_promote(

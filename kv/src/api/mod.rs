@@ -61,6 +61,9 @@ pub const ETCD_VERSION: &str = "3.5.21";
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";
 
+/// Metadata of a `MemberList` response, one entry for each port of the member that answers.
+pub const PORT_HEADER: &str = "triune-port";
+
 /// Adds the key-value store, its automatic compaction and its metrics to `host`.
 ///
 /// Changes of keys with a prefix in `followed` are reported as [events](crate::store::Event::Changed).
@@ -104,7 +107,7 @@ pub async fn serve(
 ) -> anyhow::Result<Handle<KvStore>> {
     let (advertise, store) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, Vec::new())?);
     let (request_bytes_max, peer_scheme) = (settings.request_bytes_max, listeners.peer_scheme());
-    let config = EtcdConfig { request_bytes_max, peer_scheme, shared_settings: Arc::default() };
+    let config = EtcdConfig { request_bytes_max, peer_scheme, ..EtcdConfig::default() };
     let api = EtcdApi::new(listeners.logins().clone(), config);
     listen(host, listeners, (addr, &advertise), &api, axum::Router::new()).await?;
     Ok(store)
@@ -117,6 +120,8 @@ pub struct EtcdConfig {
     pub request_bytes_max: usize,
     /// Settings that a new member should copy, each as `key=value`. Sent in [`SETTING_HEADER`].
     pub shared_settings: Arc<[String]>,
+    /// The addresses that this member advertises, each as `protocol=host:port`. Sent in [`PORT_HEADER`].
+    pub ports: Arc<[String]>,
     /// `https` if the members use TLS with each other, else `http`.
     pub peer_scheme: &'static str,
 }
@@ -126,6 +131,7 @@ impl Default for EtcdConfig {
         Self {
             request_bytes_max: Settings::default().request_bytes_max,
             shared_settings: Arc::default(),
+            ports: Arc::default(),
             peer_scheme: "http",
         }
     }

@@ -22,6 +22,10 @@ pub struct Metrics {
     pub store_bytes: AtomicU64,
     /// Of the data directory's file system.
     pub disk_free_bytes: AtomicU64,
+    /// The length of the snapshot that is arriving, or 0.
+    pub incoming_snapshot_bytes: AtomicU64,
+    /// How much of that snapshot is here.
+    pub incoming_snapshot_offset: AtomicU64,
     pub(super) snapshot_lacks_space: AtomicBool,
 }
 
@@ -37,6 +41,8 @@ impl Default for Metrics {
             defragmentation: histogram(0.1, 13),
             store_bytes: AtomicU64::new(0),
             disk_free_bytes: AtomicU64::new(0),
+            incoming_snapshot_bytes: AtomicU64::new(0),
+            incoming_snapshot_offset: AtomicU64::new(0),
             snapshot_lacks_space: AtomicBool::new(false),
         }
     }

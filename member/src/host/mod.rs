@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `setup`, `lifecycle`, `end` | one run of a member, and why it ended |
 //! | `data_dir`, `member_config`, `state_files` | opening the data directory and recovering the member from it |
-//! | `bootstrap`, `peers` | forming or joining a cluster; the addresses of the other members |
+//! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
 //! | `relay` | requests to other members, beside the log |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag` | background work on the state files |
@@ -24,6 +24,7 @@ mod lifecycle;
 mod local;
 mod member_config;
 mod metrics;
+mod names;
 mod outputs;
 mod peers;
 mod port;
@@ -42,6 +43,7 @@ pub use self::data_dir::{lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;
 pub use self::metrics::{Metrics, Timer, Totals};
+pub use self::names::member_name;
 pub use self::relay::Relay;
 pub use self::running::Running;
 pub use self::settings::{ConsensusSettings, Settings, StorageSettings};

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 use triune_consensus::driver::OutputSink;
-use triune_transport::{GroupId, NodeId};
+use triune_transport::GroupId;
 
 use super::defrag::Caller;
 use super::metrics::Metrics;
@@ -16,6 +16,7 @@ use super::store_thread::{Job, Jobs};
 use crate::api::{FIRST_GROUP, Fatal, Output, Reply, Request};
 use crate::handle::{Bridge, Port as _};
 use crate::store::{self, Input};
+use crate::system::MemberRecord;
 
 /// The outputs that a shutdown waits for.
 #[derive(Clone)]
@@ -53,18 +54,18 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
             Some(Output::Role { group, role, leader, epoch }) if group != FIRST_GROUP => {
-                tracing::debug!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");
+                tracing::debug!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
                 self.bridge.update_topology(|topology| _ = topology.other_leaders.insert(group, leader));
             }
             Some(Output::Role { group, role, leader, epoch }) => {
-                tracing::info!(%group, ?role, leader_disk = leader.map(tracing::field::display), epoch, "role changed");
+                tracing::info!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
                 self.bridge.update_topology(|topology| (topology.leader, topology.epoch) = (leader, epoch));
             }
             Some(Output::Members(members)) => {
-                let described = members
-                    .iter()
-                    .map(|m| format!("{} (member {:016x}, disk {})", m.name, m.member_id, NodeId(m.disk)));
-                tracing::info!(members = described.collect::<Vec<_>>().join(", "), "member table updated");
+                let described = describe(&members);
+                if described != describe(&self.bridge.topology().borrow().members) {
+                    tracing::info!(members = described, "member table updated");
+                }
                 self.peers.set_members(&members);
                 self.bridge.update_topology(|topology| topology.members = members);
             }
@@ -93,4 +94,12 @@ fn offload(port: MemberPort, group: GroupId, job: store::Job<Input>) {
         });
     };
     std::thread::Builder::new().name("job".into()).spawn(run).expect("the member can start a thread");
+}
+
+fn describe(members: &[MemberRecord]) -> String {
+    let describe = |member: &MemberRecord| {
+        let role = if member.learner { "learner" } else { "voter" };
+        format!("{} ({role}, member {:016x}, disk {})", member.name, member.member_id, member.node())
+    };
+    Vec::from_iter(members.iter().map(describe)).join(", ")
 }

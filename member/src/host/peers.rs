@@ -9,6 +9,7 @@ use triune_transport::{NodeId, Transport};
 
 use super::bootstrap::Responder;
 use super::member_config::formed_members;
+use super::names;
 use super::settings::Settings;
 use crate::system::{FormedMember, MemberRecord};
 
@@ -33,7 +34,8 @@ impl Peers {
     /// Connects to the members that formed the cluster.
     pub(super) fn add_founders(&self, identity: &Identity, settings: &Settings) {
         let mut set = self.set.lock();
-        for FormedMember { disk, peer_addr, .. } in formed_members(identity, settings) {
+        for FormedMember { name, disk, peer_addr } in formed_members(identity, settings) {
+            names::learn(disk, &name, "");
             if !peer_addr.is_empty() {
                 self.transport.set_peer(disk, &peer_addr);
                 set.current.push(disk);
@@ -62,6 +64,7 @@ impl Peers {
         if members.is_empty() {
             return;
         }
+        names::learn_all(members);
         self.responder.set_members(members);
         let peers = members.iter().flat_map(MemberRecord::peers).filter(|(_, addr)| !addr.is_empty());
         let mut set = self.set.lock();

@@ -302,10 +302,15 @@ impl Worker {
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let job = match op {
             SnapshotOp::Write { meta, offset, data } => {
+                self.metrics.incoming_snapshot_bytes.store(meta.bytes, Ordering::Relaxed);
+                self.metrics.incoming_snapshot_offset.store(offset, Ordering::Relaxed);
                 let event = self.receiver.write(&self.files, group, meta, (offset, &data))?;
                 return Some(Request::Snapshot { group, event, state: None });
             }
-            SnapshotOp::Install { meta } => return Some(self.install(group, meta)),
+            SnapshotOp::Install { meta } => {
+                self.metrics.incoming_snapshot_bytes.store(0, Ordering::Relaxed);
+                return Some(self.install(group, meta));
+            }
             SnapshotOp::Take { at_least } => {
                 snapshot_sender::Job::Take { view: self.files.get(group).pinned_view(), at_least }
             }

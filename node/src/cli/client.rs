@@ -39,8 +39,9 @@ impl Interceptor for Token {
 /// The servers that a command connects to.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Target {
-    /// Comma-separated client addresses (host:port) of the members
+    /// Comma-separated etcd addresses (host:port) of one or more members
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
     /// Seconds to wait for each response
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
@@ -50,6 +51,11 @@ pub(super) struct Target {
 }
 
 impl Target {
+    #[cfg(feature = "all-stores")]
+    pub(super) const fn new(endpoints: Vec<String>, timeout: u64, credentials: Credentials) -> Self {
+        Self { endpoints, timeout, credentials }
+    }
+
     pub(super) fn endpoints(&self) -> &[String] {
         &self.endpoints
     }

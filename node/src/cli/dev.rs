@@ -7,7 +7,6 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::print_settings;
 use super::settings::DevSettings;
 use crate::config::{ConfigError, Dev, Layers, Resolved};
 use crate::run::{self, dev_dirs};
@@ -55,6 +54,13 @@ pub(super) fn run(Options { fresh, members, tls, show_settings, settings }: Opti
         eprintln!("This build is for trying Triune, not for measuring it. For that, use `cargo run --release -- dev`.");
     }
     Ok(run::dev::run(dev))
+}
+
+fn print_settings(resolved: &Resolved) {
+    eprintln!("# {}: settings", resolved.node.name);
+    for setting in resolved.settings() {
+        eprintln!("{} = {:?}  # {}", setting.key, setting.value, setting.origin);
+    }
 }
 
 /// Describes the first port of `dev` that another process holds.

@@ -21,6 +21,7 @@ use super::client::{Channel, Target, refused};
 use super::output::print_line;
 use super::start_command::{NewMember, StartCommand, connectable, host_port};
 use super::table::Table;
+use crate::progress::{self, Unit};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum MemberAction {
@@ -150,7 +151,9 @@ async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let member = server.find(&member).await?;
     let request = MemberRemoveRequest { id: member.id };
+    let bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
     let answer = server.client().member_remove(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    drop(bar);
     let message = format!(
         "member {} {}removed; its process exits, and its data directory can be deleted",
         id_text(member.id),

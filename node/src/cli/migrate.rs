@@ -1,7 +1,7 @@
 //! `triune import redis` and `triune export redis`.
 
 use std::fs::File;
-use std::io::{BufReader, BufWriter, IsTerminal as _, stderr};
+use std::io::{BufReader, BufWriter};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand, ValueEnum};
+use indicatif::ProgressBar;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
 use triune_listener::blocking::Endpoint;
@@ -17,6 +18,9 @@ use triune_listener::blocking::Endpoint;
 use super::credentials::{Credentials, tls_config};
 use super::output::print_line;
 use super::part_file::PartFile;
+use super::ports::Endpoints;
+use crate::config::Listener;
+use crate::progress::{self, Unit};
 use crate::run::start::EXIT_INTERRUPTED;
 
 #[derive(Debug, Subcommand)]
@@ -74,9 +78,11 @@ enum Reader {
 
 #[derive(Debug, Args)]
 struct Target {
-    /// The Redis port of any member of Triune
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:6379")]
-    redis_addr: String,
+    #[command(flatten)]
+    endpoints: Endpoints,
+    /// The Redis port of any member of Triune [default: found through --endpoints, or else 127.0.0.1:6379]
+    #[arg(long, value_name = "HOST:PORT")]
+    redis_addr: Option<String>,
     #[command(flatten)]
     credentials: Credentials,
 }
@@ -101,9 +107,10 @@ struct SourceLogin {
     source_key: Option<PathBuf>,
 }
 
-/// Shows the state on stderr: in place on a terminal, and in a log when it changes or now and then.
+/// Shows the state on stderr: as a bar on a terminal, and in a log when it changes or now and then.
+#[derive(Default)]
 struct Status {
-    is_terminal: bool,
+    bar: Option<ProgressBar>,
     shown: Option<(&'static str, Instant)>,
     /// Whether the import has reached each of these points.
     has_copied: bool,
@@ -111,14 +118,15 @@ struct Status {
 }
 
 pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow::Result<ExitCode> {
-    let (began, mut status) = (Instant::now(), Status::new());
+    let (began, mut status) = (Instant::now(), Status::default());
     let ImportOptions { file, follow, database, replace, merge, target, source } = options;
     let existing = match (replace, merge) {
         (true, _) => Existing::Replace,
         (_, true) => Existing::Merge,
         _ => Existing::Refuse,
     };
-    let import = Import { triune: target.server()?, databases: database.iter().copied().collect(), existing };
+    let triune = tokio::task::spawn_blocking(|| target.server()).await??;
+    let import = Import { triune, databases: database.iter().copied().collect(), existing };
     ensure!(import.databases.len() == database.len(), "--database names a database of the source twice");
     let changes = if follow.is_some() { " and the later changes" } else { "" };
     let result = if let Some(addr) = follow {
@@ -134,7 +142,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
         let file = File::open(&path).with_context(|| format!("cannot open {}", path.display()))?;
         import.load(BufReader::with_capacity(BUFFER_BYTES, file), &mut |event| status.show(&event))
     };
-    status.clear();
+    status.bar = None;
     let Summary { keys, skipped } =
         result.map_err(|error| anyhow::anyhow!("{error}{}", status.advice(&error, existing)))?;
     print_line(&format!("imported {keys} keys{changes} in {:.1} s", began.elapsed().as_secs_f64()));
@@ -157,13 +165,13 @@ async fn obey_signals((mut interrupt, mut terminate): (Signal, Signal), switch: 
 }
 
 pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Result<ExitCode> {
-    let (ExportOptions { file, reader, target }, mut status) = (options, Status::new());
+    let (ExportOptions { file, reader, target }, mut status) = (options, Status::default());
     let product = if matches!(reader, Reader::Valkey) { Product::Valkey } else { Product::Redis };
     let (triune, part) = (target.server()?, PartFile::create(&file, "an RDB file", &[b"REDIS00", b"VALKEY0"]));
     let mut part = part.with_context(|| format!("cannot write {}", file.display()))?;
     let output = BufWriter::with_capacity(BUFFER_BYTES, &mut part.file);
     let keys = migrate::export(&triune, product, output, &mut |event| status.show(&event));
-    status.clear();
+    status.bar = None;
     let keys = keys.with_context(|| format!("cannot export to {}", file.display()))?;
     part.rename(&file)?;
     print_line(&format!("exported {keys} keys to {}", file.display()));
@@ -173,7 +181,11 @@ pub(super) fn export(ExportAction::Redis(options): ExportAction) -> anyhow::Resu
 impl Target {
     fn server(self) -> anyhow::Result<Server> {
         let login = self.credentials.login()?.map(|(user, password)| (user.into(), password.into()));
-        Ok(Server { endpoint: Endpoint { addr: self.redis_addr, tls: self.credentials.tls()?.map(Arc::new) }, login })
+        let addr = match self.redis_addr {
+            Some(addr) => addr,
+            None => self.endpoints.find(Listener::Redis, &self.credentials)?.unwrap_or_else(|| "127.0.0.1:6379".into()),
+        };
+        Ok(Server { endpoint: Endpoint { addr, tls: self.credentials.tls()?.map(Arc::new) }, login })
     }
 }
 
@@ -195,10 +207,6 @@ impl std::fmt::Debug for SourceLogin {
 }
 
 impl Status {
-    fn new() -> Self {
-        Self { is_terminal: stderr().is_terminal(), shown: None, has_copied: false, has_switched: false }
-    }
-
     fn show(&mut self, event: &Event<'_>) {
         let mib = |bytes: &u64| *bytes as f64 / f64::from(1 << 20);
         let (state, detail) = match event {
@@ -214,20 +222,30 @@ impl Status {
             Event::Switching => ("switching", "keys get their true deadlines; do not start the clients yet".into()),
             Event::Switched => return self.has_switched = true,
             Event::Skipped { database, key, reason } => {
-                self.clear();
-                return eprintln!("skipped \"{}\" in database {database}: {reason}", key.escape_ascii());
+                let key = key.escape_ascii();
+                return progress::above(|| eprintln!("skipped \"{key}\" in database {database}: {reason}"));
             }
         };
-        if self.is_terminal {
-            eprint!("\r{state}: {detail}\x1b[K");
-        } else if self.shown.is_none_or(|(shown, at)| shown != state || at.elapsed() >= LOG_INTERVAL) {
+        let since = self.shown.filter(|(shown, _)| *shown == state).map(|(_, at)| at.elapsed());
+        if progress::is_visible() {
+            self.bar.take_if(|_| since.is_none());
+            self.draw(state, detail, event);
+        } else if since.is_none_or(|since| since >= LOG_INTERVAL) {
             eprintln!("{state}: {detail}");
-            self.shown = Some((state, Instant::now()));
+        } else {
+            return;
         }
+        self.shown = Some((state, Instant::now()));
     }
 
-    fn clear(&self) {
-        eprint!("{}", if self.is_terminal { "\r\x1b[K" } else { "" });
+    fn draw(&mut self, state: &'static str, detail: String, event: &Event<'_>) {
+        let (unit, done, total, message) = match *event {
+            Event::Copying { keys, bytes, total_bytes } => (Unit::Bytes, bytes, total_bytes, format!("{keys} keys")),
+            _ => (Unit::None, 0, None, detail),
+        };
+        let bar = self.bar.get_or_insert_with(|| progress::bar(state, unit, total));
+        bar.set_position(done);
+        bar.set_message(message);
     }
 
     /// Says in which state an error has left Triune.

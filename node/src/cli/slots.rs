@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use serde_json::{Value, json};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
@@ -14,14 +15,20 @@ use triune_cache::{SLOTS, slot};
 use triune_transport::GroupId;
 
 use super::client::{Channel, Target, refused};
+use super::listing::{Format, Listing};
 use super::output::print_line;
-use super::table::Table;
 use crate::across::slots::{PATH, SlotsRequest, SlotsResponse};
+use crate::progress::{self, Unit};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
     /// Show each range of slots with its group and owner, and the moves that remain
-    List(Target),
+    List {
+        #[command(flatten)]
+        format: Format,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Move slots to a group while they stay in use
     Move {
         /// A slot (866), a range (0-4095), or the slot of a hash tag or key in braces ({orders})
@@ -44,12 +51,14 @@ pub(super) struct Options {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
+    format: Format,
+    #[command(flatten)]
     target: Target,
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let (assign, rebalance, Options { no_wait, target }) = match action {
-        Action::List(target) => (None, false, Options { no_wait: true, target }),
+    let (assign, rebalance, Options { no_wait, format, target }) = match action {
+        Action::List { format, target } => (None, false, Options { no_wait: true, format, target }),
         Action::Move { slots, to, options } => (Some(Span::new(slots, GroupId(to))), false, options),
         Action::Rebalance(options) => (None, true, options),
     };
@@ -59,19 +68,35 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     if (rebalance || assign.is_some()) && response.ownership.goal.sole_group().is_none() {
         eprintln!("{SPREAD_NOTICE}");
     }
-    while !no_wait && !remaining(&response).is_empty() {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let polled = call(endpoint, &mut client, SlotsRequest::default()).await;
-        response = polled.context("the move continues; follow it with `triune slots list`")?;
+    if !no_wait {
+        let total = slots_left(&response);
+        let bar = progress::bar("moving", Unit::Count("slots"), Some(total));
+        while let Some((_, next)) = remaining(&response).first() {
+            bar.set_position(total.saturating_sub(slots_left(&response)));
+            bar.set_message(describe(next));
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let polled = call(endpoint, &mut client, SlotsRequest::default()).await;
+            response = polled.context("the move continues; follow it with `triune slots list`")?;
+        }
     }
-    let mut table = Table::new(&["SLOTS", "COUNT", "GROUP", "OWNER"]);
+    print_line(&render(&response, format));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn render(response: &SlotsResponse, format: Format) -> String {
+    let mut slots = Listing::new(["SLOTS", "COUNT", "GROUP", "OWNER"]);
     for span in response.ownership.layout.map.spans() {
         let owner = response.owners.get(span.group().0 as usize).filter(|name| !name.is_empty());
-        let owner = owner.map_or("no leader", String::as_str).to_owned();
-        table.push(vec![range(span), span.slots().len().to_string(), span.group().0.to_string(), owner]);
+        let owner = owner.map(String::as_str).or((!format.json).then_some("no leader"));
+        slots.push([range(span).into(), span.slots().len().into(), span.group().0.into(), owner.into()]);
     }
-    [table.to_string()].into_iter().chain(remaining(&response)).for_each(|line| print_line(&line));
-    Ok(ExitCode::SUCCESS)
+    let moves = remaining(response).into_iter();
+    if format.json {
+        let moves =
+            moves.map(|(state, span)| json!({ "state": state, "slots": range(&span), "group": span.group().0 }));
+        return json!({ "ranges": slots.to_json(), "moves": Value::from_iter(moves) }).to_string();
+    }
+    moves.fold(slots.to_table().to_string(), |text, (state, span)| format!("{text}\n{state}: {}", describe(&span)))
 }
 
 async fn call(endpoint: &str, client: &mut Grpc<Channel>, request: SlotsRequest) -> anyhow::Result<SlotsResponse> {
@@ -80,12 +105,19 @@ async fn call(endpoint: &str, client: &mut Grpc<Channel>, request: SlotsRequest)
     Ok(response.map_err(|status| refused(endpoint, &status))?.into_inner())
 }
 
-/// Describes the move in progress and those after it.
-fn remaining(SlotsResponse { ownership, .. }: &SlotsResponse) -> Vec<String> {
+/// Returns the move in progress and those after it, each with its state.
+fn remaining(SlotsResponse { ownership, .. }: &SlotsResponse) -> Vec<(&'static str, Span)> {
     let moving = ownership.layout.moving;
     let waiting = ownership.layout.map.moves_to(&ownership.goal).filter(|span| Some(*span) != moving);
-    let line = |state, span: Span| format!("{state}: {} to group {}", range(&span), span.group().0);
-    moving.map(|span| line("moving", span)).into_iter().chain(waiting.map(|span| line("waiting", span))).collect()
+    moving.map(|span| ("moving", span)).into_iter().chain(waiting.map(|span| ("waiting", span))).collect()
+}
+
+fn slots_left(response: &SlotsResponse) -> u64 {
+    remaining(response).iter().map(|(_, span)| span.slots().len() as u64).sum()
+}
+
+fn describe(span: &Span) -> String {
+    format!("{} to group {}", range(span), span.group().0)
 }
 
 fn range(span: &Span) -> String {

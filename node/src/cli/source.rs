@@ -2,13 +2,15 @@
 
 use std::process::ExitCode;
 
-use clap::{Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::{Value, json};
 use tonic::Request;
 use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use triune_txn::source::Report;
 
 use super::client::{Target, refused};
+use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
 use crate::across::sources::{PATH, SourcesRequest, SourcesResponse};
@@ -21,21 +23,29 @@ pub(super) enum Action {
         dialect: Dialect,
     },
     /// Show each source's state, backlog and rejections
-    List(Target),
+    List(Options),
     /// Continue a stopped source. This accepts the risk that its reason describes; see `triune source list`
     Resume {
         /// The source, as in --source NAME=URL
         name: String,
         #[command(flatten)]
-        target: Target,
+        options: Options,
     },
     /// Delete what the cluster remembers of a source that was removed from the settings
     Forget {
         /// The source, as `triune source list` shows it
         name: String,
         #[command(flatten)]
-        target: Target,
+        options: Options,
     },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    format: Format,
+    #[command(flatten)]
+    target: Target,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -56,20 +66,24 @@ impl Dialect {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let (resume, forget, target) = match action {
+    let (resume, forget, Options { format, target }) = match action {
         Action::Sql { dialect } => {
             print_line(dialect.migration().trim_end());
             return Ok(ExitCode::SUCCESS);
         }
-        Action::List(target) => (None, None, target),
-        Action::Resume { name, target } => (Some(name), None, target),
-        Action::Forget { name, target } => (None, Some(name), target),
+        Action::List(options) => (None, None, options),
+        Action::Resume { name, options } => (Some(name), None, options),
+        Action::Forget { name, options } => (None, Some(name), options),
     };
     let (endpoint, channel) = target.connect_any().await?;
     let mut client = Grpc::new(channel);
     client.ready().await?;
     let response = client.unary(Request::new(SourcesRequest { resume, forget }), PATH.parse()?, ProstCodec::default());
     let SourcesResponse { reports } = response.await.map_err(|status| refused(endpoint, &status))?.into_inner();
+    if format.json {
+        print_line(&Value::from_iter(reports.iter().map(to_json)).to_string());
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut table = Table::new(&["NAME", "STATE", "APPLIED", "BACKLOG", "OLDEST", "REJECTED"]);
     reports.iter().for_each(|report| table.push(row(report)));
     print_line(&table.to_string());
@@ -79,6 +93,19 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn to_json(report: &Report) -> Value {
+    let (state, reason) = report.state();
+    json!({
+        "name": report.name,
+        "state": state,
+        "reason": reason,
+        "applied": report.cursor.as_ref().map_or(0, |cursor| cursor.applied),
+        "backlog": report.backlog.map(|backlog| backlog.transactions),
+        "oldest_ms": report.backlog.map(|backlog| backlog.oldest_ms),
+        "rejected": report.backlog.map(|backlog| backlog.rejected),
+    })
 }
 
 fn row(report: &Report) -> Vec<String> {

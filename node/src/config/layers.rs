@@ -27,7 +27,7 @@ pub struct Layers {
 impl Layers {
     /// Merges the layers: flags override `TRIUNE_*` variables, which override the file.
     ///
-    /// Unknown `TRIUNE_*` variables are ignored, because Kubernetes defines such names for every service.
+    /// Unknown `TRIUNE_*` variables are not an error, because Kubernetes defines such names for every service.
     ///
     /// # Errors
     /// [`ConfigError`] names the key and where it was written.

@@ -18,6 +18,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 mod throwaway;
+pub(crate) mod variables;
 
 pub use error::{ConfigError, InitialClusterProblem};
 pub use layers::{Layers, Written};

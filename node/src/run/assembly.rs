@@ -11,7 +11,7 @@ use triune_transport::tcp::TcpNetwork;
 use triune_transport::{ClusterId, Network};
 
 use super::open_files::OpenFiles;
-use super::settings;
+use super::{phases, settings};
 #[cfg(feature = "all-stores")]
 use crate::across::{self, read_through};
 use crate::admin::metrics::Exporter;
@@ -23,6 +23,7 @@ pub(super) async fn run_member(
     config: &Resolved,
     files: OpenFiles,
     stop: watch::Receiver<bool>,
+    shows_progress: bool,
     ready: impl FnOnce(ClusterId) + Send + 'static,
 ) -> End {
     let (host, certificates) = match assemble(config, files.for_clients(config), &stop).await {
@@ -34,7 +35,11 @@ pub(super) async fn run_member(
         PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
         PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
     };
-    host.run(&*network, stop, ready).await
+    let bars = phases::show(Arc::clone(host.bridge()), Arc::clone(host.metrics()), stop.clone());
+    tokio::select! {
+        end = host.run(&*network, stop, ready) => end,
+        never = bars, if shows_progress => match never {},
+    }
 }
 
 /// Locks the data directory, adds the stores and opens the client ports. The caller chooses the network.
@@ -103,7 +108,9 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
         _ => Vec::new(),
     };
     add_store(host, listeners, &config.kv, followed)?;
+    let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
     let api = EtcdConfig {
+        ports: [Listener::Redis, Listener::Kafka].into_iter().filter_map(port).collect(),
         request_bytes_max: config.kv.request_bytes_max,
         shared_settings: config.shared_settings().into(),
         peer_scheme: listeners.peer_scheme(),

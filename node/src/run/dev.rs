@@ -37,7 +37,7 @@ enum Report {
 #[must_use]
 pub fn run(dev: Dev) -> ExitCode {
     let Some(first) = dev.members.first() else { return ExitCode::SUCCESS };
-    if let Err(error) = logs::init(&first.node) {
+    if let Err(error) = logs::init(first) {
         return fail(&error);
     }
     let signals =
@@ -206,7 +206,7 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let end = runtime.block_on(run_member(member, files, stop.clone(), ready));
+    let end = runtime.block_on(run_member(member, files, stop.clone(), false, ready));
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

@@ -1,26 +1,96 @@
-//! Sets up logging to stderr, as text or JSON.
+//! Sets up logging to stderr, as text or JSON, and writes the log's first lines.
 
+use std::io::{self, IsTerminal as _, Write};
 use std::str::FromStr;
 
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Layer as _, fmt};
+use triune_member::host::member_name;
+use triune_transport::NodeId;
 
-use crate::config::{LogFormat, Node};
+use crate::config::{LogFormat, Origin, Resolved, variables};
+use crate::progress;
 
-/// Starts logging. A second call in one process changes nothing.
+/// Starts logging.
 ///
 /// # Errors
 /// When the level does not parse.
-pub(super) fn init(node: &Node) -> anyhow::Result<()> {
+pub(super) fn init(config: &Resolved) -> anyhow::Result<()> {
+    let node = &config.node;
     let targets = Targets::from_str(&node.log_level)
         .map_err(|error| anyhow::anyhow!("node.log_level = {:?}: {error}", node.log_level))?;
-    let lines = fmt::layer().with_writer(std::io::stderr).with_thread_names(true).with_target(false);
+    let lines = fmt::layer().with_writer(|| Stderr).with_thread_names(true).with_target(false);
     let layer = match node.log {
-        LogFormat::Text => lines.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).boxed(),
+        LogFormat::Text => lines.with_ansi(io::stderr().is_terminal()).boxed(),
         LogFormat::Json => lines.json().boxed(),
     };
     let _already = tracing_subscriber::registry().with(layer.with_filter(targets)).try_init();
+
+    let chosen = config.settings().iter().filter(|setting| setting.origin != Origin::Default);
+    let settings = Vec::from_iter(chosen.map(|setting| format!("{}={}", setting.key, setting.value))).join(" ");
+    tracing::info!(version = env!("CARGO_PKG_VERSION"), member = node.name, settings, "starting Triune");
+    variables::misspelt_settings().iter().for_each(|warning| tracing::warn!("{warning}"));
+    for setting in config.settings() {
+        tracing::debug!(key = setting.key, value = setting.value, origin = %setting.origin, "setting");
+    }
     Ok(())
+}
+
+/// Gets one whole event with each write.
+struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let named = with_names(&String::from_utf8_lossy(event), member_name);
+        progress::above(|| io::stderr().write_all(named.as_bytes())).map(|()| event.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Replaces disk IDs with member names. The cores that log these IDs know no names, and many IDs are inside lists and
+/// errors, so this works on the finished text. An ID stays after the word "disk" and in the name of a file.
+fn with_names(mut rest: &str, name_of: impl Fn(NodeId) -> Option<String>) -> String {
+    let mut named = String::with_capacity(rest.len());
+    while let Some(start) = rest.find(|c: char| c.is_ascii_hexdigit()) {
+        let (before, from) = rest.split_at(start);
+        let (digits, after) = from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
+        named += before;
+        let is_replaced = digits.len() >= ID_DIGITS_MIN && !named.ends_with("disk ") && !named.ends_with(['-', '/']);
+        match is_replaced.then(|| name_of(NodeId(u64::from_str_radix(digits, 16).ok()?))).flatten() {
+            Some(name) => {
+                // The `Debug` form of an ID begins with this letter.
+                named.truncate(named.len() - usize::from(named.ends_with('n')));
+                named += &name;
+            }
+            None => named += digits,
+        }
+        rest = after;
+    }
+    named + rest
+}
+
+/// IDs are random, and printed without leading zeros.
+const ID_DIGITS_MIN: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn known_disk_ids_become_names() {
+        let name_of = |disk| (disk == NodeId(0xf0a_8a60_1244_60cb)).then(|| "m2".to_owned());
+        for (line, expected) in [
+            ("peer=ID é silent=[nID, n54ac163e2f11d466]", "peer=m2 é silent=[m2, n54ac163e2f11d466]"),
+            ("\x1b[0mID {\"peer\":\"ID\"}", "\x1b[0mm2 {\"peer\":\"m2\"}"),
+            ("disk ID, data/retired-ID, ID00", "disk ID, data/retired-ID, ID00"),
+        ] {
+            let [line, expected] = [line, expected].map(|text| text.replace("ID", "f0a8a60124460cb"));
+            assert_eq!(with_names(&line, name_of), expected);
+        }
+    }
 }

@@ -6,6 +6,7 @@ pub(crate) mod dev_dirs;
 mod dev_examples;
 mod logs;
 mod open_files;
+mod phases;
 mod settings;
 pub mod start;
 

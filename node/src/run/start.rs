@@ -10,6 +10,7 @@ use super::assembly::run_member;
 use super::open_files::OpenFiles;
 use super::{dev_dirs, logs, settings};
 use crate::config::{Port, Resolved};
+use crate::progress;
 
 /// A bug in Triune: `EX_SOFTWARE` of sysexits.
 pub(super) const EXIT_PANICKED: u8 = 70;
@@ -22,7 +23,7 @@ pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 /// Runs the member until it stops, and returns the exit code.
 #[must_use]
 pub fn run(config: Resolved) -> ExitCode {
-    if let Err(error) = logs::init(&config.node).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
+    if let Err(error) = logs::init(&config).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
         return fail(&error);
     }
     warn_if_unreachable(config.peer_port());
@@ -43,6 +44,7 @@ pub fn run(config: Resolved) -> ExitCode {
                 &config,
                 files,
                 stop.clone(),
+                progress::is_visible(),
                 move |cluster| tracing::info!(member = name, %cluster, "ready"),
             )
             .await;

@@ -17,6 +17,7 @@ mod clocks;
 #[path = "../process/cluster.rs"]
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 mod cluster;
+mod command_line;
 mod connections;
 mod disks;
 mod election_logs;

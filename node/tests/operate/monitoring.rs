@@ -120,7 +120,7 @@ fn the_loss_of_a_quorum_shows_in_metrics_health_checks_and_the_log() {
         let no_leader = (503, unhealthy("RAFT NO LEADER"));
         until("/health says why", || async { (page(at, "/health").await == no_leader).then_some(()) }).await;
         positive(at, &format!("etcd_network_peer_sent_failures_total{to_peer}")).await;
-        logged(&cluster, &["replica{node=", "no quorum", "silent=[n"]).await;
+        logged(&cluster, &["replica{node=", "no quorum", "silent=[m"]).await;
         logged(&cluster, &["peer_connection{to=", "cannot reach peer"]).await;
     });
 }

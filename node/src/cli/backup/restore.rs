@@ -7,10 +7,11 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
+use indicatif::ProgressBar;
 
-use super::progress::ProgressBar;
 use crate::backup::{Source, Verified, restore};
 use crate::cli::output::print_line;
+use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -54,18 +55,22 @@ fn with_progress<T>(
     file: &File,
     read: impl FnOnce(&mut dyn Source) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let mut tracked = TrackedFile { file, progress: ProgressBar::new(label, file.metadata()?.len()) };
-    read(&mut tracked).inspect(|_| tracked.progress.finish())
+    let total_bytes = file.metadata()?.len();
+    read(&mut TrackedFile { file, total_bytes, bar: progress::bar(label, Unit::Bytes, Some(total_bytes)) })
 }
 
+/// Counts the bytes that are read. `ProgressBar::wrap_read` would also follow the seeks.
 struct TrackedFile<'a> {
     file: &'a File,
-    progress: ProgressBar,
+    total_bytes: u64,
+    bar: ProgressBar,
 }
 
 impl Read for TrackedFile<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.file.read(buffer).inspect(|bytes| self.progress.add(*bytes))
+        let bytes = self.file.read(buffer)?;
+        self.bar.set_position(self.total_bytes.min(self.bar.position() + bytes as u64));
+        Ok(bytes)
     }
 }
 

@@ -13,13 +13,13 @@ use tonic::{Request, Streaming};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
-use super::progress::ProgressBar;
 use crate::across::backup::BACKUP_HEADER;
 use crate::backup::Verifier;
 use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
 use crate::cli::client::{Target, refused};
 use crate::cli::output::print_line;
 use crate::cli::part_file::PartFile;
+use crate::progress::{self, Unit};
 use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]
@@ -60,17 +60,17 @@ async fn save(options: &Options) -> anyhow::Result<()> {
     let header = Header::decode(&first).ok().with_context(|| {
         format!("{} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`", download.endpoint)
     })?;
-    let (mut verifier, mut progress) = (Verifier::default(), ProgressBar::new("saving", header.file_bytes));
+    let (mut verifier, bar) = (Verifier::default(), progress::bar("saving", Unit::Bytes, Some(header.file_bytes)));
     let mut next = Some(first);
     while let Some(chunk) = next {
         part.file.write_all(&chunk)?;
         verifier.write_all(&chunk)?;
-        progress.add(chunk.len());
+        bar.inc(chunk.len() as u64);
         next = download.next().await?;
     }
     let checksum = verifier.finish()?;
-    progress.finish();
     part.rename(&options.file)?;
+    drop(bar);
     print_line(&format!("{} is {header}\nsha256 {checksum}", options.file.display()));
     Ok(())
 }

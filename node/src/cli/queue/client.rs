@@ -16,18 +16,17 @@ use triune_mq::wire::{
 };
 
 use crate::cli::credentials::Credentials;
+#[cfg(feature = "all-stores")]
+use crate::{cli::ports::Endpoints, config::Listener};
 
 #[derive(Debug, Args)]
 pub(super) struct Brokers {
-    /// Comma-separated Kafka addresses (host:port) of the members
-    #[arg(
-        short,
-        long,
-        global = true,
-        value_name = "ADDRESSES",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:9092"
-    )]
+    #[cfg(feature = "all-stores")]
+    #[command(flatten)]
+    endpoints: Endpoints,
+    /// Comma-separated Kafka addresses (host:port) of the members [default: found through --endpoints, or else
+    /// 127.0.0.1:9092]
+    #[arg(short, long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
     brokers: Vec<String>,
     #[command(flatten)]
     credentials: Credentials,
@@ -41,8 +40,16 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(Brokers { brokers, credentials }: Brokers) -> Self {
-        Self { addrs: brokers.into(), credentials, stream: None }
+    pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {
+        let mut addrs = VecDeque::from(options.brokers);
+        #[cfg(feature = "all-stores")]
+        if addrs.is_empty() {
+            addrs.extend(options.endpoints.find(Listener::Kafka, &options.credentials)?);
+        }
+        if addrs.is_empty() {
+            addrs.push_back("127.0.0.1:9092".into());
+        }
+        Ok(Self { addrs, credentials: options.credentials, stream: None })
     }
 
     /// Sends a request in the newest version. If the connection fails, it tries each known member once.

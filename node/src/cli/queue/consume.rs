@@ -3,16 +3,20 @@
 //! It reads with `read_committed`, so it skips aborted transactions and stops at the oldest open one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
+use std::io::{self, BufWriter, StdoutLock, Write};
 use std::ops::Range;
 
 use anyhow::Context as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
+use indicatif::ProgressBar;
+use rustix::fs::{FileType, fstat};
+use serde_json::{Value, json};
 use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, CommittedFilter, Record};
 
 use super::client::{Brokers, Client, READ_COMMITTED, check, select_partitions};
-use super::progress::Progress;
+use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -33,11 +37,23 @@ pub(crate) struct Options {
     /// Stop after this many records
     #[arg(long)]
     count: Option<u64>,
+    #[command(flatten)]
+    layout: Layout,
+    #[command(flatten)]
+    brokers: Brokers,
+}
+
+#[derive(Debug, Args)]
+struct Layout {
     /// Print each record's key and this text before its value
     #[arg(long, value_name = "TEXT")]
     key_separator: Option<String>,
-    #[command(flatten)]
-    brokers: Brokers,
+    /// Begin each line with the record's headers, as NAME=VALUE,NAME=VALUE, and a tab
+    #[arg(long)]
+    headers: bool,
+    /// Print each record as one line of JSON, with its position, time, key, value and headers
+    #[arg(long, conflicts_with_all = ["key_separator", "headers"])]
+    json: bool,
 }
 
 struct Consumer {
@@ -59,14 +75,15 @@ struct Cursor {
 
 struct Printer {
     output: BufWriter<StdoutLock<'static>>,
-    key_separator: Option<String>,
-    progress: Progress,
+    layout: Layout,
+    /// Counts the printed records, also while it is hidden.
+    bar: ProgressBar,
     records_max: u64,
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let Options { topics, partition, offset, follow, total_order, count, key_separator, brokers } = options;
-    let (mut client, mut cursors) = (Client::new(brokers), BTreeMap::new());
+    let Options { topics, partition, offset, follow, total_order, count, layout, brokers } = options;
+    let (mut client, mut cursors) = (Client::new(brokers)?, BTreeMap::new());
     for topic in BTreeSet::from_iter(topics) {
         let partitions = select_partitions(&client.topic(&topic, false)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
@@ -77,8 +94,12 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     }
     let available = cursors.values().map(|it| it.wanted.end.abs_diff(it.wanted.start)).fold(0, u64::saturating_add);
     let records_max = count.map_or(available, |count| count.min(available));
-    let progress = Progress::new(!follow && !io::stdout().is_terminal(), Some(records_max));
-    let printer = Printer { output: BufWriter::new(io::stdout().lock()), key_separator, progress, records_max };
+    // The reader of a pipe may print to the same terminal.
+    let is_to_file = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
+    let total = (!follow).then_some(records_max);
+    let bar =
+        if is_to_file { progress::bar("consuming", Unit::Count("records"), total) } else { ProgressBar::hidden() };
+    let printer = Printer { output: BufWriter::new(io::stdout().lock()), layout, bar, records_max };
     Consumer { client, cursors, printer }.run(total_order)
 }
 
@@ -185,30 +206,58 @@ impl Cursor {
             let hint = || format!("cannot print offset {} of partition {} of {}", batch.base_offset(), name.1, name.0);
             let mut records = batch.records().with_context(hint)?;
             records.retain(|record| self.wanted.contains(&record.offset));
-            records.into_iter().try_for_each(|record| printer.print(record))?;
+            records.into_iter().try_for_each(|record| printer.print(name, &record))?;
         }
         Ok(())
     }
 }
 
 impl Printer {
-    const fn is_done(&self) -> bool {
-        self.progress.records >= self.records_max
+    fn is_done(&self) -> bool {
+        self.bar.position() >= self.records_max
     }
 
-    fn print(&mut self, record: Record) -> io::Result<()> {
+    fn print(&mut self, name: &(String, i32), record: &Record) -> io::Result<()> {
         if self.is_done() {
             return Ok(());
         }
-        if let (Some(key), Some(separator)) = (record.key, &self.key_separator) {
-            self.output.write_all(&key)?;
+        self.bar.inc(1);
+        if self.layout.json {
+            return writeln!(self.output, "{}", to_json(name, record));
+        }
+        if self.layout.headers {
+            let headers = record.headers.iter().map(|(name, value)| match value {
+                Some(value) => [name.as_ref(), value.as_ref()].join(&b'='),
+                None => name.to_vec(),
+            });
+            self.output.write_all(&Vec::from_iter(headers).join(&b','))?;
+            self.output.write_all(b"\t")?;
+        }
+        if let (Some(key), Some(separator)) = (&record.key, &self.layout.key_separator) {
+            self.output.write_all(key)?;
             self.output.write_all(separator.as_bytes())?;
         }
-        let value = record.value.unwrap_or_default();
-        self.output.write_all(&value)?;
-        self.progress.add(1, value.len());
+        self.output.write_all(record.value.as_deref().unwrap_or_default())?;
         self.output.write_all(b"\n")
     }
+}
+
+/// Bytes that are not UTF-8 become `{"base64": "..."}`.
+fn to_json((topic, partition): &(String, i32), record: &Record) -> Value {
+    let text = |bytes: &[u8]| {
+        str::from_utf8(bytes).map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from)
+    };
+    let headers = record.headers.iter();
+    let headers = headers.map(|(name, value)| json!({ "name": text(name), "value": value.as_deref().map(text) }));
+    json!({
+        "topic": topic,
+        "partition": partition,
+        "offset": record.offset,
+        "timestamp_ms": record.timestamp_ms,
+        "key": record.key.as_deref().map(text),
+        "value": record.value.as_deref().map(text),
+        "headers": Value::from_iter(headers),
+    })
 }
 
 /// For all partitions together. Each may exceed its part by one batch.

@@ -4,13 +4,14 @@ use std::io::{self, Write as _};
 
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
+use serde_json::json;
 use triune_mq::wire::{
     DescribeGroupsRequest, DescribedGroup, ErrorCode, ListGroupsRequest, OffsetCommitRequest,
     OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest, ShareGroupDescribeRequest,
 };
 
 use super::client::{Brokers, Client, select_partitions};
-use crate::cli::table::Table;
+use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -23,9 +24,13 @@ pub(crate) struct Options {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// List all consumer groups. For share groups, use kafka-share-groups.sh
-    List,
+    List(Format),
     /// Show a group's members, and its offset and lag in each partition
-    Describe { group: String },
+    Describe {
+        group: String,
+        #[command(flatten)]
+        format: Format,
+    },
     /// Set where a group continues to read a topic. Its consumers must be stopped
     Reset(Reset),
 }
@@ -43,6 +48,8 @@ struct Reset {
     /// Show the new offsets without committing them
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    format: Format,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,27 +59,27 @@ enum Position {
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let client = &mut Client::new(options.brokers);
+    let client = &mut Client::new(options.brokers)?;
     let output = match options.action {
-        Action::List => list(client)?,
-        Action::Describe { group } => describe(client, &group)?,
+        Action::List(format) => list(client)?.render(format),
+        Action::Describe { group, format } => describe(client, &group, format)?,
         Action::Reset(options) => reset(client, options)?,
     };
     Ok(writeln!(io::stdout(), "{output}")?)
 }
 
-fn list(client: &mut Client) -> anyhow::Result<String> {
+fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
     client.move_to_coordinator()?;
-    let (mut response, mut table) = (client.call(&ListGroupsRequest::default())?, Table::new(&["GROUP", "STATE"]));
+    let (mut response, mut listing) = (client.call(&ListGroupsRequest::default())?, Listing::new(["GROUP", "STATE"]));
     response.error_code.into_result()?;
     response.groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
     for group in response.groups.into_iter().filter(|group| group.protocol_type != "share") {
-        table.push(vec![group.group_id.escape_debug().to_string(), group.group_state]);
+        listing.push([group.group_id.into(), group.group_state.into()]);
     }
-    Ok(table.to_string())
+    Ok(listing)
 }
 
-fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
+fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<String> {
     let group = find(client, id)?;
     ensure!(
         group.group_state != "Dead",
@@ -80,7 +87,7 @@ fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
     );
     let mut committed = client.call(&OffsetFetchRequest { group_id: id.into(), ..Default::default() })?;
     committed.error_code.into_result()?;
-    let mut offsets = Table::new(&["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
+    let mut offsets = Listing::new(["TOPIC", "PARTITION", "COMMITTED", "NEXT OFFSET", "LAG"]);
     committed.topics.sort_by(|a, b| a.name.cmp(&b.name));
     for mut topic in committed.topics {
         topic.partitions.sort_by_key(|partition| partition.partition_index);
@@ -89,20 +96,23 @@ fn describe(client: &mut Client, id: &str) -> anyhow::Result<String> {
         for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
             let (index, offset) = (partition.partition_index, partition.committed_offset);
             let end = stored.get(index as usize).context("the response lacks a partition")?.end;
-            let numbers = [index.into(), offset, end, (end - offset).max(0)].map(|number| number.to_string());
-            offsets.push([topic.name.clone()].into_iter().chain(numbers).collect());
+            let lag = (end - offset).max(0);
+            offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
         }
     }
-    let mut members = Table::new(&["MEMBER", "CLIENT", "HOST"]);
+    let mut members = Listing::new(["MEMBER", "CLIENT", "HOST"]);
     for member in &group.members {
-        let cells = [&member.member_id, &member.client_id, &member.client_host];
-        members.push(cells.map(|text| text.escape_debug().to_string()).into());
+        members.push([&member.member_id, &member.client_id, &member.client_host].map(|text| text.clone().into()));
     }
-    let members = if group.members.is_empty() { String::new() } else { format!("\n\n{members}") };
-    Ok(format!("state: {}\n{offsets}{members}", group.group_state))
+    let state = &group.group_state;
+    if format.json {
+        return Ok(json!({ "state": state, "offsets": offsets.to_json(), "members": members.to_json() }).to_string());
+    }
+    let members = if group.members.is_empty() { String::new() } else { format!("\n\n{}", members.to_table()) };
+    Ok(format!("state: {state}\n{}{members}", offsets.to_table()))
 }
 
-fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Reset) -> anyhow::Result<String> {
+fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, format }: Reset) -> anyhow::Result<String> {
     let found = find(client, &group)?;
     ensure!(dry_run || found.members.is_empty(), "the group {group} has members; stop its consumers first");
     let is_new = found.group_state == "Dead";
@@ -119,10 +129,10 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
             found.into_iter().map(|offset| if offset < 0 { i64::MAX } else { offset }).collect()
         }
     };
-    let (mut table, mut partitions) = (Table::new(&["PARTITION", "NEW OFFSET"]), Vec::new());
+    let (mut listing, mut partitions) = (Listing::new(["PARTITION", "NEW OFFSET"]), Vec::new());
     for ((partition_index, stored), wanted) in indexes.zip(stored).zip(wanted) {
         let committed_offset = wanted.max(stored.start).min(stored.end);
-        table.push(vec![partition_index.to_string(), committed_offset.to_string()]);
+        listing.push([partition_index.into(), committed_offset.into()]);
         partitions.push(OffsetCommitRequestPartition { partition_index, committed_offset, ..Default::default() });
     }
     if !dry_run {
@@ -138,7 +148,7 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run }: Re
     if is_new {
         eprintln!("note: {group} is a new group");
     }
-    Ok(table.to_string())
+    Ok(listing.render(format))
 }
 
 fn is_share_group(client: &mut Client, id: &str) -> anyhow::Result<bool> {

@@ -4,7 +4,6 @@ mod client;
 pub(super) mod consume;
 pub(super) mod consumer_group;
 pub(super) mod produce;
-mod progress;
 pub(super) mod topic;
 
 use std::io;

@@ -9,11 +9,12 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use indicatif::ProgressBar;
 use triune_mq::wire::{InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
 use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
 
 use super::client::{Brokers, Client, check, select_partitions};
-use super::progress::Progress;
+use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -25,6 +26,9 @@ pub(crate) struct Options {
     /// Split each line into key and value at the first occurrence of this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
+    /// Give each record this header. Without "=", its value is null. Can be repeated
+    #[arg(short = 'H', long, value_name = "NAME=VALUE", value_parser = NonEmptyStringValueParser::new())]
+    header: Vec<String>,
     #[command(flatten)]
     brokers: Brokers,
 }
@@ -39,11 +43,12 @@ struct Producer {
     turn: i32,
     pending: BTreeMap<i32, Vec<Record>>,
     pending_bytes: usize,
-    progress: Progress,
+    /// Counts the acknowledged records, also while it is hidden.
+    bar: ProgressBar,
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let mut client = Client::new(options.brokers);
+    let mut client = Client::new(options.brokers)?;
     let partitions = select_partitions(&client.topic(&options.topic, true)?, options.partition)?;
     let identity = client.call(&InitProducerIdRequest::default())?;
     identity.error_code.into_result().context("cannot get a producer id")?;
@@ -60,14 +65,16 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         turn: 0,
         pending: BTreeMap::new(),
         pending_bytes: 0,
-        progress: Progress::new(!interactive, None),
+        bar: if interactive { ProgressBar::hidden() } else { progress::bar("producing", Unit::Count("records"), None) },
     };
-    let result = producer.send_lines(options.key_separator.as_deref());
-    result.with_context(|| format!("stopped after {} acknowledged records", producer.progress.records))
+    let result = producer.send_lines(options.key_separator.as_deref(), &options.header);
+    result.with_context(|| format!("stopped after {} acknowledged records", producer.bar.position()))
 }
 
 impl Producer {
-    fn send_lines(&mut self, separator: Option<&str>) -> anyhow::Result<()> {
+    fn send_lines(&mut self, separator: Option<&str>, headers: &[String]) -> anyhow::Result<()> {
+        let header_bytes: usize = headers.iter().map(|header| header.len() + HEADER_OVERHEAD_BYTES).sum();
+        let headers = Vec::from_iter(headers.iter().map(|header| to_header(header)));
         let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, io::stdin());
         loop {
             // The next read may block, and the lines so far must not wait for it.
@@ -80,11 +87,11 @@ impl Producer {
             }
             line.pop_if(|last| *last == b'\n');
             ensure!(line.len() <= BATCH_BYTES_MAX, "a line is longer than {BATCH_BYTES_MAX} bytes");
-            if self.pending_bytes + line.len() > REQUEST_BYTES_MAX {
+            if self.pending_bytes + line.len() + header_bytes > REQUEST_BYTES_MAX {
                 self.flush()?;
             }
-            self.pending_bytes += line.len() + RECORD_OVERHEAD_BYTES;
-            self.push(to_record(line.into(), separator));
+            self.pending_bytes += line.len() + header_bytes + RECORD_OVERHEAD_BYTES;
+            self.push(Record { headers: headers.clone(), ..to_record(line.into(), separator) });
         }
     }
 
@@ -112,7 +119,8 @@ impl Producer {
         for result in self.client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
             check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index))?;
         }
-        self.progress.add(count as u64, std::mem::take(&mut self.pending_bytes) - count * RECORD_OVERHEAD_BYTES);
+        self.pending_bytes = 0;
+        self.bar.inc(count as u64);
         Ok(())
     }
 }
@@ -128,7 +136,14 @@ fn to_record(line: Bytes, separator: Option<&str>) -> Record {
     Record { timestamp_ms, key, value: value.or(Some(line)), ..Record::default() }
 }
 
+fn to_header(text: &str) -> (Bytes, Option<Bytes>) {
+    let (name, value) = text.split_once('=').unzip();
+    (name.unwrap_or(text).to_owned().into(), value.map(|value| value.to_owned().into()))
+}
+
 /// Leaves room below the default limit of a batch. A longer line is sent alone.
 const REQUEST_BYTES_MAX: usize = 1_000_000;
 /// At least the encoded size of a record's lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 24;
+/// The same for a header's two lengths.
+const HEADER_OVERHEAD_BYTES: usize = 6;

@@ -11,7 +11,7 @@ use triune_mq::wire::{
 };
 
 use super::client::{Brokers, Client, check, select_partitions};
-use crate::cli::table::Table;
+use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -48,24 +48,32 @@ enum Action {
         reset: Vec<String>,
     },
     /// Show a topic's settings
-    Settings { topic: String },
+    Settings {
+        topic: String,
+        #[command(flatten)]
+        format: Format,
+    },
     /// List all topics
-    List,
+    List(Format),
     /// Show the leader and the offsets of each partition
-    Describe { topic: String },
+    Describe {
+        topic: String,
+        #[command(flatten)]
+        format: Format,
+    },
     /// Delete a topic, its records and its committed offsets
     Delete { topic: String },
 }
 
 pub(crate) fn run(options: Options) -> anyhow::Result<()> {
-    let client = &mut Client::new(options.brokers);
+    let client = &mut Client::new(options.brokers)?;
     let output = match options.action {
         Action::Create { topic, partitions, set } => create(client, &topic, partitions.map_or(-1, i32::from), set)?,
         Action::Alter { topic, partitions: Some(count), .. } => add_partitions(client, &topic, count.into())?,
         Action::Alter { topic, partitions: None, set, reset } => alter(client, &topic, set, reset)?,
-        Action::Settings { topic } => settings(client, &topic)?,
-        Action::List => list(client)?,
-        Action::Describe { topic } => describe(client, &topic)?,
+        Action::Settings { topic, format } => settings(client, &topic)?.render(format),
+        Action::List(format) => list(client)?.render(format),
+        Action::Describe { topic, format } => describe(client, &topic)?.render(format),
         Action::Delete { topic } => delete(client, &topic)?,
     };
     Ok(writeln!(io::stdout(), "{output}")?)
@@ -110,15 +118,15 @@ fn alter(
     Ok(format!("changed topic {name}"))
 }
 
-fn settings(client: &mut Client, name: &str) -> anyhow::Result<String> {
+fn settings(client: &mut Client, name: &str) -> anyhow::Result<Listing<2>> {
     let resource =
         DescribeConfigsResource { resource_type: RESOURCE_TOPIC, resource_name: name.into(), configuration_keys: None };
-    let mut table = Table::new(&["SETTING", "VALUE"]);
+    let mut listing = Listing::new(["SETTING", "VALUE"]);
     for result in client.call(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() })?.results {
         check(result.error_code, result.error_message).with_context(|| format!("topic {name}"))?;
-        result.configs.into_iter().for_each(|config| table.push(vec![config.name, config.value.unwrap_or_default()]));
+        result.configs.into_iter().for_each(|config| listing.push([config.name.into(), config.value.into()]));
     }
-    Ok(table.to_string())
+    Ok(listing)
 }
 
 fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
@@ -133,22 +141,22 @@ fn delete(client: &mut Client, name: &str) -> anyhow::Result<String> {
     Ok(format!("deleted topic {name}"))
 }
 
-fn list(client: &mut Client) -> anyhow::Result<String> {
-    let mut table = Table::new(&["TOPIC", "PARTITIONS"]);
+fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
+    let mut listing = Listing::new(["TOPIC", "PARTITIONS"]);
     for topic in client.call(&MetadataRequest::default())?.topics {
-        table.push(vec![topic.name.unwrap_or_default(), topic.partitions.len().to_string()]);
+        listing.push([topic.name.into(), topic.partitions.len().into()]);
     }
-    Ok(table.to_string())
+    Ok(listing)
 }
 
-fn describe(client: &mut Client, name: &str) -> anyhow::Result<String> {
+fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<4>> {
     let topic = client.topic(name, false)?;
-    let mut table = Table::new(&["PARTITION", "LEADER", "FIRST OFFSET", "NEXT OFFSET"]);
+    let mut listing = Listing::new(["PARTITION", "LEADER", "FIRST OFFSET", "NEXT OFFSET"]);
     for (partition, offsets) in topic.partitions.iter().zip(client.offsets(name, select_partitions(&topic, None)?)?) {
-        let cells = [partition.partition_index.into(), partition.leader_id.into(), offsets.start, offsets.end];
-        table.push(cells.iter().map(i64::to_string).collect());
+        let (index, leader) = (partition.partition_index, partition.leader_id);
+        listing.push([index.into(), leader.into(), offsets.start.into(), offsets.end.into()]);
     }
-    Ok(table.to_string())
+    Ok(listing)
 }
 
 fn parse_setting(text: &str) -> Result<CreatableTopicConfig, &'static str> {

@@ -1,0 +1,33 @@
+//! The member name of each disk ID, for logs. The protocols and the transport know only the IDs.
+//!
+//! Disk IDs are random, so one table serves all members of a process. It keeps the names of removed members.
+
+use std::collections::BTreeMap;
+
+use parking_lot::RwLock;
+use triune_transport::NodeId;
+
+use crate::system::MemberRecord;
+
+/// Returns the name of the member with this disk ID, if a member of this process has heard of it.
+///
+/// While a disk is replaced, the new one is `NAME(new)`. Afterwards the former one is `NAME(old)`.
+pub fn member_name(disk: NodeId) -> Option<String> {
+    NAMES.read().get(&disk).cloned()
+}
+
+pub(super) fn learn(disk: NodeId, name: &str, suffix: &str) {
+    if disk.0 != 0 && !name.is_empty() {
+        NAMES.write().insert(disk, format!("{}{suffix}", name.escape_debug()));
+    }
+}
+
+pub(super) fn learn_all(members: &[MemberRecord]) {
+    for member in members {
+        member.former_disks.iter().for_each(|disk| learn(NodeId(*disk), &member.name, "(old)"));
+        learn(NodeId(member.joining_disk), &member.name, "(new)");
+        learn(member.node(), &member.name, "");
+    }
+}
+
+static NAMES: RwLock<BTreeMap<NodeId, String>> = RwLock::new(BTreeMap::new());

@@ -1,0 +1,54 @@
+//! A listing that is printed as a table, or with `--json` as an array with one object for each row.
+
+use clap::Args;
+use serde_json::Value;
+
+use super::table::Table;
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct Format {
+    /// Print JSON
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+pub(super) struct Listing<const COLUMNS: usize> {
+    head: [&'static str; COLUMNS],
+    rows: Vec<[Value; COLUMNS]>,
+}
+
+impl<const COLUMNS: usize> Listing<COLUMNS> {
+    /// In JSON, the column `NEXT OFFSET` is the field `next_offset`.
+    pub(super) const fn new(head: [&'static str; COLUMNS]) -> Self {
+        Self { head, rows: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, row: [Value; COLUMNS]) {
+        self.rows.push(row);
+    }
+
+    pub(super) fn render(&self, format: Format) -> String {
+        if format.json { self.to_json().to_string() } else { self.to_table().to_string() }
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let fields = self.head.map(|column| column.to_lowercase().replace(' ', "_"));
+        self.rows.iter().map(|row| Value::from_iter(fields.clone().into_iter().zip(row.clone()))).collect()
+    }
+
+    pub(super) fn to_table(&self) -> Table {
+        let mut table = Table::new(&self.head);
+        self.rows.iter().for_each(|row| table.push(row.iter().map(cell).collect()));
+        table
+    }
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        // Clients choose these names, so they must not be able to control the terminal.
+        Value::String(text) if text.contains(char::is_control) => text.escape_debug().to_string(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}

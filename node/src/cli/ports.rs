@@ -1,0 +1,59 @@
+//! Finds a member's Kafka or Redis port through its etcd port, so that one address serves all commands.
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use triune_kv::api::PORT_HEADER;
+use triune_kv::pb::etcdserverpb::MemberListRequest;
+use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
+use triune_listener::HostPort;
+
+use super::client::{Target, refused};
+use super::credentials::Credentials;
+use super::start_command::host_port;
+use crate::config::Listener;
+
+// Unlike in `Target`, there is no default: a member on this machine need not have an etcd port.
+#[derive(Debug, Args)]
+pub(super) struct Endpoints {
+    /// Comma-separated etcd addresses (host:port) of one or more members, which are asked for their other ports
+    #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',', env = "TRIUNE_ENDPOINTS")]
+    endpoints: Vec<String>,
+}
+
+impl Endpoints {
+    /// Returns the address of this port at the first member that has it, or `None` if there are no endpoints.
+    pub(super) fn find(&self, port: Listener, credentials: &Credentials) -> anyhow::Result<Option<String>> {
+        if self.endpoints.is_empty() {
+            return Ok(None);
+        }
+        let target = Target::new(self.endpoints.clone(), TIMEOUT_S, credentials.clone());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let mut failures = Vec::new();
+        for endpoint in &self.endpoints {
+            match runtime.block_on(ask(&target, endpoint, port)) {
+                Ok(addr) => return Ok(Some(addr.to_string())),
+                Err(error) => failures.push(format!("{error:#}")),
+            }
+        }
+        bail!("cannot find the {} port through --endpoints: {}", port.name(), failures.join("; "))
+    }
+}
+
+async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<HostPort> {
+    let (mut client, name) = (ClusterClient::new(target.connect(endpoint).await?), port.name());
+    let response = client.member_list(MemberListRequest { linearizable: false }).await;
+    let response = response.map_err(|status| refused(endpoint, &status))?;
+    let mut ports = response.metadata().get_all(PORT_HEADER).iter().filter_map(|it| it.to_str().ok()?.split_once('='));
+    let addr = ports.find(|(listed, _)| *listed == name).and_then(|(_, addr)| addr.parse::<HostPort>().ok());
+    let addr = addr.with_context(|| format!("{endpoint} does not advertise one; check its --listeners"))?;
+    // From another machine, that address would lead to whatever runs on this one.
+    let is_remote = host_port(endpoint).parse::<HostPort>().is_ok_and(|endpoint| !endpoint.is_loopback());
+    ensure!(
+        !(is_remote && addr.is_loopback()),
+        "{endpoint} advertises {addr}, which only its own machine can reach; check its --{name}-addr"
+    );
+    Ok(addr)
+}
+
+/// A login waits for an election to end.
+const TIMEOUT_S: u64 = 15;

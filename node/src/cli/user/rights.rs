@@ -1,0 +1,134 @@
+//! Translates between the options of `triune user add` and the permissions of a role.
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use triune_kv::pb::etcdserverpb::Permission;
+use triune_member::users::Permission as Kind;
+use triune_mq::check_topic_name;
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Rights (each option can be repeated; a final * in a NAME matches any rest)")]
+#[group(required = true, multiple = true)]
+pub(super) struct Rights {
+    /// All data in all stores, but no administration
+    #[arg(long)]
+    all: bool,
+    /// Everything whose name begins with this text, of all the kinds below
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    prefix: Vec<String>,
+    /// Keys of the key-value store
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    kv: Vec<String>,
+    /// Cache keys that match this Redis pattern, in all databases. Without any, Redis clients cannot use KV.* and MQ.*
+    #[arg(long, value_name = "PATTERN")]
+    cache: Vec<String>,
+    /// Redis channels that match this pattern
+    #[arg(long, value_name = "PATTERN")]
+    channel: Vec<String>,
+    /// Topics
+    #[arg(long, value_name = "NAME")]
+    topic: Vec<String>,
+    /// Consumer groups and share groups
+    #[arg(long, value_name = "NAME")]
+    consumer_group: Vec<String>,
+    /// Kafka's transactional ids
+    #[arg(long, value_name = "NAME")]
+    transactional_id: Vec<String>,
+    /// Cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE
+    #[arg(long, value_name = "NAME")]
+    cursor: Vec<String>,
+    /// An existing role, "monitor" for the metrics, or "root" for everything
+    #[arg(long = "role", value_name = "ROLE")]
+    pub(super) roles: Vec<String>,
+}
+
+impl Rights {
+    pub(super) fn permissions(&self, is_read_only: bool) -> Vec<Permission> {
+        let perm_type = if is_read_only { Kind::READ } else { Kind::READ_WRITE };
+        let prefixes = Vec::from_iter(self.prefix.iter().map(String::as_str).chain(self.all.then_some("")));
+        let names = [
+            &self.cache,
+            &self.channel,
+            &self.topic,
+            &self.consumer_group,
+            &self.transactional_id,
+            &self.cursor,
+            &self.kv,
+        ];
+        let mut permissions = Vec::new();
+        for (space, names) in SPACES.iter().zip(names) {
+            let by_prefix = prefixes.iter().filter_map(|prefix| space.name_for(prefix));
+            permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
+        }
+        permissions
+    }
+}
+
+/// Returns the access, the option that grants it, and that option's value.
+pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) -> [String; 3] {
+    let access = match *perm_type {
+        Kind::READ => "read",
+        Kind::WRITE => "write",
+        _ => "readwrite",
+    };
+    let is_prefix = *range_end == end_of_prefix(key);
+    let (key, end) = (String::from_utf8_lossy(key), String::from_utf8_lossy(range_end));
+    let named = SPACES.iter().find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
+    let (option, name) = named.unwrap_or_default();
+    let name = match (name, &*end) {
+        (_, "") => name.to_owned(),
+        ("" | "\0", "\0") => "*".to_owned(),
+        _ if is_prefix => format!("{name}*"),
+        (_, "\0") => format!("{name}.."),
+        _ => format!("{name}..{end}"),
+    };
+    [access.to_owned(), option.to_owned(), name]
+}
+
+/// One kind of thing that a right can name.
+struct Space {
+    option: &'static str,
+    /// What the key of a permission begins with.
+    key: &'static str,
+    /// Whether a name is a Redis pattern, which the cache interprets.
+    has_patterns: bool,
+}
+
+impl Space {
+    /// Returns `None` if nothing of this kind can have the prefix.
+    fn name_for(&self, prefix: &str) -> Option<String> {
+        if self.option == "topic" && check_topic_name(&format!("{prefix}x")).is_err() {
+            return None;
+        }
+        let is_special = |c| self.has_patterns && r"*?[]\".contains(c);
+        Some(prefix.chars().flat_map(|c| is_special(c).then_some('\\').into_iter().chain([c])).chain(['*']).collect())
+    }
+
+    fn permission(&self, name: &str, perm_type: i32) -> Permission {
+        let prefix = name.strip_suffix('*').filter(|_| !self.has_patterns);
+        let key = [self.key, prefix.unwrap_or(name)].concat().into_bytes();
+        let (key, range_end) = match prefix {
+            // This is how etcd writes "all keys".
+            Some(_) if key.is_empty() => (vec![0], vec![0]),
+            Some(_) => (key.clone(), end_of_prefix(&key)),
+            None => (key, Vec::new()),
+        };
+        Permission { perm_type, key: key.into(), range_end: range_end.into() }
+    }
+}
+
+/// The last byte of UTF-8 text is never 255.
+fn end_of_prefix(key: &[u8]) -> Vec<u8> {
+    key.split_last().map_or_else(Vec::new, |(last, rest)| [rest, &[last.saturating_add(1)]].concat())
+}
+
+/// The last one matches every key.
+const SPACES: [Space; 7] = [
+    Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },
+    Space { option: "channel", key: ".triune/channel/", has_patterns: true },
+    Space { option: "topic", key: ".triune/mq/", has_patterns: false },
+    Space { option: "consumer-group", key: ".triune/group/", has_patterns: false },
+    Space { option: "transactional-id", key: ".triune/transaction/", has_patterns: false },
+    Space { option: "cursor", key: ".triune/cursor/", has_patterns: false },
+    Space { option: "kv", key: "", has_patterns: false },
+];

@@ -1,0 +1,65 @@
+//! The progress bars of `triune start` on a terminal: joining until the member is ready, and draining when it stops.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use triune_member::Bridge;
+use triune_member::host::Metrics;
+
+use crate::progress::{self, Unit};
+
+/// Draws the bars until it is dropped.
+pub(super) async fn show(bridge: Arc<Bridge>, metrics: Arc<Metrics>, mut stop: watch::Receiver<bool>) -> Infallible {
+    let until_stopped = async {
+        joining(&bridge, &metrics).await;
+        pending().await
+    };
+    tokio::select! {
+        () = until_stopped => {}
+        _ = stop.wait_for(|stop| *stop) => {}
+    }
+    draining(&bridge).await
+}
+
+async fn joining(bridge: &Bridge, metrics: &Metrics) {
+    let (mut shown, mut bar) = (Unit::None, progress::bar("joining", Unit::None, None));
+    while let Some(reason) = bridge.not_ready().await {
+        let snapshot_bytes = metrics.incoming_snapshot_bytes.load(Ordering::Relaxed);
+        let (unit, done, total, message) = match bridge.status().await {
+            _ if snapshot_bytes > 0 => {
+                (Unit::Bytes, metrics.incoming_snapshot_offset.load(Ordering::Relaxed), snapshot_bytes, "snapshot")
+            }
+            Some((_, status)) if status.applied < status.commit => {
+                (Unit::Count("entries"), status.applied, status.commit, "")
+            }
+            Some(_) => (Unit::None, 0, 0, reason),
+            None => (Unit::None, 0, 0, "waiting for the cluster"),
+        };
+        if unit != shown {
+            bar.finish_and_clear();
+            (shown, bar) = (unit, progress::bar("joining", unit, Some(total)));
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+        bar.set_message(message);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn draining(bridge: &Bridge) -> Infallible {
+    let groups_led = async || bridge.status().await.map_or(0, |(_, status)| status.groups_led);
+    let total = groups_led().await;
+    let unit = if total == 0 { Unit::None } else { Unit::Count("groups handed over") };
+    let bar = progress::bar("draining", unit, Some(total));
+    loop {
+        sleep(POLL_INTERVAL).await;
+        bar.set_position(total.saturating_sub(groups_led().await));
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -1,0 +1,180 @@
+//! The client commands from one address, their JSON, users, progress bars, and the start of the log.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Cluster, Server, output};
+use crate::redis::{Redis, one_member, retry};
+
+#[test]
+fn one_address_serves_every_command_and_every_listing_has_json() {
+    let (cluster, addr) = one_member(&["--groups=2"]);
+    let mut redis = Redis::connect(&addr);
+    let run = |line: &str| shell(&cluster, line).unwrap();
+    let parsed = |line: &str| serde_json::from_str::<Value>(&run(&format!("triune {line} --json"))).unwrap();
+
+    run(r"triune topic create t && printf 'k:v\n\377\n' | triune produce t --key-separator : -H a=1=2 -H b");
+    assert_eq!(run("triune consume t --headers --key-separator : --count 1"), "a=1=2,b\tk:v\n");
+    let headers = json!([{ "name": "a", "value": "1=2" }, { "name": "b", "value": null }]);
+    let mut last = parsed("consume t --offset -1");
+    assert!(last["timestamp_ms"].take().as_i64() > Some(0));
+    let value = json!({ "base64": "/w==" });
+    assert_eq!(
+        last,
+        json!({ "topic": "t", "partition": 0, "offset": 1, "timestamp_ms": null, "key": null, "value": value, "headers": headers })
+    );
+
+    assert_eq!(parsed("topic list"), json!([{ "topic": "t", "partitions": 1 }]));
+    assert_eq!(
+        parsed("topic describe t"),
+        json!([{ "partition": 0, "leader": 1, "first_offset": 0, "next_offset": 2 }])
+    );
+    let setting = json!({ "setting": "cleanup.policy", "value": "delete" });
+    assert!(parsed("topic settings t").as_array().unwrap().contains(&setting));
+    assert_eq!(parsed("consumer-group reset g t --to 1"), json!([{ "partition": 0, "new_offset": 1 }]));
+    assert_eq!(parsed("consumer-group list"), json!([{ "group": "g", "state": "Empty" }]));
+    let offsets = json!([{ "topic": "t", "partition": 0, "committed": 1, "next_offset": 2, "lag": 1 }]);
+    assert_eq!(parsed("consumer-group describe g"), json!({ "state": "Empty", "offsets": offsets, "members": [] }));
+    let ranges = json!([{ "slots": "0-16383", "count": 16384, "group": 0, "owner": "m0" }]);
+    assert_eq!(parsed("slots list"), json!({ "ranges": ranges, "moves": [] }));
+    assert_eq!(parsed("source list"), json!([]));
+    assert_eq!(parsed("member list")["members"][0]["name"], "m0");
+
+    assert_eq!(redis.call("SELECT 8;SET k v"), "+OK +OK");
+    run("triune export redis dump.rdb && triune import redis dump.rdb --database 8=9");
+    assert_eq!(redis.call("SELECT 9;EXISTS k"), "+OK :1");
+
+    // The port's own option takes precedence.
+    assert!(shell(&cluster, "triune topic list --brokers 127.0.0.1:1").unwrap_err().contains("no member answers"));
+    let warned = run("TRIUNE_ENDPOINT=x triune topic list 2>&1");
+    assert!(warned.contains("TRIUNE_ENDPOINT is unknown and ignored; did you mean TRIUNE_ENDPOINTS?"), "{warned}");
+}
+
+#[test]
+fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
+    let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let file = cluster.dir().join("password");
+    fs::write(&file, "secret\n").unwrap();
+    cluster.env(0, "TRIUNE_ROOT_PASSWORD_FILE", file);
+    cluster.launch(0);
+    let root = |line: &str| shell(&cluster, &format!("triune {line} --user root:secret --timeout 60"));
+    retry("root can log in", || root("user list").ok());
+    let log_in = |user: &str, password: &str| {
+        let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
+        retry("the login works", || (redis.call(&format!("AUTH {user} {password}")) == "+OK").then_some(()));
+        redis
+    };
+
+    let added = root("user add anna --prefix order --cache jobs").unwrap();
+    let password = added.split_once("password: ").unwrap().1.trim();
+    let mut anna = log_in("anna", password);
+    let reply = anna.call(TRANSACTION);
+    assert!(reply.contains("+QUEUED *5") && !reply.contains('-'), "{reply}");
+    let consumed = shell(&cluster, &format!("triune consume orders --headers --user anna:{password}"));
+    assert_eq!(consumed.unwrap(), "type=OrderPaid\tpaid\n");
+    for denied in ["KV.PUT other 1", "SET jobs2 1", "MQ.PRODUCE other k v", "TXN.ONCE other 1"] {
+        assert!(anna.call(denied).starts_with("-NOPERM"), "{denied}");
+    }
+
+    // A failure changes nothing.
+    assert!(root("user add anna --all").unwrap_err().contains("already exists"));
+    assert!(root("user add ben --all --role none").unwrap_err().contains("role name not found"));
+    assert!(anna.call("SET other 1").starts_with("-NOPERM"));
+    root("user add ben --all --read-only --role monitor --new-password-file password").unwrap();
+    let mut ben = log_in("ben", "secret");
+    assert_eq!(ben.call("KV.GET order/42;GET order:42"), "$4 paid $4 paid");
+    assert!(ben.call("KV.PUT order/42 lost").starts_with("-NOPERM"));
+
+    root("user add cleo --prefix 'a/[' --no-password").unwrap();
+    let listed: Vec<Value> = serde_json::from_str(&root("user list --json").unwrap()).unwrap();
+    for (user, access, kind, name) in [
+        ("anna", "readwrite", "topic", "order*"),
+        ("anna", "readwrite", "cache", "jobs"),
+        ("ben", "read", "kv", "*"),
+        ("cleo", "readwrite", "cache", r"a/\[*"),
+    ] {
+        let row =
+            json!({ "user": user, "role": format!("rights:{user}"), "access": access, "kind": kind, "name": name });
+        assert!(listed.contains(&row), "{row} is not in {listed:?}");
+    }
+
+    root("user remove anna").unwrap();
+    assert!(!root("user list").unwrap().contains("anna"));
+    root("user add anna --kv other --cache other --new-password-file password").unwrap();
+    let mut anna = log_in("anna", "secret");
+    assert!(anna.call("KV.PUT other 1").starts_with(':') && anna.call("KV.GET order/42").starts_with("-NOPERM"));
+}
+
+#[test]
+fn bars_are_drawn_only_on_a_terminal() {
+    let (cluster, addr) = one_member(&["--groups=2"]);
+    Redis::connect(&addr);
+    for (line, bar) in [
+        ("triune backup b", "saving ["),
+        ("triune restore b --data-dir d$$", "restoring ["),
+        // Each of the two runs moves the slots.
+        ("triune slots move 0-9 --to 1 && triune slots move 0-9 --to 0", "of 10 slots"),
+    ] {
+        let drawn = shell(&cluster, &format!("script -qec '{line}' /dev/null")).unwrap();
+        assert!(drawn.contains(bar), "{drawn:?}");
+        let piped = shell(&cluster, &format!("({line}) 2>&1")).unwrap();
+        assert!(!piped.contains(bar) && !piped.contains(['\r', '\x1b']), "{piped:?}");
+    }
+}
+
+#[test]
+fn a_member_on_a_terminal_shows_that_it_joins_and_drains() {
+    let cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
+    let start = format!("exec triune start --name m --listeners= --peer-addr {}", cluster.peer_addrs()[0]);
+    let mut script = command(&cluster, &format!("exec timeout 300 script -qfec '{start}' screen"));
+    let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let screen = || String::from_utf8_lossy(&fs::read(cluster.dir().join("screen")).unwrap_or_default()).into_owned();
+    retry("it is ready", || screen().contains(" ready ").then_some(()));
+    script.stdin.as_mut().unwrap().write_all(CTRL_C).unwrap();
+    let mut drawn = String::new();
+    script.stdout.take().unwrap().read_to_string(&mut drawn).unwrap();
+    assert!(script.wait().unwrap().success() && drawn.contains("joining ") && drawn.contains("draining "), "{drawn:?}");
+}
+
+#[test]
+fn the_log_begins_with_the_version_and_names_the_members() {
+    let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
+    cluster.flag("--log=json");
+    cluster.env(0, "TRIUNE_ETCD_QOUTA_BYTES", "1");
+    cluster.env(0, "TRIUNE_PEER_PORT_2380_TCP_ADDR", "10.0.0.1");
+    (0..3).for_each(|at| cluster.launch(at));
+    let events = retry("a leader and a peer are named", || {
+        let events =
+            cluster.log_text(0).lines().map(serde_json::from_str::<Value>).collect::<Result<Vec<_>, _>>().ok()?;
+        let events = Vec::from_iter(events.into_iter().map(|mut event| event["fields"].take()));
+        let names =
+            |field: &str| events.iter().any(|event| ["m0", "m1", "m2"].iter().any(|name| event[field] == *name));
+        (names("leader") && names("peer")).then_some(events)
+    });
+    assert_eq!(events[0]["version"], env!("CARGO_PKG_VERSION"));
+    assert!(events[0]["settings"].as_str().unwrap().contains("node.log=json"), "{}", events[0]);
+    let warnings = events.iter().filter_map(|event| event["message"].as_str()).filter(|text| text.contains("TRIUNE_"));
+    assert!(warnings.eq(["TRIUNE_ETCD_QOUTA_BYTES is unknown and ignored; did you mean TRIUNE_ETCD_QUOTA_BYTES?"]));
+}
+
+fn shell(cluster: &Cluster, line: &str) -> Result<String, String> {
+    output(&mut command(cluster, line))
+}
+
+/// Runs in the cluster's directory. The first endpoint is dead.
+fn command(cluster: &Cluster, line: &str) -> Command {
+    let binaries = std::path::Path::new(env!("CARGO_BIN_EXE_triune")).parent().unwrap();
+    let mut command = Command::new("/bin/sh");
+    command.args(["-c", line]).current_dir(cluster.dir()).env_clear();
+    command.env("PATH", format!("{}:/usr/bin:/bin", binaries.display())).env("TERM", "xterm");
+    command.env("TRIUNE_ENDPOINTS", format!("127.0.0.1:1,{}", cluster.endpoints()[0]));
+    command
+}
+
+/// The first example of `docs/using/transactions.md`.
+const TRANSACTION: &str = "MULTI;TXN.ONCE order-42 86400;KV.PUT order/42 paid;SET order:42 paid EX 600;\
+                           LPUSH jobs ship:42;MQ.PRODUCE orders 42 paid HEADER type OrderPaid;EXEC";
+const CTRL_C: &[u8] = b"\x03";

@@ -13,7 +13,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
         p.dim { (cluster.summary()) }
         @if cluster.problems.is_empty() { p.well { "No problems." } }
         @for problem in &cluster.problems {
-            div.problem { strong { (problem.text) } " " span.dim { "on " (problem.members.join(", ")) } br; (problem.advice) }
+            div.problem { strong { (problem.text) } " " span.dim { "reported by " (problem.members.join(", ")) } br; (problem.advice) }
         }
         h2 { "Members" }
         (members(&cluster.members))

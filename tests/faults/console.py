@@ -219,7 +219,7 @@ def faults(cluster, visit, leader):
     doomed.screenshot("stale")
 
     cluster.stop(f"m{other}")
-    dark.sees("has no leader", "There is no leader")
+    dark.sees("has no leader, as seen from", "Writes fail until")
     dark.screenshot("no-leader")
     dark.open("topic?name=orders", "order 299")
     dark.open("keys?prefix=order/", "order/000")

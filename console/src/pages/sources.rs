@@ -20,7 +20,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
             @if report.backlog.is_some_and(|backlog| backlog.rejected > 0) {
                 div.problem {
                     strong { (report.name) " has rejected transactions" } br;
-                    "They have had no effect here. The table " code { "triune.rejected" } " in that database has them, with the reasons."
+                    "The table " code { "triune.rejected" } " in that database has them, with the reasons."
                 }
             }
         }

@@ -66,7 +66,9 @@ async fn ask<'a>(target: &'a Target, connection: &mut Option<(&'a str, Channel)>
 fn text(cluster: &Cluster) -> String {
     let mut table = Table::new(&Member::COLUMNS.map(str::to_uppercase).each_ref().map(String::as_str));
     cluster.members.iter().for_each(|member| table.push(member.cells().into()));
-    let problems =
-        cluster.problems.iter().map(|it| format!("\n\n{} ({})\n  {}", it.text, it.members.join(", "), it.advice));
+    let problems = cluster
+        .problems
+        .iter()
+        .map(|it| format!("\n\n{} (reported by {})\n  {}", it.text, it.members.join(", "), it.advice));
     format!("{}\n\n{table}{}", cluster.summary(), String::from_iter(problems))
 }

@@ -19,6 +19,7 @@ mod clocks;
 mod cluster;
 mod command_line;
 mod connections;
+mod console;
 mod disks;
 mod election_logs;
 mod kafka;

@@ -6,6 +6,7 @@ use axum::Router;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_member::host::Host;
+use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
 use crate::cluster::Cluster;
@@ -21,8 +22,14 @@ impl Console {
     /// Makes the member record its rates and events, and report them to the others. Every member needs this, even one that
     /// serves no pages. The member must have the key-value store and the queue.
     pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
-        let recorder = Recorder::new(host, listeners);
-        Self(Site { survey: Arc::new(Survey::add(host, recorder)), logins: listeners.logins().clone(), cache, sources })
+        let (recorder, queue) = (Recorder::new(host, listeners), Arc::new(Inspector::new(Arc::clone(host.bridge()))));
+        Self(Site {
+            survey: Arc::new(Survey::add(host, recorder)),
+            logins: listeners.logins().clone(),
+            queue,
+            cache,
+            sources,
+        })
     }
 
     /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.

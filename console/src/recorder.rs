@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join;
 use parking_lot::Mutex;
 use triune_listener::Listeners;
 use triune_listener::metrics::Collectors;
@@ -65,10 +66,13 @@ impl Recorder {
     }
 
     pub(crate) async fn report(&self) -> Report {
-        let status = self.bridge.status().await.map(|(_, status)| status);
-        let positions = match self.bridge.call(Call::Groups, None, false).await {
-            Ok((_, Reply::Groups(groups))) => groups.iter().map(|group| (group.commit, group.applied)).collect(),
-            _ => Vec::new(),
+        // A stalled member enforces no deadline. Its report must still arrive before the survey gives up.
+        let calls = join(self.bridge.status(), self.bridge.ask(Call::Groups));
+        let (status, positions) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
+            Ok((Some((_, status)), Ok(Reply::Groups(groups)))) => {
+                (Some(status), groups.iter().map(|group| (group.commit, group.applied)).collect())
+            }
+            _ => (None, Vec::new()),
         };
         let role = status.as_ref().map_or(Role::Unknown, |status| match status.role {
             api::Role::Leader => Role::Leader,
@@ -163,3 +167,4 @@ fn push_within<T>(items: &mut VecDeque<T>, item: T, len_max: usize) {
 }
 
 const EVENTS_MAX: usize = 100;
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);

@@ -80,13 +80,18 @@ class Visitor:
             self.page.screenshot(path=Path(folder) / f"{name}.png", full_page=True)
 
 
-def fill(cluster, postgres):
+def create_topics(cluster):
     servers = {"bootstrap.servers": ",".join(cluster.addresses("kafka"))}
     admin, orders = AdminClient(servers), NewTopic("orders", 3, config={"retention.ms": "86400000"})
     topics = [orders, *(NewTopic(f"topic{n}", 1) for n in range(TOPICS))]
     for first in range(0, len(topics), 500):
         for created in admin.create_topics(topics[first : first + 500], request_timeout=PATIENCE_SECONDS).values():
             created.result()
+    return servers
+
+
+def fill(cluster, postgres):
+    servers = create_topics(cluster)
     producer = Producer(servers | {"transactional.id": "shop", "compression.type": "lz4"})
     producer.init_transactions()
     for values, end in ([f"order {n}" for n in range(300)], producer.commit_transaction), (["aborted"], producer.abort_transaction):
@@ -106,7 +111,6 @@ def fill(cluster, postgres):
     etcdctl(cluster, "put", f"private/{MARKUP}", MARKUP)
     postgres.sql("SELECT triune.publish('topic1', 'key', 'value')")
     postgres.sql("SELECT triune.publish('topic1', 'key', 'value', partition => 999)")
-    return servers
 
 
 def add_users(cluster):
@@ -203,8 +207,8 @@ def faults(cluster, visit, leader):
     dark, doomed = visit(survivor, "root", "dark"), visit(leader, "root")
     dark.open("")
     doomed.open("")
-    for _ in range(5):
-        subprocess.run(["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "put", "large"], input=b"x" * 10**6, capture_output=True)
+    for n in range(5):
+        subprocess.run(["etcdctl", "--endpoints", cluster.addresses("etcd")[0], "--user=root:secret", "put", f"large{n}"], input=b"x" * 10**6, capture_output=True)
     dark.sees("Alarm NOSPACE: the key-value store has reached its quota of 4 MiB", "etcdctl alarm disarm")
 
     cluster.processes[f"m{other}"].send_signal(signal.SIGSTOP)
@@ -222,7 +226,7 @@ def faults(cluster, visit, leader):
     dark.sees("has no leader, as seen from", "Writes fail until")
     dark.screenshot("no-leader")
     dark.open("topic?name=orders", "order 299")
-    dark.open("keys?prefix=order/", "order/000")
+    dark.open("keys?prefix=large", "large0", "976 KiB", "Next")
     dark.open("cache?key=order:1", status=503)
 
     cluster.stop(f"m{survivor}")
@@ -256,10 +260,10 @@ def check(browser):
 
 
 def cost(browser):
-    """A fixed number of durable writes, in turn with and without the first page open at the leader."""
+    """A fixed number of durable writes, in turn with and without the first page open at the leader. Then idle members."""
     with Cluster(proxied=False) as cluster:
         cluster.start_all()
-        visitor, port = Visitor(browser, cluster, cluster.leader()), str(cluster.ports[cluster.leader()]["redis"])
+        visitor, port = Visitor(browser, cluster, cluster.leader(), "root"), str(cluster.ports[cluster.leader()]["redis"])
 
         def cpu_seconds(work):
             def read():
@@ -270,19 +274,28 @@ def cost(browser):
             work()
             return [now - then for now, then in zip(read(), before)]
 
-        def closed_and_open(work):
+        def closed_and_open(work, path=""):
             visitor.page.goto("about:blank")
             closed = cpu_seconds(work)
-            visitor.open("")
+            visitor.open(path)
             return closed, cpu_seconds(work)
 
         load = ["redis-benchmark", "-q", "-p", port, *"-t set -n 400000 -r 200000 -d 64 -P 16".split()]
         run(*load)
         ratios = sorted(sum(seen) / sum(closed) for closed, seen in (closed_and_open(lambda: run(*load)) for _ in range(7)))
         print(f"CPU for each SET, open to closed: {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
-        time.sleep(15)
-        closed, seen = (max(seconds) / 30 for seconds in closed_and_open(lambda: time.sleep(30)))
-        print(f"the busiest idle member: {closed:.1%} of a core closed, {seen:.1%} open")
+        assert ratios[0] <= 1.02, "every run with the console open was more expensive"
+
+        def idle(path):
+            time.sleep(15)
+            closed, seen = (max(seconds) / 30 for seconds in closed_and_open(lambda: time.sleep(30), path))
+            print(f"the busiest idle member, /{path}: {closed:.1%} of a core closed, {seen:.1%} open")
+            return seen
+
+        assert idle("") < 0.02
+        create_topics(cluster)
+        add_users(cluster)
+        assert idle("topics") < 0.05
 
 
 with sync_playwright() as playwright, playwright.chromium.launch(executable_path=shutil.which("chromium")) as chromium:

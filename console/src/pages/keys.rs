@@ -24,8 +24,10 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
     let call = Call::read::<KvStore>(Query::Range(range), false).by(visit.visitor.principal.clone());
-    let found = match visit.bridge().ask(call).await.map(|reply| reply.answer()) {
-        Ok(Some(KvReply::Range(found))) => found,
+    // With large values, the store returns a first chunk and does not count the keys.
+    let (pairs, total) = match visit.bridge().ask(call).await.map(|reply| reply.answer()) {
+        Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
+        Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
         Ok(_) => unreachable!("the store answers a range with a range"),
         Err(Refusal::Auth(_) | Refusal::Denied { .. }) => return denied(visit),
         Err(refusal) => return Err(Failure::unavailable(format!("Cannot read the keys: {refusal}."))),
@@ -33,7 +35,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     Ok(html! {
         table {
             tr { th { "Key" } th { "Value" } th.number { "Version" } th.number { "Changed at revision" } th { "Lease" } }
-            @for pair in &found.kvs {
+            @for pair in &pairs {
                 tr {
                     td { code { (preview(&pair.key)) } }
                     td { code { (preview(&pair.value)) } }
@@ -44,8 +46,8 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
             }
         }
         p.pager {
-            span.dim { (found.kvs.len()) " of " (count(found.count)) " keys from here on, at revision " (count(found.revision)) }
-            @if let Some(last) = found.kvs.last().filter(|_| found.more) {
+            @if let Some(total) = total { span.dim { (pairs.len()) " of " (count(total)) " keys from here on" } }
+            @if let Some(last) = pairs.last().filter(|_| total != Some(pairs.len() as i64)) {
                 a href=(visit.link_with("from", [&last.key[..], &[0]].concat())) { "Next" }
             }
         }

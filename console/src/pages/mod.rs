@@ -16,6 +16,7 @@ use axum::routing::get;
 use maud::PreEscaped;
 use triune_cache::service::CacheService;
 use triune_listener::login::Logins;
+use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
 use self::visit::{Page, Visit, blocking};
@@ -27,6 +28,7 @@ use crate::survey::Survey;
 pub(crate) struct Site {
     pub(crate) survey: Arc<Survey>,
     pub(crate) logins: Logins,
+    pub(crate) queue: Arc<Inspector>,
     pub(crate) cache: CacheService,
     pub(crate) sources: Sources,
 }

@@ -15,7 +15,7 @@ use crate::text::{count, preview, utc};
 
 pub(super) async fn topics(visit: Visit) -> Response {
     let content = async {
-        let (mut report, filter) = (inspector(&visit)?.lag().await?, visit.text("filter"));
+        let (mut report, filter) = (inspector(&visit)?.lag(&visit.visitor).await?, visit.text("filter"));
         report.topics.retain(|(name, _)| name.contains(&filter));
         let (topics, pager) = visit.part(&report.topics);
         Ok(html! {
@@ -42,7 +42,7 @@ pub(super) async fn topics(visit: Visit) -> Response {
 pub(super) async fn topic(visit: Visit) -> Response {
     let (name, partition) = (visit.text("name"), visit.number::<u16>("partition").unwrap_or(0));
     let content = async {
-        let (topic, offsets) = inspector(&visit)?.topic(&name).await?;
+        let (topic, offsets) = inspector(&visit)?.topic(&visit.visitor, &name).await?;
         let held = offsets.get(usize::from(partition)).cloned();
         let records = records(&visit, &topic, partition, held).await.unwrap_or_else(|failure| failure.markup());
         let settings = Setting::ALL.iter().filter(|setting| topic.settings.overrides(**setting));
@@ -84,7 +84,8 @@ async fn records(
 ) -> Result<Markup, Failure> {
     let held = held.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
     let first = visit.number("offset").unwrap_or(held.end - RECORDS_MAX).min(held.end).max(held.start);
-    let (records, next) = inspector(visit)?.records(topic, partition.into(), first..first + RECORDS_MAX).await?;
+    let (records, next) =
+        inspector(visit)?.records(&visit.visitor, topic, partition.into(), first..first + RECORDS_MAX).await?;
     let nullable = |bytes: Option<&[u8]>| {
         html! {
             @if let Some(bytes) = bytes { code { (preview(bytes)) } } @else { span.dim { "null" } }
@@ -100,8 +101,8 @@ async fn records(
                     td { (nullable(key.as_deref())) }
                     td { (nullable(value.as_deref())) }
                     td {
-                        @for (name, value) in headers.iter().take(HEADERS_MAX) { div { code { (preview(name)) "=" } (nullable(value.as_deref())) } }
-                        @if headers.len() > HEADERS_MAX { "…" }
+                        @for (name, value) in headers { div { code { (preview(name)) "=" } (nullable(value.as_deref())) } }
+                        @if headers.len() == Inspector::HEADERS_MAX { "…" }
                     }
                 }
             }
@@ -116,7 +117,7 @@ async fn records(
 
 pub(super) async fn consumer_groups(visit: Visit) -> Response {
     let content = async {
-        let (mut report, filter) = (inspector(&visit)?.lag().await?, visit.text("filter"));
+        let (mut report, filter) = (inspector(&visit)?.lag(&visit.visitor).await?, visit.text("filter"));
         report.groups.retain(|group| group.id.contains(&filter));
         report.groups.sort_by_cached_key(|group| (Reverse(lag(group)), group.id.clone()));
         let (groups, pager) = visit.part(&report.groups);
@@ -143,7 +144,7 @@ pub(super) async fn consumer_groups(visit: Visit) -> Response {
 pub(super) async fn consumer_group(visit: Visit) -> Response {
     let id = visit.text("id");
     let content = async {
-        let report = inspector(&visit)?.lag().await?;
+        let report = inspector(&visit)?.lag(&visit.visitor).await?;
         let unknown = || Failure(StatusCode::NOT_FOUND, "The list of consumer groups does not have this one.".into());
         let group = report.groups.iter().find(|group| group.id == id).ok_or_else(unknown)?;
         let rows = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, at)));
@@ -171,8 +172,8 @@ pub(super) async fn consumer_group(visit: Visit) -> Response {
     visit.respond(Page::live("consumer-groups", &format!("Consumer group {}", preview(id.as_bytes()))), content.await)
 }
 
-fn inspector(visit: &Visit) -> Result<Inspector<'_>, Failure> {
-    visit.require_current_users().map(|()| Inspector::new(visit.bridge(), &visit.visitor))
+fn inspector(visit: &Visit) -> Result<&Inspector, Failure> {
+    visit.require_current_users().map(|()| &*visit.site.queue)
 }
 
 fn lag(group: &GroupLag) -> i128 {
@@ -207,4 +208,3 @@ impl From<InspectError> for Failure {
 }
 
 const RECORDS_MAX: i64 = 20;
-const HEADERS_MAX: usize = 10;

@@ -11,6 +11,7 @@ pub(super) async fn sources(visit: Visit) -> Response {
 }
 
 async fn content(visit: &Visit) -> Result<Markup, Failure> {
+    visit.require_current_users()?;
     visit.require_monitor()?;
     let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");
     let reports = visit.site.sources.reports().await.map_err(no_leader)?;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 use triune_listener::http::Visitor;
 use triune_member::Bridge;
 
@@ -17,14 +19,14 @@ use crate::{
     TopicDescription,
 };
 
-/// Reads this member's replicas for one user. It needs no leader, so it may see old state.
+/// Reads this member's replicas on behalf of users. It needs no leader, so it may see old state.
 ///
 /// The role `monitor` sees all names and offsets, as it does in the metrics. Records need the right to read their topic.
 #[derive(Debug)]
-pub struct Inspector<'a> {
-    bridge: &'a Bridge,
-    to_describe: Rights,
-    to_read: Rights,
+pub struct Inspector {
+    bridge: Arc<Bridge>,
+    /// A report takes milliseconds of the member's turn, so all users share one for a while.
+    last_report: Mutex<Option<(Instant, Arc<LagReport>)>>,
 }
 
 /// Why an [`Inspector`] has no answer.
@@ -45,23 +47,24 @@ pub enum InspectError {
     Batch(#[from] BatchError),
 }
 
-impl<'a> Inspector<'a> {
-    /// The member behind `bridge` must have the queue, and its [users must be current](triune_listener::login::Logins::is_ready).
-    pub fn new(bridge: &'a Bridge, visitor: &Visitor) -> Self {
-        let to_read = visitor.account.clone().filter(|account| !account.is_root()).map_or(Rights::All, Rights::Of);
-        Self { bridge, to_describe: if visitor.may_monitor() { Rights::All } else { to_read.clone() }, to_read }
+impl Inspector {
+    /// The most headers that [`Self::records`] returns of each record.
+    pub const HEADERS_MAX: usize = 20;
+
+    /// The member must have the queue. Call the methods only while its
+    /// [users are current](triune_listener::login::Logins::is_ready).
+    pub fn new(bridge: Arc<Bridge>) -> Self {
+        Self { bridge, last_report: Mutex::default() }
     }
 
-    /// Lists the topics and consumer groups that the user may describe.
+    /// Lists the topics and consumer groups that the user may describe. The list may be a second old.
     ///
     /// # Errors
     /// [`InspectError::Unavailable`].
-    pub async fn lag(&self) -> Result<LagReport, InspectError> {
-        let (reports, rights) =
-            (read_lag(self.bridge).await.ok_or(InspectError::Unavailable)?, self.to_describe.clone());
+    pub async fn lag(&self, visitor: &Visitor) -> Result<LagReport, InspectError> {
+        let (all, rights) = (self.shared_report().await?, rights_to_describe(visitor));
         let filter = move || {
-            let mut report = LagReport::merge(reports);
-            let is_visible = |topic: &str| rights.topic(Need::Describe, topic).is_ok();
+            let (mut report, is_visible) = ((*all).clone(), |topic: &str| rights.topic(Need::Describe, topic).is_ok());
             report.topics.retain(|(topic, _)| is_visible(topic));
             report.groups.retain(|group| rights.group(Need::Describe, &group.id).is_ok());
             report.groups.iter_mut().for_each(|group| group.topics.retain(|(topic, _)| is_visible(topic)));
@@ -74,9 +77,13 @@ impl<'a> Inspector<'a> {
     ///
     /// # Errors
     /// If the topic does not exist, or the user may not describe it.
-    pub async fn topic(&self, name: &str) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
-        self.to_describe.topic(Need::Describe, name).or(Err(InspectError::Denied))?;
-        let Some(QueueReply::Topics(mut topics)) = ask(self.bridge, 0, Query::Topics(Some(vec![name.into()]))).await
+    pub async fn topic(
+        &self,
+        visitor: &Visitor,
+        name: &str,
+    ) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
+        rights_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
+        let Some(QueueReply::Topics(mut topics)) = ask(&self.bridge, 0, Query::Topics(Some(vec![name.into()]))).await
         else {
             return Err(InspectError::Unavailable);
         };
@@ -92,7 +99,7 @@ impl<'a> Inspector<'a> {
                     target,
                 })
             });
-            let Some(QueueReply::Offsets(plan)) = ask(self.bridge, shard, Query::Offsets(queries.collect())).await
+            let Some(QueueReply::Offsets(plan)) = ask(&self.bridge, shard, Query::Offsets(queries.collect())).await
             else {
                 return Err(InspectError::Unavailable);
             };
@@ -109,21 +116,41 @@ impl<'a> Inspector<'a> {
     /// If the partition does not hold the first offset, or the user may not read the topic.
     pub async fn records(
         &self,
+        visitor: &Visitor,
         topic: &TopicDescription,
         partition: i32,
         offsets: Range<i64>,
     ) -> Result<(Vec<Record>, i64), InspectError> {
-        self.to_read.topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
+        rights(visitor).topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
         let wanted =
             FetchPartition { topic: topic.name.clone(), partition, offset: offsets.start, bytes_max: BYTES_MAX };
         let fetch = Fetch { partitions: vec![wanted], bytes_max: BYTES_MAX, read_committed: true, ..Fetch::default() };
         let shard = topic.placement.shard_of(partition);
-        let Some(QueueReply::Fetch(plan)) = ask(self.bridge, shard, Query::Fetch(fetch)).await else {
+        let Some(QueueReply::Fetch(plan)) = ask(&self.bridge, shard, Query::Fetch(fetch)).await else {
             return Err(InspectError::Unavailable);
         };
         let fetched = finish(plan).await.pop().ok_or(InspectError::Unavailable)??;
         Ok(blocking(&THREADS, move || decode(&fetched, offsets)).await?)
     }
+
+    async fn shared_report(&self) -> Result<Arc<LagReport>, InspectError> {
+        let mut last = self.last_report.lock().await;
+        if let Some((_, report)) = last.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
+            return Ok(Arc::clone(report));
+        }
+        let reports = read_lag(&self.bridge).await.ok_or(InspectError::Unavailable)?;
+        let report = blocking(&THREADS, move || Arc::new(LagReport::merge(reports))).await;
+        *last = Some((Instant::now(), Arc::clone(&report)));
+        Ok(report)
+    }
+}
+
+fn rights(visitor: &Visitor) -> Rights {
+    visitor.account.clone().filter(|account| !account.is_root()).map_or(Rights::All, Rights::Of)
+}
+
+fn rights_to_describe(visitor: &Visitor) -> Rights {
+    if visitor.may_monitor() { Rights::All } else { rights(visitor) }
 }
 
 fn decode(fetched: &Fetched, offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
@@ -136,9 +163,9 @@ fn decode(fetched: &Fetched, offsets: Range<i64>) -> Result<(Vec<Record>, i64), 
         }
         next = batch.end_offset().min(offsets.end);
         if filter.accepts(&batch) {
-            let all = batch.records()?;
-            bytes += all.iter().map(Record::encoded_len).sum::<usize>();
-            records.extend(all.into_iter().filter(|record| offsets.contains(&record.offset)));
+            let (wanted, size) = batch.some_records(|offset| offsets.contains(&offset), Inspector::HEADERS_MAX)?;
+            records.extend(wanted);
+            bytes += size;
         }
     }
     Ok((records, next))
@@ -147,3 +174,4 @@ fn decode(fetched: &Fetched, offsets: Range<i64>) -> Result<(Vec<Record>, i64), 
 /// People wait for these reads, so one at a time is enough.
 static THREADS: Semaphore = Semaphore::const_new(1);
 const BYTES_MAX: usize = 1 << 20;
+const SHARED_FOR: Duration = Duration::from_secs(1);

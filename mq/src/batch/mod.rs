@@ -170,11 +170,25 @@ impl Batch {
     /// # Errors
     /// If they are malformed, or exceed [`INFLATED_BYTES_MAX`](crate::INFLATED_BYTES_MAX).
     pub fn records(&self) -> Result<Vec<Record>, BatchError> {
+        self.some_records(|_| true, usize::MAX).map(|(records, _)| records)
+    }
+
+    /// Decodes the records with the wanted offsets, and returns the size of their buffer too. A decoded record or header
+    /// can be thirty times as large as its encoding, so a server must limit both numbers.
+    pub(crate) fn some_records(
+        &self,
+        is_wanted: impl Fn(i64) -> bool,
+        headers_max: usize,
+    ) -> Result<(Vec<Record>, usize), BatchError> {
         let bytes = match self.view().inflate()?.bytes {
             Cow::Borrowed(bytes) => self.0.slice_ref(bytes),
             Cow::Owned(bytes) => bytes.into(),
         };
-        self.view().records_in(&bytes).map(|record| Ok(record?.to_record(&bytes))).collect()
+        let wanted =
+            self.view().records_in(&bytes).filter(|record| record.as_ref().map_or(true, |it| is_wanted(it.offset)));
+        let records =
+            wanted.map(|record| Ok(record?.to_record(&bytes, headers_max))).collect::<Result<_, BatchError>>()?;
+        Ok((records, bytes.len()))
     }
 
     /// Returns the positions of the first records that `fault` objects to. It gets whether a record has a key, and its

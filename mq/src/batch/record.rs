@@ -100,14 +100,14 @@ impl<'a> RecordView<'a> {
         Self { timestamp_ms: timestamp_ms.unwrap_or(self.timestamp_ms), ..self }
     }
 
-    pub(super) fn to_record(&self, batch: &Bytes) -> Record {
+    pub(super) fn to_record(&self, batch: &Bytes, headers_max: usize) -> Record {
         let share = |part| batch.slice_ref(part);
         Record {
             offset: self.offset,
             timestamp_ms: self.timestamp_ms,
             key: self.key.map(share),
             value: self.value.map(share),
-            headers: self.headers().map(|(name, value)| (share(name), value.map(share))).collect(),
+            headers: self.headers().take(headers_max).map(|(name, value)| (share(name), value.map(share))).collect(),
         }
     }
 

@@ -87,6 +87,8 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     let mut ben = log_in("ben", "secret");
     assert_eq!(ben.call("KV.GET order/42;GET order:42"), "$4 paid $4 paid");
     assert!(ben.call("KV.PUT order/42 lost").starts_with("-NOPERM"));
+    let reset = shell(&cluster, "triune consumer-group reset g orders --to 0 --user ben:secret").unwrap_err();
+    assert!(reset.contains("GROUP_AUTHORIZATION_FAILED"), "{reset}");
 
     root("user add cleo --prefix 'a/[' --no-password").unwrap();
     let listed: Vec<Value> = serde_json::from_str(&root("user list --json").unwrap()).unwrap();

@@ -59,7 +59,7 @@ pub(super) struct Add {
     /// Give it no password: it logs in with a client certificate, or is the user of a SQL source
     #[arg(long, conflicts_with = "new_password_file")]
     no_password: bool,
-    /// Allow only reading. This does not restrict --role
+    /// Allow only reading. Consumer groups must be named with --consumer-group. This does not restrict --role
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]

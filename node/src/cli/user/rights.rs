@@ -10,7 +10,7 @@ use triune_mq::check_topic_name;
 #[command(next_help_heading = "Rights (each option can be repeated; a final * in a NAME matches any rest)")]
 #[group(required = true, multiple = true)]
 pub(super) struct Rights {
-    /// All data in all stores, but no administration
+    /// All data in all stores, including the right to change and delete topics
     #[arg(long)]
     all: bool,
     /// Everything whose name begins with this text, of all the kinds below
@@ -57,7 +57,9 @@ impl Rights {
         ];
         let mut permissions = Vec::new();
         for (space, names) in SPACES.iter().zip(names) {
-            let by_prefix = prefixes.iter().filter_map(|prefix| space.name_for(prefix));
+            // To read in a consumer group is to take its partitions and move its offsets.
+            let is_included = !(is_read_only && space.option == "consumer-group");
+            let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
             permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
         }
         permissions

@@ -93,6 +93,9 @@ pub enum Call {
     Groups,
     /// Sends a command without effect through a group's log.
     Probe { group: u32 },
+    /// Raises the cluster version to the newest that any member understands. Refused with [`Refusal::Invalid`] while a
+    /// member is older or unreachable. It goes by this member's table, so make a linearizable read first.
+    RaiseVersion,
     /// Registers a blank disk in place of a member's lost one. The leader then adds it as a learner, and swaps it for
     /// the old voter when it has caught up.
     Replace { name: String, disk: NodeId, peer_addr: String },

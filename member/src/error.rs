@@ -5,6 +5,7 @@ use triune_storage::StoreError;
 use triune_transport::GroupId;
 
 use crate::value::{Message, Value};
+use crate::version::ClusterVersion;
 
 /// Why a group's state cannot be read. Unless a variant says otherwise, the member's disk must be replaced.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,7 +23,9 @@ pub enum StateError {
     #[error("cannot decode the row with key \"{}\"", key.escape_ascii())]
     Corrupt { key: Vec<u8> },
     /// Start the newer version that wrote the state.
-    #[error("the state has format {found}, but this version reads formats up to {known}; upgrade this member")]
+    #[error(
+        "the data has cluster version {found}, but this binary understands only up to {known}; upgrade this member"
+    )]
     Newer { found: u32, known: u32 },
 }
 
@@ -62,6 +65,9 @@ pub enum Fatal {
     /// The log holds an operation this version does not know.
     #[error("entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member")]
     UnknownOperation { group: GroupId, index: u64, op: u32 },
+    /// Start a newer binary on the same data.
+    #[error("the cluster has version {cluster}, but this binary understands only up to {mine}; upgrade this member")]
+    TooOld { mine: ClusterVersion, cluster: ClusterVersion },
     /// Another disk took this member's place.
     #[error("this member's disk was replaced; its directory cannot be reused")]
     Replaced,
@@ -191,7 +197,7 @@ pub enum Refusal {
     /// The cluster has fewer groups.
     #[error("there is no group {group}: this cluster has {count}")]
     NoSuchGroup { group: u32, count: u32 },
-    /// A store can never accept this request. Nothing was changed.
+    /// A store can never accept this request, or an operator must act first. Nothing was changed.
     #[error("{0}")]
     Invalid(Box<str>),
     /// A store has reached one of its limits. Nothing was changed; retry when there is room.

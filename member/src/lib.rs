@@ -42,6 +42,7 @@ pub mod system;
 mod time;
 pub mod users;
 mod value;
+mod version;
 
 pub use triune_storage as storage;
 pub use triune_transport as transport;
@@ -53,6 +54,7 @@ pub use list::{StoreList, StoredState};
 pub use machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 pub use protocols::{ProtocolKind, Protocols};
 pub use replica::Replica;
+pub use version::ClusterVersion;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -5,6 +5,7 @@ use triune_consensus::Role;
 
 use crate::limits::Usage;
 use crate::value::{Message, Value};
+use crate::version::ClusterVersion;
 
 /// Accompanies every reply and event. The fields are those of etcd's `ResponseHeader`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -129,6 +130,8 @@ pub struct Status {
     pub caught_up: bool,
     /// In a new cluster this is true before the member table gives the leader an id.
     pub has_leader: bool,
+    /// Decides which operations and messages may be used. It never decreases.
+    pub cluster_version: ClusterVersion,
     /// The size of the store file. The host fills it in.
     pub db_bytes: u64,
     /// Bytes of the rows in that file that count against the quota, and of the member table.

@@ -36,6 +36,8 @@ mod status;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod table;
 #[cfg(feature = "all-stores")]
+mod upgrade;
+#[cfg(feature = "all-stores")]
 mod user;
 
 use std::path::PathBuf;
@@ -77,6 +79,8 @@ pub fn run() -> ExitCode {
         Action::Status(options) => client::run(status::run(options)),
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
+        #[cfg(feature = "all-stores")]
+        Action::Upgrade(action) => client::run(upgrade::run(action)),
         #[cfg(feature = "all-stores")]
         Action::User(action) => client::run(user::run(action)),
         #[cfg(feature = "all-stores")]
@@ -149,6 +153,10 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     User(user::Action),
+    /// Show which members run which release, or finish a rolling upgrade
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Upgrade(upgrade::Action),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

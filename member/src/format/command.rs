@@ -4,7 +4,8 @@
 //! 0    2     4       8         16    24            32         40     48           56
 //! │ver │flags│ group │ session │ seq │ acked below │ stamp ms │ seed │ day offset │ head …        little-endian
 //! ```
-//! The sender fills in everything up to the stamp, and the leader the rest. Version 1 has no day offset.
+//! The sender fills in everything up to the stamp, and the leader the rest. The first byte of `ver` is the layout;
+//! layout 1 has no day offset. The second is the cluster version, or 0 for the oldest.
 //! The head is a list of protobuf fields.
 //! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
 //! first and names the principal whose rights the operations need. Field 14 is empty. It precedes an operation that is
@@ -20,6 +21,7 @@ use triune_transport::GroupId;
 
 use crate::ids::CommandId;
 use crate::limits::LoggedLimits;
+use crate::version::ClusterVersion;
 
 /// A command on its way to the leader's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,13 +45,15 @@ impl Command {
 pub(crate) struct Envelope {
     /// Flag bit 0: the leader's stores must prepare the command. Never set in the log.
     pub(crate) needs_prepare: bool,
+    /// The cluster has at least this version once the command is committed.
+    pub(crate) version: ClusterVersion,
     pub(crate) group: GroupId,
     pub(crate) id: CommandId,
     /// The sender no longer waits for any command below this sequence number.
     pub(crate) acked_below: u64,
     /// The log time at which the leader proposed the command.
     pub(crate) stamp_ms: u64,
-    /// The time of day minus `stamp_ms`. `None` until the command is stamped, and in entries of version 1.
+    /// The time of day minus `stamp_ms`. `None` until the command is stamped, and in entries of layout 1.
     pub(crate) day_offset_ms: Option<i64>,
     /// The only source of randomness for the command's operations.
     pub(crate) seed: u64,
@@ -57,7 +61,9 @@ pub(crate) struct Envelope {
 
 impl Envelope {
     pub(crate) fn put(&self, buf: &mut BytesMut) {
-        buf.put_u16_le(if self.day_offset_ms.is_some() { VERSION } else { 1 });
+        buf.put_u8(if self.day_offset_ms.is_some() { LAYOUT } else { 1 });
+        // Release 0.1.0 reads both bytes as one number, and stops unless this one is 0.
+        buf.put_u8(if self.version < ClusterVersion::STAMPS { 0 } else { self.version.0 });
         buf.put_u16_le(self.needs_prepare.into());
         buf.put_u32_le(self.group.0);
         for word in [self.id.session, self.id.seq, self.acked_below, self.stamp_ms, self.seed] {
@@ -68,15 +74,16 @@ impl Envelope {
 
     /// Removes the envelope from the front of `bytes`.
     pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, CommandError> {
-        let version = bytes.try_get_u16_le().or(Err(CommandError::Malformed))?;
-        if version > VERSION {
+        let [layout, version] = bytes.try_get_u16_le().or(Err(CommandError::Malformed))?.to_le_bytes();
+        if layout > LAYOUT {
             return Err(CommandError::Unknown { op: 0 });
         }
-        let has_offset = version == VERSION;
-        if bytes.len() + size_of::<u16>() < if has_offset { ENVELOPE_BYTES } else { VERSION_1_BYTES } {
+        let has_offset = layout == LAYOUT;
+        if bytes.len() + size_of::<u16>() < if has_offset { ENVELOPE_BYTES } else { LAYOUT_1_BYTES } {
             return Err(CommandError::Malformed);
         }
         Ok(Self {
+            version: ClusterVersion(version).max(ClusterVersion::OLDEST),
             needs_prepare: bytes.get_u16_le() & 1 == 1,
             group: GroupId(bytes.get_u32_le()),
             id: CommandId { session: bytes.get_u64_le(), seq: bytes.get_u64_le() },
@@ -222,8 +229,8 @@ pub(crate) struct Probe {
 }
 
 pub(crate) const ENVELOPE_BYTES: usize = 56;
-const VERSION_1_BYTES: usize = 48;
-const VERSION: u16 = 2;
+const LAYOUT_1_BYTES: usize = 48;
+const LAYOUT: u8 = 2;
 pub(crate) const LONE_COMMIT: u32 = 14;
 pub(crate) const PRINCIPAL: u32 = 15;
 const OP_NUMBER_MIN: u32 = 16;
@@ -239,10 +246,18 @@ mod tests {
     #[test]
     fn an_envelope_round_trips_and_leaves_the_head() {
         let id = CommandId { session: 5, seq: 7 };
-        for (day_offset_ms, len) in [(Some(-17), ENVELOPE_BYTES), (None, VERSION_1_BYTES)] {
-            let (group, mut buf) = (GroupId(3), BytesMut::new());
-            let envelope =
-                Envelope { needs_prepare: true, group, id, acked_below: 6, stamp_ms: 11, day_offset_ms, seed: 13 };
+        for (day_offset_ms, len) in [(Some(-17), ENVELOPE_BYTES), (None, LAYOUT_1_BYTES)] {
+            let (group, version, mut buf) = (GroupId(3), ClusterVersion::NEWEST, BytesMut::new());
+            let envelope = Envelope {
+                needs_prepare: true,
+                version,
+                group,
+                id,
+                acked_below: 6,
+                stamp_ms: 11,
+                day_offset_ms,
+                seed: 13,
+            };
             envelope.put(&mut buf);
             assert_eq!(buf.len(), len);
             buf.extend_from_slice(b"head");
@@ -256,6 +271,7 @@ mod tests {
     fn a_truncated_or_newer_envelope_is_rejected() {
         let mut buf = BytesMut::new();
         Envelope { day_offset_ms: Some(0), ..Envelope::default() }.put(&mut buf);
+        assert_eq!(buf[..2], [2, 0], "release 0.1.0 reads the commands of the oldest cluster version");
         for len in 0..ENVELOPE_BYTES {
             assert_eq!(Envelope::take(&mut Bytes::copy_from_slice(&buf[..len])), Err(CommandError::Malformed));
         }

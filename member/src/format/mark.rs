@@ -13,6 +13,7 @@ use crate::error::StateError;
 use crate::limits::LoggedLimits;
 use crate::rng::mix;
 use crate::time::Time;
+use crate::version::ClusterVersion;
 
 /// Holds the mark under the key `mark`. In group 0 the system tables use its other keys.
 pub const MARK_TABLE: Table = Table(4);
@@ -31,7 +32,7 @@ pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateE
 pub(crate) fn raise_format(file: &dyn OrderedStore) -> Result<(), StateError> {
     let Some(row) = file.get(MARK_TABLE, MARK_KEY)? else { return Ok(()) };
     let row = MarkRow::decode(row).map_err(|_| corrupt())?;
-    let is_older = row.format < FORMAT;
+    let is_older = row.format < ClusterVersion::OLDEST.0.into();
     let mark = Mark::try_from(row)?;
     if is_older {
         file.commit(StoreBatch { ops: vec![mark.row()] })?;
@@ -41,6 +42,8 @@ pub(crate) fn raise_format(file: &dyn OrderedStore) -> Result<(), StateError> {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
+    /// The highest cluster version of any command applied. It is stored as the format of the rows.
+    pub(crate) version: ClusterVersion,
     pub(crate) position: Position,
     pub(crate) config: Arc<Configuration>,
     pub(crate) config_index: Index,
@@ -73,7 +76,7 @@ impl Mark {
     pub(crate) fn row(&self) -> (Table, Bytes, Option<Bytes>) {
         let ids = |set: &BTreeSet<NodeId>| set.iter().map(|node| node.0).collect();
         let row = MarkRow {
-            format: FORMAT,
+            format: self.version.0.into(),
             epoch: self.position.epoch.0,
             index: self.position.index.0,
             voters: ids(&self.config.voters),
@@ -114,11 +117,11 @@ impl TryFrom<MarkRow> for Mark {
     type Error = StateError;
 
     fn try_from(row: MarkRow) -> Result<Self, StateError> {
-        if row.format > FORMAT {
-            return Err(StateError::Newer { found: row.format, known: FORMAT });
-        }
+        let known = u8::try_from(row.format).ok().map(ClusterVersion).filter(|it| *it <= ClusterVersion::NEWEST);
+        let version = known.ok_or(StateError::Newer { found: row.format, known: ClusterVersion::NEWEST.0.into() })?;
         let set = |ids: Vec<u64>| ids.into_iter().map(NodeId).collect();
         Ok(Self {
+            version: version.max(ClusterVersion::OLDEST),
             position: Position::new(row.epoch, row.index),
             config: Arc::new(Configuration {
                 voters: set(row.voters),
@@ -139,6 +142,10 @@ impl TryFrom<MarkRow> for Mark {
 
 #[derive(Clone, PartialEq, Eq, Message)]
 struct MarkRow {
+    /// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
+    /// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
+    /// 8 keeps chunks in files of the log, which an older version would shorten. 9 added the topic settings that
+    /// an older version would ignore. From 9 on, this is the [`ClusterVersion`].
     #[prost(uint32, tag = "1")]
     format: u32,
     #[prost(fixed64, tag = "2")]
@@ -196,17 +203,14 @@ fn corrupt() -> StateError {
 }
 
 pub(crate) const MARK_KEY: &[u8] = b"mark";
-/// 2 added removed and unstarted members. 3 added sessions and stores in every group. 4 added users.
-/// 5 spread the queue and the cache over the groups. 6 added replicated limits. 7 keeps some tables as sorted runs.
-/// 8 keeps chunks in files of the log, which an older version would shorten. 9 added the topic settings that
-/// an older version would ignore.
-const FORMAT: u32 = 9;
 
 #[cfg(test)]
 mod tests {
     use triune_storage::MemStore;
 
     use super::*;
+
+    const FORMAT: u32 = ClusterVersion::NEWEST.0 as u32;
 
     fn read(row: Option<Bytes>) -> Result<Option<Mark>, StateError> {
         let store = MemStore::new();
@@ -217,6 +221,7 @@ mod tests {
     #[test]
     fn a_mark_round_trips() {
         let mark = Mark {
+            version: ClusterVersion::NEWEST,
             position: Position::new(3, 9),
             config: Arc::new(Configuration::of([NodeId(10), NodeId(20)])),
             config_index: Index(4),
@@ -233,12 +238,12 @@ mod tests {
 
     #[test]
     fn only_an_older_format_is_raised() {
-        for (format, expected) in [(FORMAT - 1, FORMAT), (FORMAT + 1, FORMAT + 1)] {
+        for (format, expected) in [(8, 9), (9, 9), (FORMAT, FORMAT), (FORMAT + 1, FORMAT + 1)] {
             let (store, row) = (MemStore::new(), MarkRow { format, index: 9, ..MarkRow::default() });
             store
                 .commit(StoreBatch { ops: vec![(MARK_TABLE, MARK_KEY.into(), Some(row.encode_to_vec().into()))] })
                 .unwrap();
-            assert_eq!(raise_format(&store).is_ok(), format < FORMAT);
+            assert_eq!(raise_format(&store).is_ok(), format <= FORMAT);
             let row = MarkRow::decode(store.get(MARK_TABLE, MARK_KEY).unwrap().unwrap()).unwrap();
             assert_eq!((row.format, row.index), (expected, 9));
         }

@@ -8,6 +8,7 @@
 //!
 //! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
 //! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
+//! 3. The cluster version stays, so a binary that is too old for the rows refuses them.
 
 use std::ops::Bound::Unbounded;
 
@@ -35,7 +36,7 @@ pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), Sta
 /// # Errors
 /// If the rows cannot be read, or their index is unknown or 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, StateError> {
-    let Mark { position, stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
+    let Mark { version, position, stamp_ms, day_offset_ms, .. } = Mark::read(view)?.unwrap_or_default();
     let index = Some(index.unwrap_or(position.index.0)).filter(|index| *index > 0).ok_or_else(missing_mark)?;
     let mut batch = StoreBatch::default();
     for table in [MARK_TABLE, SESSION_TABLE] {
@@ -45,7 +46,8 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>) -> Result<StoreBatch, St
         })?;
     }
     // Deadlines are in log time, so it goes on as if the cluster had been down since the backup.
-    batch.ops.push(Mark { position: Position::new(0, index), stamp_ms, day_offset_ms, ..Mark::default() }.row());
+    let position = Position::new(0, index);
+    batch.ops.push(Mark { version, position, stamp_ms, day_offset_ms, ..Mark::default() }.row());
     Ok(batch)
 }
 

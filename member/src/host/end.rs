@@ -4,7 +4,7 @@ use std::fmt;
 
 use triune_consensus::RecoverError;
 
-use crate::error::with_causes;
+use crate::error::{StateError, with_causes};
 use crate::machine::MemberError;
 
 /// Why a run of a member ended.
@@ -63,6 +63,8 @@ pub(super) fn member_failed(error: &MemberError, alone: bool) -> End {
     let other = |source: &RecoverError| matches!(source, RecoverError::OtherProtocol { .. });
     match error {
         MemberError::Settings(_) => return End::refused(with_causes(error)),
+        // Group 0 may be flushed later than the others, so its own rows need not show the new cluster version yet.
+        MemberError::State { source: StateError::Newer { .. }, .. } => return End::refused(with_causes(error)),
         // The log of another protocol is intact and must not be moved aside.
         MemberError::Replica { source, .. } if other(source) => return End::refused(with_causes(error)),
         MemberError::Replica { source: RecoverError::Faulty { .. }, .. } => return unrepairable(&with_causes(error)),

@@ -14,6 +14,7 @@ use crate::limits;
 use crate::machine::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::system::FormedMember;
+use crate::version::ClusterVersion;
 
 pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<FormedMember> {
     let addrs = &settings.initial_cluster;
@@ -72,6 +73,7 @@ pub(super) fn member_config(
         client_urls: host.client_urls.clone(),
         addrs: host.client_addrs.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        version_max: ClusterVersion::NEWEST,
         wall_ms: wall_ms(),
         stores: host.stores.clone(),
         limits,

@@ -11,6 +11,7 @@ use crate::limits::{self, LimitValues};
 use crate::list::StoreList;
 use crate::protocols::Protocols;
 use crate::system::{ClientAddrs, FormedMember};
+use crate::version::ClusterVersion;
 
 /// Everything that a [`super::Member`] knows at its start.
 #[derive(Debug)]
@@ -31,6 +32,8 @@ pub struct MemberConfig {
     pub addrs: ClientAddrs,
     /// The version of this binary, for the member table.
     pub version: String,
+    /// [`ClusterVersion::NEWEST`], or a lower one in a test that acts as an older binary.
+    pub version_max: ClusterVersion,
     /// The current time in ms since 1970.
     pub wall_ms: u64,
     /// The stores, with their local settings.

@@ -18,6 +18,7 @@ use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::store::Question;
 use crate::time::{Report, Time};
+use crate::version::ClusterVersion;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forward {
@@ -44,6 +45,8 @@ pub(crate) enum Forward {
     Disk(DiskLevel),
     /// See `order/clock.rs`.
     Time(Report),
+    /// Sent when a link opens. It stops a binary that is too old even if that could not read a snapshot.
+    Version(ClusterVersion),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,6 +125,10 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
+        Forward::Version(version) => {
+            header(&mut buf, VERSION, group);
+            buf.put_u8(version.0);
+        }
         Forward::Disk(level) => {
             header(&mut buf, DISK, group);
             buf.put_u8(*level as u8);
@@ -154,6 +161,7 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
         DISK => Forward::Disk(*DiskLevel::ALL.get(usize::from(frame.try_get_u8().ok()?))?),
+        VERSION => Forward::Version(ClusterVersion(frame.try_get_u8().ok()?)),
         _ => return None,
     };
     Some((group, message))
@@ -206,6 +214,7 @@ const QUESTION: u16 = 9;
 const RESPONSE: u16 = 10;
 const DISK: u16 = 14;
 const TIME: u16 = 16;
+const VERSION: u16 = 17;
 
 #[cfg(test)]
 mod tests {
@@ -235,6 +244,7 @@ mod tests {
             Forward::Removed,
             Forward::Leaderless,
             Forward::Disk(DiskLevel::Stuck),
+            Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),

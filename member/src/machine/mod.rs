@@ -82,7 +82,7 @@ pub enum MemberError {
     /// A group's rows are unusable.
     #[error("group {group}: {source}")]
     State { group: GroupId, source: StateError },
-    /// The data is intact, but a setting differs from the cluster's. Correct it and start again.
+    /// The data is intact, but a setting or the binary does not fit the cluster. Correct it and start again.
     #[error(transparent)]
     Settings(Fatal),
 }
@@ -97,7 +97,7 @@ impl Member {
         let stored: Vec<_> = stores.map(|(group, rows)| read_state(&config, group, rows)).collect::<Result<_, _>>()?;
         let groups = stored.len() as u32;
         let stamp_ms = stored.iter().map(|group| group.mark.stamp_ms).max().unwrap_or(0);
-        let MemberConfig { cluster, node, boot, stores, limits, protocols, first, others, .. } = config;
+        let MemberConfig { cluster, node, boot, version_max, stores, limits, protocols, first, others, .. } = config;
         let (election_min, election_max) = (first.replica.election_min, first.replica.election_max);
 
         let local = Local {
@@ -105,10 +105,12 @@ impl Member {
             member_id: 0,
             node,
             boot,
+            version_max,
             waiting_max: limits.waiting_max,
             limits: Arc::new(limits.shared.replicated().clone()),
             stores: stores.clone(),
         };
+        stored.iter().try_for_each(|group| local.require(group.mark.version)).map_err(MemberError::Settings)?;
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
         let mut queues = Queues::default();
@@ -116,13 +118,24 @@ impl Member {
             .follow_members(&mut Turn { now, queues: &mut queues, out: &mut Vec::new() })
             .map_err(MemberError::Settings)?;
 
-        let MemberConfig { formed, version, peer_addr, client_urls, addrs, wall_ms, .. } = config;
+        let MemberConfig { formed, version, peer_addr, client_urls, mut addrs, wall_ms, .. } = config;
+        addrs.set_version_max(version_max);
         let members = first_records(cluster, &formed);
         let form = FormCluster { members, groups, protocols: protocols.to_string() };
         let announce = MemberUpdate { disk: node.0, version, peer_addr, client_urls, addrs: Some(Box::new(addrs)) };
         let free_bytes_min = limits.free_bytes_min;
         let leased_groups = stores.leased_groups();
-        let edge = Edge::new(EdgeConfig { node, boot, form, announce, stores, limits, election_min, election_max });
+        let edge = Edge::new(EdgeConfig {
+            node,
+            boot,
+            version_max,
+            form,
+            announce,
+            stores,
+            limits,
+            election_min,
+            election_max,
+        });
 
         let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
@@ -392,7 +405,13 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         return tracing::warn!(peer = %from, "dropped a frame that cannot be decoded; check that all members run the same version");
     };
     match message {
-        Forward::Propose(commands) => turn.push_replica(group, ToReplica::Propose { from: Some(from), commands }),
+        Forward::Propose(commands) => {
+            // A leader that is too old would drop the fields that it does not know when it prepares a command.
+            if commands.iter().all(|command| state.require(command.envelope.version)) {
+                turn.push_replica(group, ToReplica::Propose { from: Some(from), commands });
+            }
+        }
+        Forward::Version(version) => _ = state.require(version),
         Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),

@@ -29,6 +29,7 @@ use crate::list::StoredState;
 use crate::store::{Input, Op, Query, Question};
 use crate::system::MemberRecord;
 use crate::time::{Report, Time};
+use crate::version::ClusterVersion;
 
 pub(super) type Effects = Vec<MachineEffect<Output>>;
 
@@ -331,6 +332,7 @@ pub(super) enum ReadKind {
 /// What the edge knows of group 0's state at `index`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
+    pub(super) version: ClusterVersion,
     pub(super) header: Header,
     pub(super) index: Index,
     /// The bytes that count against the quota.

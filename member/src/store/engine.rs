@@ -18,6 +18,7 @@ use crate::rng::Rng;
 use crate::status::Status;
 use crate::time::Time;
 use crate::value::Message;
+use crate::version::ClusterVersion;
 
 /// The replicated state of one store in one group.
 ///
@@ -253,6 +254,11 @@ pub trait Operation: Message {
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError>;
     /// Decides which alarms refuse it.
     fn weight(&self) -> Weight;
+    /// The cluster version that added this operation, or a field that it uses. Until the cluster has that version, a
+    /// call with it is refused, and a store's proposal of it is dropped.
+    fn since(&self) -> ClusterVersion {
+        ClusterVersion::OLDEST
+    }
     /// Decides which shortage refuses it first.
     fn space(&self) -> Space {
         Space::Any
@@ -327,6 +333,9 @@ pub enum Notice {
     Stopping,
     /// The offset of the time of day has changed, or the store was loaded. Equal on all members.
     DayOffset(Time),
+    /// The group's version has risen, or the store was loaded. Equal on all members, so results and rows may depend on
+    /// it. A group other than 0 learns of a new version with its next command.
+    ClusterVersion(ClusterVersion),
     /// Log time has jumped this many ms without time passing. Deadlines must move with it. Equal on all members.
     TimeJump(u64),
     /// Whether the next entries were written with version 1 of the envelope, before limits were replicated.

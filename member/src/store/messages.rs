@@ -14,6 +14,7 @@ use crate::accounts::Principal;
 use crate::format::command::{Body, LONE_COMMIT, PRINCIPAL};
 use crate::status::{GroupStatus, Status};
 use crate::value::{Message, Value};
+use crate::version::ClusterVersion;
 
 /// Identifies a store in frames and messages.
 pub(crate) const fn id_of<E: Engine>() -> u32 {
@@ -41,6 +42,10 @@ impl Op {
 
     pub(crate) fn store(&self) -> u32 {
         self.0.store()
+    }
+
+    pub(crate) fn since(&self) -> ClusterVersion {
+        self.0.since()
     }
 
     pub(crate) fn needs_prepare(&self) -> bool {
@@ -265,6 +270,7 @@ impl<T: Any + fmt::Debug + Send> AnyOneWay for T {}
 trait AnyOperation: Any + fmt::Debug + Send + Sync {
     fn store(&self) -> u32;
     fn weight(&self) -> Weight;
+    fn since(&self) -> ClusterVersion;
     fn space(&self) -> Space;
     fn needs_prepare(&self) -> bool;
     fn encode(self: Box<Self>, body: &mut Body);
@@ -279,6 +285,10 @@ impl<O: Operation> AnyOperation for O {
 
     fn weight(&self) -> Weight {
         Operation::weight(self)
+    }
+
+    fn since(&self) -> ClusterVersion {
+        Operation::since(self)
     }
 
     fn space(&self) -> Space {

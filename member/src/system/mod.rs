@@ -23,7 +23,8 @@ use crate::error::{Refusal, StateError};
 use crate::format::mark::MARK_TABLE;
 use crate::ids::Ticket;
 use crate::status::{AlarmKind, Status};
-use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Origin, Outcome, Setup, Step};
+use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Setup, Step};
+use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};
 pub use record::{ClientAddrs, FormedMember, MemberRecord};
@@ -37,6 +38,7 @@ pub use tables::{GONE_MAX, LEARNERS_MAX, System, VOTERS_MAX, group_count, member
 pub enum Query {
     MemberList,
     RemovedOrdinals,
+    Versions,
     Alarms { member: u64, alarm: Option<AlarmKind> },
 }
 
@@ -50,6 +52,8 @@ pub enum MembershipReply {
     MemberList(Vec<MemberRecord>),
     /// The ordinals of the last few members that were removed, newest first.
     Ordinals(Vec<u32>),
+    /// The cluster version, and all members by ordinal.
+    Versions { cluster: ClusterVersion, members: Vec<MemberRecord> },
     /// The new member, which has no disk yet, and all members including it.
     MemberAdd { member: Box<MemberRecord>, members: Vec<MemberRecord> },
     /// The alarms that were listed, raised or cleared, each with its member id.
@@ -62,6 +66,7 @@ pub struct SystemStore {
     pub(crate) tables: System,
     /// Increases whenever the member table may have changed. It is local to this member.
     pub(crate) version: u64,
+    cluster_version: ClusterVersion,
     /// Promotions and removals whose clients wait until the configuration has changed.
     changes: Vec<(Ticket, MemberChange)>,
 }
@@ -83,7 +88,7 @@ impl Engine for SystemStore {
     }
 
     fn new(tables: System, (): &(), _: &Setup) -> Self {
-        Self { tables, version: 0, changes: Vec::new() }
+        Self { tables, version: 0, cluster_version: ClusterVersion::OLDEST, changes: Vec::new() }
     }
 
     fn install(&mut self, _: &mut Context<Self>, tables: System) {
@@ -149,8 +154,11 @@ impl Engine for SystemStore {
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<MembershipReply> {
         match query {
             // The first leader has not written the table yet.
-            Query::MemberList if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
+            Query::MemberList | Query::Versions if self.tables.members.is_empty() => Err(Refusal::Unhealthy.into()),
             Query::MemberList => Ok(Some(MembershipReply::MemberList(self.members()))),
+            Query::Versions => {
+                Ok(Some(MembershipReply::Versions { cluster: self.cluster_version, members: self.members() }))
+            }
             Query::RemovedOrdinals => Ok(Some(MembershipReply::Ordinals(self.tables.removed_ordinals()))),
             Query::Alarms { member, alarm } => Ok(Some(MembershipReply::Alarms(self.tables.alarms_of(member, alarm)))),
         }
@@ -158,6 +166,12 @@ impl Engine for SystemStore {
 
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.changes.retain(|(ticket, _)| !tickets.contains(ticket));
+    }
+
+    fn notice(&mut self, _: &mut Context<Self>, notice: Notice) {
+        if let Notice::ClusterVersion(version) = notice {
+            self.cluster_version = version;
+        }
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -171,6 +185,7 @@ impl Engine for SystemStore {
 
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
+        status.cluster_version = self.cluster_version;
         status.alarms = self.tables.alarms_of(0, None);
     }
 }

@@ -8,6 +8,7 @@ use prost::encoding::{DecodeContext, WireType, string};
 use triune_transport::{ClusterId, NodeId};
 
 use crate::rng::mix;
+use crate::version::ClusterVersion;
 
 /// One row of the replicated member table.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -78,7 +79,15 @@ impl ClientAddrs {
     pub fn set(&mut self, number: u32, text: String) {
         self.0.insert(number, text);
     }
+
+    pub(crate) fn set_version_max(&mut self, version: ClusterVersion) {
+        self.set(VERSION_MAX, version.to_string());
+    }
 }
+
+/// The member's newest cluster version is one of these texts, because release 0.1.0 stores texts that it does not know.
+/// It would drop a new field of the record, and the members' tables would then differ.
+const VERSION_MAX: u32 = 999;
 
 /// Each text is a field of its own.
 impl prost::Message for ClientAddrs {
@@ -114,6 +123,12 @@ impl MemberRecord {
     /// Whether a process has ever joined as this member.
     pub const fn is_started(&self) -> bool {
         self.disk != 0
+    }
+
+    /// The newest cluster version that the member's binary understood at its last start.
+    pub fn version_max(&self) -> ClusterVersion {
+        let announced = self.addrs.as_ref().and_then(|addrs| addrs.get(VERSION_MAX)?.parse().ok());
+        announced.map_or(ClusterVersion::OLDEST, ClusterVersion)
     }
 
     /// The IDs and addresses of the member's current and incoming disks. An unstarted member has none.

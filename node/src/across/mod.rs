@@ -6,6 +6,7 @@ pub(crate) mod read_through;
 pub(crate) mod slots;
 pub(crate) mod sources;
 pub(crate) mod status;
+pub(crate) mod upgrade;
 
 use std::sync::Arc;
 
@@ -85,13 +86,14 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH, status::PATH]
+        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         match path {
             sources::PATH => sources::serve(etcd, &self.commits.sources, decode(request)?).await.and_then(unary),
             status::PATH => unary(status::serve(&self.console).await),
+            upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

@@ -13,7 +13,9 @@ use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
 use triune_member::format::mark::applied_mark;
 use triune_member::system::FormedMember;
-use triune_member::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Protocols, StoreList};
+use triune_member::{
+    ClusterVersion, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Protocols, StoreList,
+};
 use triune_storage::{Run, StreamBatch};
 use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
@@ -98,6 +100,8 @@ pub(super) struct Cluster {
     pub(super) keep_entries: u64,
     /// The `--groups` of members that are started from now on.
     pub(super) groups: u32,
+    /// The newest cluster version of members that are started from now on.
+    pub(super) version_max: ClusterVersion,
     protocols: Protocols,
     next_request: u64,
     boots: u64,
@@ -161,6 +165,7 @@ impl Cluster {
             stores: stores.list().with::<Counter>(()),
             keep_entries,
             groups,
+            version_max: ClusterVersion::NEWEST,
             protocols,
             next_request: 0,
             boots: 0,
@@ -243,6 +248,7 @@ impl Cluster {
             peer_addr: format!("{}:2380", node.name),
             client_urls: vec![format!("http://{}:2379", node.name)],
             version: "0.1.0".into(),
+            version_max: self.version_max,
             wall_ms: 1_700_000_000_000,
             stores: self.stores.clone(),
             limits: self.limits.clone(),

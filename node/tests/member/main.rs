@@ -30,3 +30,4 @@ mod stores;
 mod time;
 #[path = "../sim_member/typed.rs"]
 mod typed;
+mod versions;

@@ -1,9 +1,9 @@
 //! A new cluster that begins with the rows of another one.
 
 use triune_consensus::Configuration;
-use triune_member::MemberLimits;
-use triune_member::api::{AlarmAction, AlarmKind, Call};
+use triune_member::api::{AlarmAction, AlarmKind, Call, Fatal};
 use triune_member::format::{restore, snapshot};
+use triune_member::{ClusterVersion, MemberError, MemberLimits};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
@@ -64,6 +64,15 @@ fn backup() -> StoreBatch {
     snapshot::write(&*c.nodes[0].disk.files.first.view().unwrap(), &tables, |piece| reader.push(&piece, &mut rows))
         .unwrap();
     rows
+}
+
+#[test]
+fn restored_rows_keep_their_cluster_version() {
+    let mut c = restored(&backup(), "raft", 1);
+    c.stop(0);
+    c.version_max = ClusterVersion::OLDEST;
+    let too_old = Fatal::TooOld { mine: ClusterVersion::OLDEST, cluster: ClusterVersion::NEWEST };
+    assert_eq!(c.try_start(0), Err(MemberError::Settings(too_old)));
 }
 
 fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {

@@ -192,6 +192,7 @@ impl Node {
             peer_addr: self.addr.clone(),
             client_urls: vec![format!("http://{}:2379", self.name)],
             version: "0.1.0".into(),
+            version_max: triune_member::ClusterVersion::NEWEST,
             wall_ms,
             stores: list.list(),
             limits,

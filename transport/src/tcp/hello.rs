@@ -21,11 +21,10 @@ use crate::{ClusterId, Lane, NodeId};
 
 /// Bytes before the body.
 pub const HELLO_HEADER_BYTES: usize = 20;
-/// The version of the handshake and of everything sent after it. Peers with any other version are rejected.
+/// The version of the handshake and the frames. Peers with any other version are rejected, so changing it rules out a
+/// rolling upgrade.
 ///
-/// Version 2 changed the frames that members forward to a leader, version 3 the format of snapshots,
-/// version 4 the stamps of commands and the classes of cache databases, version 5 the settings of topics, and version 6
-/// the cache's messages for `CLIENT LIST`.
+/// It does not cover the messages inside the frames. The embedder sends a new one only when all peers understand it.
 pub const PROTOCOL_VERSION: u16 = 6;
 /// The size limit of the embedder's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;

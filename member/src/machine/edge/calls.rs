@@ -16,6 +16,7 @@ use crate::sizes::REQUEST_BYTES_CEILING;
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
 use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
 use crate::system::{self, Intent, MemberRecord, SystemStore, alarm_number};
+use crate::version::ClusterVersion;
 
 /// The fields of `Request::Call` that say how its client waits.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +61,12 @@ impl Edge {
                 let (probe, deadline) = (ControlOp::Probe(Probe::default()), self.deadline(now, caller, WAIT_MAX));
                 self.enqueue(GroupId(group), Pending::new(Waiter::Call(caller.id), probe.encode(), deadline))?;
             }
+            Call::RaiseVersion => {
+                let (probe, deadline) = (ControlOp::Probe(Probe::default()), self.deadline(now, caller, WAIT_MAX));
+                let mut pending = Pending::new(Waiter::Call(caller.id), probe.encode(), deadline);
+                pending.command.envelope.version = self.next_version()?;
+                self.enqueue(FIRST_GROUP, pending)?;
+            }
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
             Call::Status => turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(self.status()))),
             Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
@@ -102,6 +109,31 @@ impl Edge {
             |node| node == self.config.node || self.links.get(&node).is_some_and(|since| now >= since.after(period));
         // Removing the last voter has an error of its own.
         if rest.voters.is_empty() || rest.is_commit_quorum(is_stable) { Ok(()) } else { Err(Refusal::Unhealthy) }
+    }
+
+    /// The newest version of any member, if all of them understand it. A member that was added but has not started
+    /// does not count: if it turns out to be too old, it stops when it joins.
+    fn next_version(&self) -> Result<ClusterVersion, Refusal> {
+        let (node, own) = (self.config.node, self.config.version_max);
+        let started = || self.state.members.iter().filter(|record| record.is_started());
+        let version_of = |record: &MemberRecord| if record.node() == node { own } else { record.version_max() };
+        let next = started().map(version_of).max().ok_or(Refusal::Unhealthy)?.max(own);
+        let obstacle = |record: &MemberRecord| {
+            let (name, version) = (&record.name, version_of(record));
+            if version < next {
+                return Some(format!("{name} understands only version {version}"));
+            }
+            // Its binary may be being replaced by an older one right now.
+            let is_unknown = !self.is_reachable(record.node()) || record.joining_disk != 0;
+            is_unknown.then(|| format!("{name} is unreachable or replaces its disk"))
+        };
+        let obstacles: Vec<_> = started().filter(|_| next > self.state.version).filter_map(obstacle).collect();
+        if obstacles.is_empty() {
+            return Ok(next);
+        }
+        let obstacles = obstacles.join(", ");
+        let advice = "run the new release on every member, or remove those that are gone";
+        Err(Refusal::Invalid(format!("cannot raise the cluster version to {next}: {obstacles}; {advice}").into()))
     }
 
     /// Rewrites a call about members or alarms as a read or write of the system tables. Other calls stay as they are.
@@ -149,6 +181,12 @@ impl Edge {
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
         let (limits, stores) = (&self.config.limits, &self.config.stores);
         stores.admit(&mut ops, &mut self.rng)?;
+        let version = self.state.version;
+        if let Some(since) = ops.as_slice().iter().map(Op::since).find(|since| *since > version) {
+            let advice = "upgrade all members, then run `triune upgrade finish`";
+            let text = format!("this request needs cluster version {since}, but the cluster has {version}; {advice}");
+            return Err(Refusal::Invalid(text.into()));
+        }
         // This raises no alarm: the other stores continue, and retention may make room.
         if (self.state.spare_is_used || self.room.quorum >= DiskLevel::Low) && ops.needs(Space::Spare) {
             return Err(Refusal::NoSpace);

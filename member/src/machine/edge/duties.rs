@@ -86,10 +86,15 @@ impl Edge {
     /// Does nothing while an earlier command for the same duty is pending.
     fn propose_duty(&mut self, now: Nanos, duty: Duty, body: Body) {
         let deadline = now.after(self.time_limit(WAIT_MAX));
+        let version_max = self.config.version_max;
         let lane = self.lane(FIRST_GROUP);
         let only_in = matches!(duty, Duty::Form | Duty::Settle | Duty::Withdraw).then_some(lane.role.epoch);
         if !lane.is_pending(duty) && (only_in.is_none() || lane.role.leads()) {
-            lane.push(Pending { only_in, ..Pending::new(Waiter::Duty(duty), body, deadline) });
+            let mut pending = Pending { only_in, ..Pending::new(Waiter::Duty(duty), body, deadline) };
+            if duty == Duty::Form {
+                pending.command.envelope.version = version_max;
+            }
+            lane.push(pending);
         }
     }
 

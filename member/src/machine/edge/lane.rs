@@ -23,6 +23,7 @@ use crate::format::command::{Command, ControlOp, Envelope, OpenSession};
 use crate::ids::{CommandId, RequestId, Ticket};
 use crate::machine::forward::{Rejection, put_command};
 use crate::machine::queues::{RoleState, ToGroup, ToReplica, Turn};
+use crate::version::ClusterVersion;
 
 #[derive(Debug)]
 pub(super) struct Lane {
@@ -30,6 +31,8 @@ pub(super) struct Lane {
     pub(super) role: RoleState,
     /// Accompanies the replies that the lane makes itself.
     pub(super) header: Header,
+    /// As group 0 has it on this member. Every new command carries it.
+    pub(super) version: ClusterVersion,
     identity: OpenSession,
     pub(super) session: Option<SessionId>,
     /// The session is not requested again before this.
@@ -58,6 +61,7 @@ impl Lane {
             group,
             role: RoleState::default(),
             header: Header::default(),
+            version: ClusterVersion::OLDEST,
             identity,
             session: None,
             open_at: Nanos::ZERO,
@@ -75,6 +79,7 @@ impl Lane {
 
     /// Queues a command and returns its sequence number.
     pub(super) fn push(&mut self, mut pending: Pending) -> u64 {
+        pending.command.envelope.version = pending.command.envelope.version.max(self.version);
         pending.wanted_in = self.role.leader.map(|_| self.role.epoch);
         if let Waiter::Duty(duty) = pending.waiter {
             self.duties.insert(duty);

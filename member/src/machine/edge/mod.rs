@@ -32,6 +32,7 @@ use crate::rng::{Rng, mix};
 use crate::store::{Ops, Question};
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
+use crate::version::ClusterVersion;
 use duties::Duties;
 use lane::Lane;
 use steps::Steps;
@@ -42,6 +43,7 @@ use window::{Pending, Waiter};
 pub(super) struct EdgeConfig {
     pub(super) node: NodeId,
     pub(super) boot: u64,
+    pub(super) version_max: ClusterVersion,
     /// What the first leader logs. It has no members on a disk that joined later.
     pub(super) form: FormCluster,
     /// This member's own entry in the member table.
@@ -127,7 +129,12 @@ impl Edge {
                 }
             }
             ToEdge::Yield(to) => self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: Some(to) }),
-            ToEdge::Link { peer, up: true } => _ = self.links.insert(peer, turn.now),
+            ToEdge::Link { peer, up: true } => {
+                self.links.insert(peer, turn.now);
+                if self.state.version >= ClusterVersion::STAMPS {
+                    turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
+                }
+            }
             ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
             ToEdge::Timeout => self.on_timeout(turn),
             ToEdge::Resign => self.resign(turn),
@@ -268,7 +275,7 @@ impl Edge {
     fn lane(&mut self, group: GroupId) -> &mut Lane {
         self.busy.insert(group);
         let lane = self.lanes.get_mut(group.0 as usize).expect("messages name existing groups");
-        lane.header = self.state.header;
+        (lane.header, lane.version) = (self.state.header, self.state.version);
         lane
     }
 

@@ -52,7 +52,9 @@ impl AllGroups for Coordination<'_, '_> {
     }
 
     fn propose(&mut self, group: GroupId, op: Op) {
-        if self.leads(group) {
+        // The command will carry the version of group 0.
+        if self.leads(group) && op.since() <= self.state.first().mark.version.max(self.state.group(group).mark.version)
+        {
             self.turn.push_lane(group, ToLane::Propose { epoch: self.state.group(group).role.epoch, op });
         }
     }

@@ -22,6 +22,7 @@ use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
 use crate::system::SystemStore;
+use crate::version::ClusterVersion;
 use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
@@ -164,6 +165,11 @@ impl State {
 
     pub(super) fn fail(&mut self, fatal: Fatal) {
         self.fatal.get_or_insert(fatal);
+    }
+
+    /// Returns whether this binary understands a version that the cluster has. If not, the member stops.
+    pub(super) fn require(&mut self, version: ClusterVersion) -> bool {
+        self.first().local.require(version).map_err(|fatal| self.fail(fatal)).is_ok()
     }
 
     /// Ends all streams and refuses all reads, because the member has left its cluster.

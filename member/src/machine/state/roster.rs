@@ -80,6 +80,7 @@ impl State {
         let spare_is_used = self.publish_spare();
         let (first, tables) = (self.first(), &self.system().tables);
         turn.queues.edge.push_back(ToEdge::Progress(Progress {
+            version: first.mark.version,
             header: first.header(),
             index: first.mark.position.index,
             bytes: first.stores.quota_bytes(),

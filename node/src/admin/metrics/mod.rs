@@ -24,6 +24,7 @@ use triune_listener::http::Authorized;
 use triune_listener::login::Logins;
 use triune_listener::metrics::{Collectors, Page};
 use triune_listener::tls::Certificates;
+use triune_member::ClusterVersion;
 use triune_member::api::{AlarmKind, Header, Status};
 use triune_member::host::{Host, Metrics};
 
@@ -65,7 +66,11 @@ impl Exporter {
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
         let has_leader = member.is_some_and(|(_, status)| status.has_leader);
         page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
+        page.constant("triune_build_info", "The release that this member runs", "version", env!("CARGO_PKG_VERSION"));
+        let newest = u64::from(ClusterVersion::NEWEST.0);
+        page.gauge("triune_cluster_version_max", "The newest cluster version that this member understands", newest);
         if let Some((header, status)) = member {
+            page.gauge("triune_cluster_version", "The cluster version in effect", u64::from(status.cluster_version.0));
             export_consensus(&mut page, header, status);
             export_space(&mut page, status);
         }

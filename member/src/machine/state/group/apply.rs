@@ -9,7 +9,7 @@
 //! ```
 //! 1. A `(session, seq)` is executed at most once, in every group.
 //! 2. Every entry advances the mark by one, whatever its result.
-//! 3. An unknown operation stops the member.
+//! 3. An unknown operation or cluster version stops the member.
 //! 4. While an entry is paused, nothing else reaches the state, so nobody sees a part of it.
 
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
 use crate::store::{Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
 use crate::system::SystemStore;
 use crate::system::op::ConfigContext;
+use crate::version::ClusterVersion;
 
 /// A command whose operations are being executed.
 #[derive(Debug)]
@@ -116,6 +117,9 @@ impl Group {
     fn apply_command(&mut self, turn: &mut Turn<'_>, entry: Entry) -> Result<(), Fatal> {
         let Entry { position, mut head, sections, .. } = entry;
         let envelope = Envelope::take(&mut head).map_err(|error| self.unreadable(error))?;
+        if envelope.version > self.mark.version {
+            self.raise_version(envelope.version)?;
+        }
         let control = ControlOp::decode(&head).map_err(|error| self.unreadable(error))?;
         let (id, index) = (envelope.id, position.index);
         self.advance_time(&envelope);
@@ -145,6 +149,16 @@ impl Group {
             }
         };
         self.proceed(turn, entry, outcome)
+    }
+
+    fn raise_version(&mut self, version: ClusterVersion) -> Result<(), Fatal> {
+        self.local.require(version)?;
+        if self.id == FIRST_GROUP {
+            tracing::info!(%version, "cluster version set");
+        }
+        self.mark.version = version;
+        self.notice(Notice::ClusterVersion(version));
+        Ok(())
     }
 
     /// Runs the entry's checks and its first operation.

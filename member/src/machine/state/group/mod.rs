@@ -23,6 +23,7 @@ use crate::list::{Outbox, StoreList, StoredState, Stores};
 use crate::machine::queues::{Read, RoleState, ToGroup, ToLane, Turn};
 use crate::rng::mix;
 use crate::store::{Effect, Notice, Setup};
+use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
 use rows::Rows;
@@ -36,10 +37,18 @@ pub(crate) struct Local {
     pub(crate) member_id: u64,
     pub(crate) node: NodeId,
     pub(crate) boot: u64,
+    pub(crate) version_max: ClusterVersion,
     pub(crate) waiting_max: usize,
     /// What it logs as a leader.
     pub(crate) limits: Arc<LoggedLimits>,
     pub(crate) stores: StoreList,
+}
+
+impl Local {
+    /// Fails if this binary is too old for a cluster that has this version.
+    pub(crate) fn require(&self, cluster: ClusterVersion) -> Result<(), Fatal> {
+        if cluster <= self.version_max { Ok(()) } else { Err(Fatal::TooOld { mine: self.version_max, cluster }) }
+    }
 }
 
 #[derive(Debug)]
@@ -98,6 +107,7 @@ impl Group {
             outbox: Outbox::default(),
         };
         group.pass_day_offset();
+        group.notice(Notice::ClusterVersion(group.mark.version));
         group
     }
 
@@ -200,7 +210,7 @@ impl Group {
                     }
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),
-                Effect::Propose(op) if self.established => {
+                Effect::Propose(op) if self.established && op.since() <= self.mark.version => {
                     turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
                 }
                 Effect::Propose(_) => {}

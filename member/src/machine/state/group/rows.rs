@@ -14,6 +14,7 @@ use crate::api::{Fatal, Output};
 use crate::format::mark::SESSION_TABLE;
 use crate::list::StoredState;
 use crate::machine::queues::{ToLane, ToReplica, Turn};
+use crate::store::Notice;
 
 #[derive(Debug, Default)]
 pub(crate) struct Rows {
@@ -125,6 +126,7 @@ impl Group {
         if stored.mark.position != mark.position {
             return Err(Fatal::Corrupt(self.id));
         }
+        self.local.require(stored.mark.version)?;
         assert!(mark.position.index >= self.mark.position.index, "a snapshot never moves the state back");
         self.end_term(turn);
         self.cancel_commands();
@@ -134,6 +136,7 @@ impl Group {
         self.rows.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
         self.pass_day_offset();
+        self.notice(Notice::ClusterVersion(self.mark.version));
         self.stores.set_limits(&self.mark.limits.values());
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);

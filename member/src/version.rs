@@ -1,0 +1,37 @@
+//! The cluster version: which formats and operations the members may use. `docs/internals/formats.md` has the rules.
+//!
+//! Each command carries the version that its sender knows, and each group's mark keeps the highest that it has applied.
+//! To raise the version, a member logs an empty command with the higher number in group 0.
+//!
+//! 1. The version never decreases. Only an operator raises it, and only if every member has announced that it
+//!    understands the new one. A new cluster starts with the newest version of its first leader.
+//! 2. Nothing that a version adds is logged, stored or sent to a peer before the cluster has that version.
+//! 3. A binary understands every version from [`ClusterVersion::OLDEST`] to its newest. It stops at the first command,
+//!    state or peer with a higher one, and leaves its data as it is.
+
+use std::fmt;
+
+/// Numbers the formats of the log, the state and the messages between members. It is not the number of a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterVersion(pub u8);
+
+impl ClusterVersion {
+    /// The formats of release 0.1.0. The numbers below it were formats of the state, which a member converts at its start.
+    pub const OLDEST: Self = Self(9);
+    /// Commands carry the cluster version, and members send it to a peer that connects.
+    pub const STAMPS: Self = Self(10);
+    /// The highest version that this binary understands.
+    pub const NEWEST: Self = Self::STAMPS;
+}
+
+impl Default for ClusterVersion {
+    fn default() -> Self {
+        Self::OLDEST
+    }
+}
+
+impl fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -132,6 +132,8 @@ pub struct Status {
     pub has_leader: bool,
     /// Decides which operations and messages may be used. It never decreases.
     pub cluster_version: ClusterVersion,
+    /// Empty until an operator sets it.
+    pub cluster_name: String,
     /// The size of the store file. The host fills it in.
     pub db_bytes: u64,
     /// Bytes of the rows in that file that count against the quota, and of the member table.

@@ -20,8 +20,10 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self(9);
     /// Commands carry the cluster version, and members send it to a peer that connects.
     pub const STAMPS: Self = Self(10);
+    /// The cluster can have a name.
+    pub const CLUSTER_NAME: Self = Self(11);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::STAMPS;
+    pub const NEWEST: Self = Self::CLUSTER_NAME;
 }
 
 impl Default for ClusterVersion {

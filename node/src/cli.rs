@@ -6,6 +6,8 @@
 mod backup;
 #[cfg(feature = "kv")]
 mod client;
+#[cfg(feature = "all-stores")]
+mod cluster_name;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod credentials;
 mod dev;
@@ -84,6 +86,8 @@ pub fn run() -> ExitCode {
         #[cfg(feature = "all-stores")]
         Action::User(action) => client::run(user::run(action)),
         #[cfg(feature = "all-stores")]
+        Action::ClusterName(options) => client::run(cluster_name::run(options)),
+        #[cfg(feature = "all-stores")]
         Action::Slots(action) => client::run(slots::run(action)),
         #[cfg(feature = "all-stores")]
         Action::Source(action) => client::run(source::run(action)),
@@ -157,6 +161,9 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     Upgrade(upgrade::Action),
+    /// Print or set the cluster's name
+    #[cfg(feature = "all-stores")]
+    ClusterName(cluster_name::Options),
     /// List the cache's slots, or move them between groups
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

@@ -198,8 +198,8 @@ fn are_of_distinct_stores(ops: &[Op]) -> bool {
 
 /// The storage engine's own marks, the sessions, and the two tables of `format::shared`.
 const MEMBER_TABLES: [u8; 4] = [0, 5, 6, 7];
-/// Those of `ControlOp`.
-const MEMBER_NUMBERS: [u32; 4] = [16, 26, 27, 30];
+/// The other numbers of `ControlOp` lie in the range of the system tables.
+const MEMBER_NUMBERS: [u32; 1] = [16];
 
 #[cfg(test)]
 mod tests {

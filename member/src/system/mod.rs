@@ -1,4 +1,4 @@
-//! The system tables as a store of group 0: the members, the alarms and the number of groups.
+//! The system tables as a store of group 0: the members, the alarms, the number of groups and the cluster's name.
 
 mod membership;
 pub mod op;
@@ -22,8 +22,9 @@ use crate::accounts::Account;
 use crate::error::{Refusal, StateError};
 use crate::format::mark::MARK_TABLE;
 use crate::ids::Ticket;
+use crate::rng::mix;
 use crate::status::{AlarmKind, Status};
-use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Setup, Step};
+use crate::store::{Context, Deferrable, Engine, Failure, LeaderState, Notice, Origin, Outcome, Rng, Setup, Step};
 use crate::version::ClusterVersion;
 pub use op::Op;
 use op::{ConfigContext, MemberChange};
@@ -46,7 +47,7 @@ pub enum Query {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum MembershipReply {
-    /// For operations that a member proposes by itself.
+    /// For operations without a result.
     Done,
     /// All members, by ordinal.
     MemberList(Vec<MemberRecord>),
@@ -96,6 +97,16 @@ impl Engine for SystemStore {
         self.version += 1;
     }
 
+    fn admit(op: &mut Op, (): &(), _: &mut Rng) -> Result<(), Refusal> {
+        let is_plain = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+        match op {
+            Op::SetName(name) if name.len() > NAME_BYTES_MAX || !is_plain(name) => Err(Refusal::Invalid(
+                format!("a cluster's name has at most {NAME_BYTES_MAX} letters, digits, '-', '_' or '.'").into(),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn admit_query(_: &Query, (): &(), _corrupt: bool) -> Result<(), Refusal> {
         Ok(())
     }
@@ -130,6 +141,11 @@ impl Engine for SystemStore {
             Op::MemberUpdate(op) => {
                 let changed = self.tables.update(&op);
                 self.record(cx, CHAIN_UPDATE, changed.into());
+                return Ok(Step::Done(MembershipReply::Done));
+            }
+            Op::SetName(name) => {
+                cx.chain(name.bytes().fold(CHAIN_NAME, |hash, byte| mix(hash ^ u64::from(byte))));
+                self.tables.set_name(name);
                 return Ok(Step::Done(MembershipReply::Done));
             }
             Op::Alarm(op) => {
@@ -186,6 +202,7 @@ impl Engine for SystemStore {
     fn report(&self, status: &mut Status) {
         status.db_bytes_in_use += self.tables.members.values().map(|member| member.encoded_len() as u64).sum::<u64>();
         status.cluster_version = self.cluster_version;
+        status.cluster_name.clone_from(&self.tables.name);
         status.alarms = self.tables.alarms_of(0, None);
     }
 }
@@ -263,6 +280,8 @@ impl SystemStore {
     }
 }
 
+const NAME_BYTES_MAX: usize = 63;
+
 // These values are part of the digest, and so of the on-disk format.
 const CHAIN_FORM: u64 = 4;
 const CHAIN_UPDATE: u64 = 6;
@@ -273,3 +292,4 @@ const CHAIN_CHANGE: u64 = 1 << 10;
 const CHAIN_ADDRESS: u64 = 1 << 11;
 const CHAIN_BIND: u64 = 1 << 12;
 const CHAIN_WITHDRAW: u64 = 1 << 13;
+const CHAIN_NAME: u64 = 1 << 15;

@@ -8,6 +8,7 @@ use prost::Message;
 use super::record::{ClientAddrs, Intent, MemberRecord};
 use crate::format::command::{Body, CommandError, Payload};
 use crate::store::{Operation, Weight};
+use crate::version::ClusterVersion;
 
 /// A change of the system tables.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,10 +24,13 @@ pub enum Op {
     MemberBind(MemberBind),
     /// The leader cannot make this change now, so its client gets an error.
     MemberWithdraw(MemberChange),
+    /// Names the cluster. An empty text removes the name.
+    SetName(String),
 }
 
 impl Operation for Op {
-    const NUMBERS: RangeInclusive<u32> = 17..=25;
+    /// 26, 27 and 30 belong to the operations on the group itself.
+    const NUMBERS: RangeInclusive<u32> = 17..=31;
 
     fn encode(self, body: &mut Body) {
         match &self {
@@ -39,6 +43,7 @@ impl Operation for Op {
             Self::MemberAddress(op) => body.put_field(23, op),
             Self::MemberBind(op) => body.put_field(24, op),
             Self::MemberWithdraw(op) => body.put_field(25, op),
+            Self::SetName(name) => body.put_field(31, name),
         }
     }
 
@@ -53,12 +58,17 @@ impl Operation for Op {
             23 => Self::MemberAddress(Message::decode(field)?),
             24 => Self::MemberBind(Message::decode(field)?),
             25 => Self::MemberWithdraw(Message::decode(field)?),
+            31 => Self::SetName(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
     }
 
     fn weight(&self) -> Weight {
         Weight::Essential
+    }
+
+    fn since(&self) -> ClusterVersion {
+        if matches!(self, Self::SetName(_)) { ClusterVersion::CLUSTER_NAME } else { ClusterVersion::OLDEST }
     }
 }
 

@@ -51,6 +51,7 @@ struct GroupsRow {
 /// | `member/` ordinal u32 be | [`MemberRecord`] |
 /// | `groups` | `GroupsRow`; absent: one group, replicated by Raft |
 /// | `alarm/` member id u64 be, kind u8 | empty |
+/// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
 /// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last [`GONE_MAX`] |
 ///
@@ -69,6 +70,8 @@ pub struct System {
     pub(crate) groups: u32,
     /// The value of `--protocol`; empty before formation.
     pub(crate) protocols: String,
+    /// Empty until an operator sets it.
+    pub(super) name: String,
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -112,6 +115,12 @@ impl System {
             && let Ok(ordinal) = <[u8; 4]>::try_from(value)
         {
             self.ordinal_max = u32::from_be_bytes(ordinal);
+            return true;
+        }
+        if key == NAME_KEY
+            && let Ok(name) = str::from_utf8(value)
+        {
+            name.clone_into(&mut self.name);
             return true;
         }
         if key == GROUPS_KEY {
@@ -161,6 +170,11 @@ impl System {
             let row = GroupsRow { count: self.groups, protocol: self.protocols.clone() };
             self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
         }
+    }
+
+    pub(super) fn set_name(&mut self, name: String) {
+        self.dirty.insert(Bytes::from_static(NAME_KEY), (!name.is_empty()).then(|| name.clone().into()));
+        self.name = name;
     }
 
     /// Records a member's version and addresses. Returns whether they changed.
@@ -322,6 +336,7 @@ pub const GONE_MAX: usize = 256;
 /// The number of replaced disks remembered per member.
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
+const NAME_KEY: &[u8] = b"name";
 const GONE_PREFIX: &[u8] = b"gone/";
 const GROUPS_KEY: &[u8] = b"groups";
 /// The protocol of clusters that were created before `--protocol` existed.

@@ -431,10 +431,11 @@ fn a_damaged_row_is_found() {
 
 #[test]
 fn the_system_tables_conform() {
-    let draw = |rng: &mut crate::rng::Rng| {
+    let draw = |rng: &mut Rng| {
         let (n, flag) = (rng.draw() % 6, rng.draw().is_multiple_of(2));
         let (name, peer_addr) = (format!("m{n}"), format!("m{n}:2380"));
-        match rng.draw() % 4 {
+        match rng.draw() % 5 {
+            4 => Op::SetName(if flag { name } else { String::new() }),
             0 => Op::FormCluster(FormCluster { members: first_records(ClusterId(9), &formed()), ..Default::default() }),
             1 => Op::MemberAdd(MemberAdd { peer_addr, name, learner: flag }),
             2 => Op::MemberBind(MemberBind { name, disk: 100 + n, peer_addr }),

@@ -1,6 +1,7 @@
 //! The requests that concern more than one store.
 
 pub(crate) mod backup;
+pub(crate) mod cluster_name;
 mod commit;
 pub(crate) mod read_through;
 pub(crate) mod slots;
@@ -86,7 +87,7 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH]
+        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH, cluster_name::PATH]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
@@ -94,6 +95,7 @@ impl Extension for AllStores {
             sources::PATH => sources::serve(etcd, &self.commits.sources, decode(request)?).await.and_then(unary),
             status::PATH => unary(status::serve(&self.console).await),
             upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
+            cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

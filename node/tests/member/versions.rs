@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use triune_member::api::{Call, Fatal, Refusal};
 use triune_member::store::{CommandError, Engine, Operation};
-use triune_member::system::SystemStore;
+use triune_member::system::{self, SystemStore};
 use triune_member::{ClusterVersion, MemberError, MemberLimits};
 use triune_transport::{Channel, NodeId};
 
@@ -61,6 +61,27 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
 }
 
 #[test]
+fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
+    let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
+    let mut c = old_cluster("raft", 10_000);
+    for (version_max, before) in [(ClusterVersion::STAMPS, OLD), (NEW, ClusterVersion::STAMPS)] {
+        (0..3).for_each(|n| restart(&mut c, n, version_max));
+        c.run_for(secs(5));
+        let entries = c.log_len();
+        assert!(refusal(c.call(0, set_name("shop"))).contains(&format!("version 11, but the cluster has {before};")));
+        c.run_for(secs(1));
+        assert_eq!(c.log_len(), entries);
+        c.call(0, Call::RaiseVersion).unwrap();
+    }
+    assert!(refusal(c.call(0, set_name("a\"b"))).contains("letters"));
+    c.call(0, set_name("shop")).unwrap();
+    c.run_for(secs(2));
+    restart(&mut c, 1, NEW);
+    let Ok(Reply::Status(status)) = c.call(1, Call::Status) else { panic!("no status") };
+    assert_eq!((status.cluster_name.as_str(), status.cluster_version), ("shop", NEW));
+}
+
+#[test]
 fn an_old_binary_refuses_the_data_and_leaves_it_to_a_new_one() {
     let mut c = Cluster::ready(3);
     c.call(0, put("k", "v")).unwrap();
@@ -97,7 +118,7 @@ fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
         [17..=25, 32..=38, 48..=49, 64..=73, 96..=106, 108..=118, 130..=130, 134..=136];
     const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 40..=40, 41..=43];
-    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[];
+    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME)];
     const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
 
     let stores = [

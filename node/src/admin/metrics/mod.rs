@@ -108,6 +108,8 @@ async fn scrape(_: Authorized, State(exporter): State<Exporter>) -> Response {
 fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     let has_role = |role| u64::from(status.role == role);
     page.constant("etcd_server_id", "This member's id", "server_id", &format!("{:x}", header.member_id));
+    let cluster = [("id", format!("{:016x}", header.cluster_id)), ("name", status.cluster_name.clone())];
+    page.family("triune_cluster_info", "The cluster's id and name", [(cluster, ConstGauge::new(1_i64))]);
     page.gauge("etcd_server_is_leader", "Whether this member is the leader", has_role(Role::Leader));
     page.gauge("etcd_server_is_learner", "Whether this member is a learner", has_role(Role::Learner));
     page.counter("etcd_server_leader_changes_seen", "Leader changes seen since the start", status.leader_changes);

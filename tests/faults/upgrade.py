@@ -1,0 +1,261 @@
+"""Usage: upgrade.py GROUPS
+
+Replaces the binary of one member at a time, under load: from TRIUNE_EARLIER to TRIUNE, back, and forward again. Then it
+raises the cluster version. `scripts/upgrade` runs it.
+
+1. No call fails. Each member has an etcd client and a Redis client, which never repeat a call. As behind a load
+   balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
+2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
+3. An operation that only the later build has is refused until the version is raised, and that needs all members.
+4. From then on, the earlier build refuses the data, the cluster and a backup.
+"""
+
+import base64
+import http.client
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+import redis
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster, background
+
+EARLIER, LATER = os.environ["TRIUNE_EARLIER"], os.environ["TRIUNE"]
+TOPIC, PARTITIONS = "records", 3
+MEMORY_DATABASE = 8
+TOO_OLD = "upgrade this member"
+
+
+class Client:
+    """Calls `step` with rising numbers. Holding `lock` pauses it."""
+
+    def __init__(self, cluster, member, name):
+        self.cluster, self.member, self.name = cluster, member, name
+        self.lock, self.done, self.failure, self.is_stopped = threading.Lock(), 0, None, False
+        self.connect()
+        background(self.run)
+
+    def run(self):
+        try:
+            while not self.is_stopped:
+                with self.lock:
+                    if not self.is_stopped:
+                        self.step(self.done + 1)
+                        self.done += 1
+                time.sleep(0.02)
+        except Exception:
+            self.failure = traceback.format_exc()
+
+    def records(self):
+        return [f"{self.name} {number}" for number in range(1, self.done + 1)]
+
+
+class EtcdClient(Client):
+    def connect(self):
+        self.http = http.client.HTTPConnection(HOST, self.cluster.ports[self.member]["etcd"], PATIENCE_SECONDS)
+
+    def step(self, number):
+        """One commit across the three stores. It succeeds only if the key has had exactly the earlier writes."""
+        keys = self.name, f".triune/cache/0/{self.name}", f".triune/mq/{TOPIC}//{self.name}"
+        puts = [{"request_put": {"key": encode(key), "value": encode(f"{self.name} {number}")}} for key in keys]
+        compare = {"key": encode(self.name), "target": "VERSION", "version": number - 1}
+        self.http.request("POST", "/v3/kv/txn", json.dumps({"compare": [compare], "success": puts}))
+        reply = json.load(self.http.getresponse())
+        assert reply.get("succeeded"), reply
+
+
+class RedisClient(Client):
+    def connect(self):
+        port, options = self.cluster.ports[self.member]["redis"], {"retry": Retry(NoBackoff(), 0)}
+        self.databases = [redis.Redis(HOST, port, db, socket_timeout=PATIENCE_SECONDS, **options) for db in (0, MEMORY_DATABASE)]
+
+    def step(self, number):
+        counts = [database.incr(self.name) for database in self.databases]
+        assert counts == [number, number], f"the counters are {counts} after {number} calls"
+
+    def records(self):
+        return []
+
+
+class KafkaClient(Client):
+    def connect(self):
+        brokers = ",".join(self.cluster.addresses("kafka"))
+        self.producer = Producer({"bootstrap.servers": brokers, "enable.idempotence": True, "log_level": 2})
+
+    def step(self, number):
+        errors = []
+        self.producer.produce(TOPIC, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error))
+        self.producer.flush(PATIENCE_SECONDS)
+        assert errors == [None], errors
+
+
+class Upgrade:
+    def __init__(self, cluster):
+        self.cluster = cluster
+        cluster.binary = EARLIER
+        cluster.start_all()
+        create = ["topic", "create", TOPIC, f"--partitions={PARTITIONS}", f"--brokers={cluster.addresses('kafka')[0]}"]
+        subprocess.run([EARLIER, *create], check=True)
+        self.clients = [KafkaClient(cluster, None, "kafka")]
+        for member in MEMBERS:
+            self.clients += [EtcdClient(cluster, member, f"etcd{member}"), RedisClient(cluster, member, f"redis{member}")]
+        self.await_progress()
+
+    def run(self):
+        self.restart(0, LATER)
+        before = self.status()["cluster_version"]
+        assert self.status()["behind"] == ["m1", "m2"], self.status()
+        self.refused("m1 understands only", "upgrade", "finish")
+        for member in 1, 2:
+            self.refused("needs cluster version", "cluster-name", "shop")
+            self.restart(member, LATER)
+        self.refused("needs cluster version", "cluster-name", "shop")
+        for member in 2, 1:
+            self.restart(member, EARLIER)
+        self.refused("m2 understands only", "upgrade", "finish")
+        self.restart(0, EARLIER)
+        for member in MEMBERS:
+            self.restart(member, LATER)
+
+        assert self.status()["cluster_version"] == before, self.status()
+        print(self.command("upgrade", "finish").stdout)
+        self.command("cluster-name", "shop")
+        for member in MEMBERS:
+            assert self.command("cluster-name", member=member).stdout == "shop\n"
+            assert self.cluster.metric(member, "triune_cluster_version") > before
+        self.await_progress()
+        self.check_the_earlier_build_is_refused()
+        self.check_records()
+        print("no call failed:", {client.name: client.done for client in self.clients})
+
+    def restart(self, member, binary):
+        print(f"m{member} restarts with {binary}", flush=True)
+        with self.stopped(member):
+            self.cluster.binary = binary
+            self.cluster.start(member)
+
+    @contextmanager
+    def stopped(self, member):
+        """The steps of docs/operating/upgrades.md. The body must start the member again."""
+        own = [client for client in self.clients if client.member == member]
+        with paused(own):
+            process = self.cluster.processes.pop(f"m{member}")
+            process.terminate()
+            try:
+                assert process.wait(PATIENCE_SECONDS) == 0, self.cluster.log(f"m{member}")[-3000:]
+            finally:
+                process.kill()
+            self.await_progress([client for client in self.clients if client.member not in (member, None)])
+            yield
+            self.cluster.until(f"m{member} is ready", lambda: self.is_ready(member))
+            for client in own:
+                client.connect()
+        self.await_progress()
+        self.check_digests()
+
+    def is_ready(self, member):
+        with suppress(OSError), closing(http.client.HTTPConnection(HOST, self.cluster.ports[member]["etcd"], 10)) as page:
+            page.request("GET", "/readyz")
+            return page.getresponse().status == 200
+
+    def await_progress(self, clients=None):
+        goals = {client: client.done + 20 for client in clients or self.clients}
+
+        def is_reached():
+            for client in self.clients:
+                assert not client.failure, f"a call of {client.name} failed:\n{client.failure}"
+            return all(client.done >= goal for client, goal in goals.items())
+
+        self.cluster.until("the clients make progress", is_reached)
+
+    def check_digests(self):
+        def at_equal_positions():
+            pages = [json.loads(self.cluster.page(member, "/groups")) for member in MEMBERS]
+            return len({tuple(group["applied"] for group in page) for page in pages}) == 1 and pages
+
+        with paused(self.clients):
+            pages = self.cluster.until("all members have applied the same entries", at_equal_positions)
+        assert len({tuple(group["digest"] for group in page) for page in pages}) == 1, pages
+
+    def check_the_earlier_build_is_refused(self):
+        cluster, backup = self.cluster, self.cluster.directory / "backup"
+        self.command("backup", backup)
+        restore = subprocess.run([EARLIER, "restore", backup, f"--data-dir={backup}.dir"], capture_output=True, text=True)
+        assert restore.returncode == 1 and TOO_OLD in restore.stderr, restore
+        for has_data in True, False:
+            with self.stopped(2):
+                if not has_data:
+                    shutil.rmtree(cluster.directory / "m2")
+                cluster.binary = EARLIER
+                cluster.start(2)
+                code, last_line = cluster.processes["m2"].wait(PATIENCE_SECONDS), cluster.log("m2").splitlines()[-1]
+                print(last_line)
+                assert code == 1 and TOO_OLD in last_line
+                cluster.binary = LATER
+                cluster.start(2)
+
+    def check_records(self):
+        self.await_progress()
+        with paused(self.clients):
+            for client in self.clients:
+                assert not client.failure, client.failure
+                client.is_stopped = True
+        settings = {"group.id": "audit", "enable.partition.eof": True, "enable.auto.commit": False}
+        consumer = Consumer({"bootstrap.servers": ",".join(self.cluster.addresses("kafka"))} | settings)
+        consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
+        found, expected = Counter(), Counter(record for client in self.clients for record in client.records())
+        ended = set()
+
+        def has_read_all():
+            for message in consumer.consume(100_000, 1):
+                if message.error():
+                    ended.add(message.partition())
+                else:
+                    found[message.value().decode()] += 1
+            return len(ended) == PARTITIONS and found.total() >= expected.total()
+
+        self.cluster.until("the topic is read", has_read_all)
+        consumer.close()
+        assert found == expected, f"lost: {expected - found}, repeated: {found - expected}"
+
+    def command(self, *words, member=0, check=True):
+        endpoint = f"--endpoints={self.cluster.addresses('etcd')[member]}"
+        result = subprocess.run([LATER, *words, endpoint, "--timeout=60"], capture_output=True, text=True)
+        assert result.returncode == 0 or not check, result
+        return result
+
+    def status(self):
+        return json.loads(self.command("upgrade", "status", "--json").stdout)
+
+    def refused(self, reason, *words):
+        result = self.command(*words, check=False)
+        print(result.stderr, end="")
+        assert result.returncode == 1 and reason in result.stderr, result
+
+
+@contextmanager
+def paused(clients):
+    with ExitStack() as locks:
+        for client in clients:
+            locks.enter_context(client.lock)
+        yield
+
+
+def encode(text):
+    return base64.b64encode(text.encode()).decode()
+
+
+if __name__ == "__main__":
+    flags = [f"--groups={sys.argv[1]}", f"--cache-memory-databases={MEMORY_DATABASE}"]
+    with Cluster(flags, proxied=False) as cluster:
+        Upgrade(cluster).run()

@@ -1,7 +1,7 @@
 //! A cache inside your process, with typed keys and values. It needs no server, thread or async runtime.
 //!
 //! ```toml
-//! triune-cache = { version = "0.1", default-features = false } # without Lua, so without a C compiler
+//! triune-cache = { version = "0.2", default-features = false } # without Lua, so without a C compiler
 //! ```
 //!
 //! ```

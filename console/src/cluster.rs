@@ -16,6 +16,8 @@ use crate::text::{count, size};
 pub struct Cluster {
     /// In hexadecimal. All zeros until the member has joined a cluster.
     pub id: String,
+    /// What `triune cluster-name` has set, or empty.
+    pub name: String,
     /// The name of the member that asked the others.
     pub seen_from: String,
     /// When it asked, in ms since 1970.
@@ -76,6 +78,7 @@ impl Cluster {
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
+            name: current().map(|report| report.cluster_name.clone()).find(|it| !it.is_empty()).unwrap_or_default(),
             seen_from: own_name.into(),
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
@@ -88,7 +91,8 @@ impl Cluster {
     /// Returns a sentence that names the cluster and its leader.
     pub fn summary(&self) -> String {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
-        format!("Cluster {} {leader}, as seen from {}.", self.id, self.seen_from)
+        let name = if self.name.is_empty() { &self.id } else { &self.name };
+        format!("Cluster {name} {leader}, as seen from {}.", self.seen_from)
     }
 }
 

@@ -81,6 +81,7 @@ impl Recorder {
             api::Role::Learner => Role::Learner,
         });
         Report {
+            cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
             role,
             positions,
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(crate) struct Report {
+    pub(crate) cluster_name: String,
     pub(crate) role: Role,
     /// For each group, the last index that is known to be committed, and the last one applied.
     pub(crate) positions: Vec<(u64, u64)>,

@@ -32,6 +32,7 @@ use super::snapshot_receiver::SnapshotReceiver;
 use super::snapshot_sender::{self, SnapshotSender};
 use super::state_files::StateFiles;
 use crate::api::{FIRST_GROUP, Flush, Request, StoreFile};
+use crate::error::StateError;
 use crate::handle::{FileJob, FileJobs, Port, View};
 use crate::list::StoredState;
 
@@ -340,7 +341,8 @@ impl Worker {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
             Err(error) => {
                 tracing::error!(%group, %error, "an installed snapshot cannot be read");
-                Request::StoreFailed { group, corrupt: true }
+                // With another disk ID, a binary that is too old would only get the same snapshot again.
+                Request::StoreFailed { group, corrupt: !matches!(error, StateError::Newer { .. }) }
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Formation: how n members with empty directories become one cluster without a coordinator, and how a member that
-//! lost its data discovers that its cluster already exists. The host saves identities and carries the messages.
+//! Formation: how n members with empty directories become one cluster without a coordinator, and how a member with
+//! an empty directory discovers that its cluster already exists. The host saves identities and carries the messages.
 //!
 //! ```text
 //! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
 //! listed    ── all n announce L ─────────────────────► saves "formed" ──► formed: may vote
 //! listed    ── one announces the cluster hash(L) ────► saves "formed" ──► formed
-//! gathering ── a formed cluster has this name ───────► rejoins with its new disk
+//! gathering ── one announces a formed cluster ───────► asks to join it, and never forms one
 //! ```
 //!
 //! 1. A member announces only what it has saved.
@@ -95,9 +95,6 @@ pub enum FormationError {
     /// Add the same stores to all members.
     #[error("member {peer} has other stores than this member; all members need the same")]
     StoresDiffer { peer: String },
-    /// The cluster does not know this member.
-    #[error("the cluster of {peer} has no member named {name}: check --name and --initial-cluster")]
-    NotAMember { peer: String, name: String },
     /// Two processes run under this name.
     #[error("another process (disk {disk:x}) is also named {name}; give each member its own --name")]
     SameName { name: String, disk: u64 },
@@ -111,8 +108,8 @@ pub enum Step {
     Save(Identity),
     /// Formed: the member may start.
     Formed(Identity),
-    /// This cluster knows the member under another disk ID. Ask it to replace that disk.
-    Rejoin { cluster: u64 },
+    /// The cluster was formed without this disk. Ask to join it, or to replace the disk that it knows under this name.
+    Join,
     /// Keep polling: the members with these names have not reached the current phase.
     Wait { missing: Vec<String> },
 }
@@ -126,8 +123,8 @@ pub struct Formation {
     names: Vec<String>,
     /// The latest announcement of each other member.
     received: BTreeMap<String, Announcement>,
-    /// An existing cluster that has a member with this name, found before L was saved here.
-    rejoin: Option<u64>,
+    /// Whether a formed cluster was found before L was saved here.
+    found: bool,
     /// Whether another member has formed the cluster from the L that is saved here.
     adopted: bool,
 }
@@ -141,7 +138,7 @@ impl Formation {
         let names: Vec<String> = names.into_iter().collect();
         assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
         assert!(identity.disk != 0, "the disk ID is generated before formation");
-        Self { identity, names, received: BTreeMap::new(), rejoin: None, adopted: false }
+        Self { identity, names, received: BTreeMap::new(), found: false, adopted: false }
     }
 
     /// The message to send to the other members.
@@ -173,8 +170,12 @@ impl Formation {
         if remote.formed {
             return self.receive_formed(&remote);
         }
-        if !self.names.contains(&remote.name) || remote.initial_cluster != self.identity.initial_cluster {
+        if remote.initial_cluster != self.identity.initial_cluster {
             return Err(FormationError::ListsDiffer { peer: remote.name });
+        }
+        // It has the same list but is not in it, so it waits to join.
+        if !self.names.contains(&remote.name) {
+            return Ok(());
         }
         if !self.identity.listed.is_empty() {
             let ours = self.identity.listed.iter().any(|m| m.name == remote.name && m.disk == remote.disk);
@@ -196,11 +197,8 @@ impl Formation {
             return Ok(());
         }
         // This disk has not saved L, so the cluster was formed without it.
-        if remote.listed.iter().any(|m| m.name == self.identity.name) {
-            self.rejoin = Some(remote.cluster);
-            return Ok(());
-        }
-        Err(FormationError::NotAMember { peer: remote.name.clone(), name: self.identity.name.clone() })
+        self.found = true;
+        Ok(())
     }
 
     /// Returns the next action. Call it again after each announcement or save.
@@ -211,8 +209,8 @@ impl Formation {
         if self.adopted {
             return Step::Save(formed(&self.identity));
         }
-        if let Some(cluster) = self.rejoin {
-            return Step::Rejoin { cluster };
+        if self.found {
+            return Step::Join;
         }
         let listing = self.identity.listed.is_empty();
         let lacks = |name: &&String| match self.received.get(*name) {
@@ -475,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_member_of_a_known_cluster_comes_back_by_replacement() {
+    fn a_blank_member_that_finds_a_cluster_joins_it_and_forms_none() {
         let mut members = three();
         for _ in 0..3 {
             for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
@@ -486,10 +484,21 @@ mod tests {
             });
         }
         assert!(members.iter().all(is_formed));
-        let cluster = members[0].identity.cluster;
-        let mut wiped = formation(blank("m2", 77));
-        wiped.receive(members[0].announcement()).unwrap();
-        assert_eq!(wiped.step(), Step::Rejoin { cluster });
+        for name in ["m2", "m3"] {
+            let mut empty = Formation::new(blank(name, 77), ["m1", name].map(str::to_owned));
+            // Without the announcement of m0, this one would complete the list.
+            empty.receive(announcement(&blank("m1", 78))).unwrap();
+            empty.receive(members[0].announcement()).unwrap();
+            assert_eq!(empty.step(), Step::Join, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_member_outside_the_list_does_not_take_part() {
+        let mut first = Formation::new(blank("m0", 5), ["m0".to_owned()]);
+        first.receive(announcement(&blank("m3", 6))).unwrap();
+        assert!(save(&mut first));
+        assert_eq!(first.identity.listed, [ListedMember { name: "m0".to_owned(), disk: 5 }]);
     }
 
     #[test]

@@ -113,7 +113,7 @@ pub fn run() -> ExitCode {
 }
 
 fn start(settings: StartSettings) -> Result<ExitCode, ConfigError> {
-    let config = Resolved::start(&settings.layers()?)?;
+    let config = settings::resolve_when_in_dns(&settings.layers()?)?;
     Ok(run::start::run(config))
 }
 

@@ -7,7 +7,7 @@ use triune_member::api::{Call, Header, Refusal};
 use triune_member::system::{self, MemberRecord};
 
 use super::errors::status_of;
-use super::{CallOptions, EtcdApi, PORT_HEADER, SETTING_HEADER, header, mismatch};
+use super::{CallOptions, EtcdApi, NAME_HEADER, PORT_HEADER, SETTING_HEADER, header, mismatch};
 use crate::pb::etcdserverpb as pb;
 
 #[tonic::async_trait]
@@ -17,9 +17,11 @@ impl pb::cluster_server::Cluster for EtcdApi {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let options = CallOptions::of(&request);
+        let name =
+            request.metadata().get(NAME_HEADER).and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
-        let call = Call::MemberAdd { peer_addr, name: String::new(), learner: is_learner };
+        let call = Call::MemberAdd { peer_addr, name, learner: is_learner };
         let (h, system::MembershipReply::MemberAdd { member: added, members }) = self.ask_store(&options, call).await?
         else {
             return Err(mismatch());
@@ -62,8 +64,19 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let options = CallOptions::of(&request);
         let linearizable = request.into_inner().linearizable;
-        let (header, members) = self.ask_members(&options, Call::MemberList { linearizable }).await?;
-        let mut response = Response::new(pb::MemberListResponse { header, members });
+        let (h, system::MembershipReply::MemberList(members)) =
+            self.ask_store(&options, Call::MemberList { linearizable }).await?
+        else {
+            return Err(mismatch());
+        };
+        let unstarted = members.iter().filter(|member| !member.is_started() && !member.name.is_empty());
+        let names =
+            Vec::from_iter(unstarted.flat_map(|member| format!("{}={}", member.member_id, member.name).parse()));
+        let members = list(members, self.config.peer_scheme);
+        let mut response = Response::new(pb::MemberListResponse { header: bare(h), members });
+        for name in names {
+            response.metadata_mut().append(NAME_HEADER, name);
+        }
         for port in self.config.ports.iter().filter_map(|port| port.parse().ok()) {
             response.metadata_mut().append(PORT_HEADER, port);
         }

@@ -64,6 +64,10 @@ pub const SETTING_HEADER: &str = "triune-setting";
 /// Metadata of a `MemberList` response, one entry for each port of the member that answers.
 pub const PORT_HEADER: &str = "triune-port";
 
+/// Metadata with the names of members that have not started, which etcd's messages must leave empty. A `MemberAdd`
+/// request has the name, and a `MemberList` response one `ID=NAME` for each such member, with a decimal ID.
+pub const NAME_HEADER: &str = "triune-member-name";
+
 /// Adds the key-value store, its automatic compaction and its metrics to `host`.
 ///
 /// Changes of keys with a prefix in `followed` are reported as [events](crate::store::Event::Changed).

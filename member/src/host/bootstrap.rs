@@ -29,6 +29,8 @@ use crate::system::{self, MemberRecord};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a request to replace a disk counts as evidence that the disk is lost. Such requests are repeated.
+const LOSS_EVIDENCE: Duration = Duration::from_secs(30);
 /// Announcements that can wait for processing. Further ones are dropped; their senders repeat them.
 const ANNOUNCEMENTS_MAX: usize = 64;
 
@@ -40,14 +42,31 @@ pub(super) struct Responder {
     members: Mutex<Vec<MemberRecord>>,
     received: mpsc::Sender<Announcement>,
     bridge: Arc<Bridge>,
+    /// A removed member knows neither the current members nor whether its cluster still exists.
+    is_removed: bool,
+    losses: Mutex<Losses>,
+}
+
+/// The voters that have lost their data and cannot be replaced for lack of a leader.
+#[derive(Debug, Default)]
+struct Losses {
+    /// The lost disks, each with the time of the last request to replace it.
+    disks: BTreeMap<u64, Instant>,
+    logged: Option<Instant>,
 }
 
 impl Responder {
     /// Also returns the announcements that arrive before this member is formed.
     pub(super) fn new(identity: &Identity, bridge: Arc<Bridge>) -> (Arc<Self>, mpsc::Receiver<Announcement>) {
         let (received, announcements) = mpsc::channel(ANNOUNCEMENTS_MAX);
-        let responder =
-            Self { announcement: Mutex::new(announcement(identity)), members: Mutex::default(), received, bridge };
+        let responder = Self {
+            announcement: Mutex::new(announcement(identity)),
+            members: Mutex::default(),
+            received,
+            bridge,
+            is_removed: identity.removed,
+            losses: Mutex::default(),
+        };
         (Arc::new(responder), announcements)
     }
 
@@ -79,6 +98,7 @@ impl Responder {
 
     async fn answer(&self, request: Option<Request>) -> Response {
         match request {
+            _ if self.is_removed => Response::Retry("this member was removed from its cluster".to_owned()),
             Some(Request::Formation(remote)) => self.answer_formation(remote),
             Some(Request::Replace(request)) => self.answer_replace(request).await,
             Some(Request::Join(request)) => self.answer_join(request).await,
@@ -112,15 +132,42 @@ impl Responder {
         if !formed || cluster != request.cluster {
             return Response::Retry(format!("this member does not belong to cluster {:x}", request.cluster));
         }
-        let call = Call::Replace { name: request.name, disk: NodeId(request.disk), peer_addr: request.peer_addr };
+        let Replace { name, disk, peer_addr, .. } = request;
+        let call = Call::Replace { name: name.clone(), disk: NodeId(disk), peer_addr };
         match self.bridge.call(call, Some(REQUEST_TIMEOUT.into()), false).await.map(|(_, reply)| reply.answer()) {
             Ok(Some(system::MembershipReply::MemberList(members))) => Response::Members(Members { members, cluster }),
             Ok(_) => Response::Retry("unexpected reply from the member".to_owned()),
             Err(error) => match error.refusal {
                 permanent @ (Refusal::MemberNotFound | Refusal::DiskIsGone) => Response::Denied(permanent.to_string()),
-                refusal => Response::Retry(refusal.to_string()),
+                refusal @ Refusal::StillHere { .. } => Response::Retry(refusal.to_string()),
+                refusal => Response::Retry(self.note_loss(&name, disk).unwrap_or_else(|| refusal.to_string())),
             },
         }
+    }
+
+    /// Notes that `name` has the new disk `disk`. If the voters that remain are no majority, returns what to do.
+    fn note_loss(&self, name: &str, disk: u64) -> Option<String> {
+        let voters = Vec::from_iter(self.members.lock().iter().filter(|member| !member.learner).cloned());
+        let old = voters.iter().find(|voter| voter.name == name && voter.disk != disk)?.disk;
+        let mut losses = self.losses.lock();
+        losses.disks.retain(|_, at| at.elapsed() < LOSS_EVIDENCE);
+        losses.disks.insert(old, Instant::now());
+        let lost = voters.iter().filter(|voter| losses.disks.contains_key(&voter.disk));
+        let lost = Vec::from_iter(lost.map(|voter| voter.name.as_str()));
+        if 2 * lost.len() < voters.len() {
+            return None;
+        }
+        let advice = format!(
+            "the majority is lost: of {} voters, {} started without data. Start them with their own data \
+             directories. If those are gone, stop a member that has its data and run `triune recover` there",
+            voters.len(),
+            lost.join(" and ")
+        );
+        if losses.logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            losses.logged = Some(Instant::now());
+            tracing::error!("{advice}");
+        }
+        Some(advice)
     }
 
     async fn answer_join(&self, request: Join) -> Response {
@@ -162,7 +209,7 @@ pub(super) struct Formed {
 }
 
 impl Bootstrap<'_> {
-    /// Forms the cluster, or rejoins it if it already exists.
+    /// Forms the cluster, or joins it if it already exists.
     pub(super) async fn form(
         &self,
         mut identity: Identity,
@@ -178,7 +225,12 @@ impl Bootstrap<'_> {
             )));
         }
         let mut formation = Formation::new(identity.clone(), names);
-        let mut pending = JoinSet::new();
+        // The addresses of `--join` outside the list. Each may belong to a cluster until it answers that it does not.
+        let is_founder = |label: &String| self.settings.initial_cluster.iter().any(|(name, _)| name == label);
+        let others = self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_founder(label));
+        let others: BTreeSet<String> = others.collect();
+        let mut silent = others.clone();
+        let mut pending = JoinSet::<(String, anyhow::Result<Response>)>::new();
         let mut errors = BTreeMap::new();
         let mut in_flight = BTreeSet::new();
         let mut ticks = interval(POLL_INTERVAL);
@@ -186,7 +238,13 @@ impl Bootstrap<'_> {
         let mut logged = Instant::now();
         let mut stop = self.stop.clone();
         loop {
-            match formation.step() {
+            let step = match formation.step() {
+                Step::Save(next) if !next.formed && !silent.is_empty() => {
+                    Step::Wait { missing: silent.iter().cloned().collect() }
+                }
+                step => step,
+            };
+            match step {
                 // A member of a formed cluster must not form another one.
                 Step::Save(next) if lost_data && !next.formed => {}
                 Step::Save(next) => {
@@ -200,7 +258,7 @@ impl Bootstrap<'_> {
                     tracing::info!(cluster = %ClusterId(identity.cluster), "cluster formed");
                     return Ok(Formed { identity, members: Vec::new() });
                 }
-                Step::Rejoin { cluster } => return self.rejoin(identity, cluster).await,
+                Step::Join => return self.join(identity).await,
                 Step::Wait { missing } if logged.elapsed() >= LOG_INTERVAL => {
                     logged = Instant::now();
                     let missing = missing.join(", ");
@@ -221,10 +279,13 @@ impl Bootstrap<'_> {
                     in_flight.remove(&name);
                     match &response {
                         Ok(_) => errors.remove(&name),
-                        Err(error) => errors.insert(name, format!("{error:#}")),
+                        Err(error) => errors.insert(name.clone(), format!("{error:#}")),
                     };
-                    if let Ok(Response::Formation(remote)) = response {
+                    let Ok(Response::Formation(remote)) = response else { continue };
+                    if remote.formed || !others.contains(&name) {
                         formation.receive(remote).map_err(|error| End::Refused(error.into()))?;
+                    } else if remote.listed.is_empty() {
+                        silent.remove(&name);
                     }
                 }
                 _ = ticks.tick() => {
@@ -240,52 +301,30 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Retries until the cluster has replaced the member's lost disk with this one.
-    pub(super) async fn rejoin(&self, identity: Identity, cluster: u64) -> Result<Formed, End> {
-        restore::forbid_joining(&**self.disk)?;
-        tracing::warn!(cluster = %ClusterId(cluster), disk = %NodeId(identity.disk), "rejoining the cluster with a new disk ID");
-        let mut logged = None::<Instant>;
-        let mut stop = self.stop.clone();
-        let mut ticks = interval(POLL_INTERVAL * 2);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            for (name, addr) in self.peers(&identity) {
-                let request = Replace {
-                    name: identity.name.clone(),
-                    disk: identity.disk,
-                    peer_addr: self.settings.peer_addr.clone(),
-                    cluster,
-                };
-                let request = frame(Request::Replace(request));
-                let answer = tokio::select! {
-                    _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                    answer = send(&addr, &**self.transport, request) => answer,
-                };
-                let reason = match answer {
-                    Ok(Response::Members(Members { members, .. })) => {
-                        return self.accepted(identity, cluster, members);
-                    }
-                    Ok(Response::Denied(reason)) => {
-                        let own = &identity.name;
-                        return Err(End::refused(format!("{name} rejected the request of {own} to rejoin: {reason}")));
-                    }
-                    Ok(Response::Retry(reason)) => reason,
-                    Ok(Response::Formation(_)) => "unexpected response".to_owned(),
-                    Err(error) => format!("{error:#}"),
-                };
-                if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-                    logged = Some(Instant::now());
-                    tracing::info!(member = name, reason, "cannot rejoin the cluster yet; retrying");
-                }
-            }
-            tokio::select! {
-                _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                _ = ticks.tick() => {}
+    /// Returns how a member ends whose directory records its removal. Its data stays in place unless the cluster waits
+    /// for it, so that a forgotten process cannot take the place of a newer member with its name.
+    pub(super) async fn after_removal(&self, identity: &Identity) -> End {
+        let (name, dir) = (&identity.name, self.settings.data_dir.display());
+        // etcd's clients add members without a name.
+        let waits = |member: &ListedMember| member.disk == 0 && (member.name == *name || member.name.is_empty());
+        let is_taken = |member: &ListedMember| member.disk != 0 && member.name == *name;
+        for (_, addr) in self.peers(identity) {
+            let answer = send(&addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await;
+            if let Ok(Response::Formation(Announcement { listed, .. })) = answer
+                && listed.iter().any(waits)
+                && !listed.iter().any(is_taken)
+            {
+                return End::AddedAgain;
             }
         }
+        End::refused(format!(
+            "{name} was removed from its cluster, so it cannot start with the data in {dir}. To add it again, run \
+             `triune member add {name}` and start it with --join or --initial-cluster"
+        ))
     }
 
-    /// Joins the cluster that this member was added to. Retries until a peer accepts or denies it.
+    /// Joins the cluster that this member was added to, or that knows it under a lost disk. Retries until a peer
+    /// accepts or denies it.
     pub(super) async fn join(&self, identity: Identity) -> Result<Formed, End> {
         restore::forbid_joining(&**self.disk)?;
         let name = &identity.name;
@@ -303,7 +342,6 @@ impl Bootstrap<'_> {
                 };
                 match answer {
                     JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
-                    JoinOutcome::Known { cluster } => return self.rejoin(identity, cluster).await,
                     JoinOutcome::Denied(reason) => {
                         return Err(End::refused(format!("{peer} rejected the request of {name} to join: {reason}")));
                     }
@@ -335,14 +373,17 @@ impl Bootstrap<'_> {
         if remote.protocols() != protocols(identity) {
             return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols()));
         }
-        // The cluster knows this member under another disk ID, so the member has lost its data.
-        let known = remote.listed.iter().find(|member| member.name == identity.name && member.disk != 0);
-        if known.is_some_and(|member| member.disk != identity.disk) {
-            return JoinOutcome::Known { cluster: remote.cluster };
-        }
-        let request =
-            Join { name: identity.name.clone(), disk: identity.disk, peer_addr: self.settings.peer_addr.clone() };
-        match send(addr, &**self.transport, frame(Request::Join(request))).await {
+        let (name, disk, peer_addr) = (identity.name.clone(), identity.disk, self.settings.peer_addr.clone());
+        let request = if identity.formed {
+            // It was accepted before a restart, and stays in that cluster.
+            Request::Replace(Replace { name, disk, peer_addr, cluster: identity.cluster })
+        } else if remote.listed.iter().any(|member| member.name == name && ![0, disk].contains(&member.disk)) {
+            // The cluster knows this member under another disk ID, so the member has lost its data.
+            Request::Replace(Replace { name, disk, peer_addr, cluster: remote.cluster })
+        } else {
+            Request::Join(Join { name, disk, peer_addr })
+        };
+        match send(addr, &**self.transport, frame(request)).await {
             Ok(Response::Members(Members { members, cluster })) => JoinOutcome::Accepted { cluster, members },
             Ok(Response::Denied(reason)) => JoinOutcome::Denied(reason),
             Ok(Response::Retry(reason)) => JoinOutcome::Retry(reason),
@@ -358,6 +399,9 @@ impl Bootstrap<'_> {
         let identity = Identity { cluster, formed: true, peers, ..identity };
         identity.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
         tracing::info!(cluster = %ClusterId(cluster), "joined the cluster as a learner");
+        if members.iter().any(|member| member.name == identity.name && member.disk != identity.disk) {
+            tracing::warn!("this member has lost its data; it votes again when it has copied the data of the others");
+        }
         self.responder.announce(&identity);
         self.responder.set_members(&members);
         Ok(Formed { identity, members })
@@ -370,7 +414,7 @@ impl Bootstrap<'_> {
         let named = self.settings.join.iter().chain(&identity.peers).cloned();
         let mut peers: Vec<(String, String)> = listed.collect();
         for addr in named {
-            if peers.iter().all(|(_, known)| *known != addr) {
+            if addr != self.settings.peer_addr && peers.iter().all(|(_, known)| *known != addr) {
                 peers.push((addr.clone(), addr));
             }
         }
@@ -383,10 +427,6 @@ enum JoinOutcome {
     Accepted {
         cluster: u64,
         members: Vec<MemberRecord>,
-    },
-    /// The cluster has a member of this name, on another disk.
-    Known {
-        cluster: u64,
     },
     /// A permanent failure.
     Denied(String),
@@ -433,6 +473,19 @@ mod tests {
         let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
         let (responder, _announcements) = Responder::new(&identity, bridge);
         responder.answer(Some(request)).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_majority_is_lost_only_while_half_of_the_voters_ask_for_a_replacement() {
+        let (responder, _announcements) = Responder::new(&Identity::blank("m1", 1), Arc::default());
+        let record = |disk| MemberRecord { name: format!("m{disk}"), disk, learner: disk == 4, ..Default::default() };
+        responder.set_members(&[1, 2, 3, 4].map(record));
+        for (name, disk) in [("m2", 20), ("m2", 21), ("m4", 40), ("m3", 3), ("m9", 90)] {
+            assert_eq!(responder.note_loss(name, disk), None, "{name}");
+        }
+        assert!(responder.note_loss("m3", 30).unwrap().contains("m2 and m3"));
+        tokio::time::advance(LOSS_EVIDENCE).await;
+        assert_eq!(responder.note_loss("m3", 30), None);
     }
 
     #[tokio::test]

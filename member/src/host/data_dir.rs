@@ -116,12 +116,6 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
             "data directory {dir} belongs to member {owner}, not {name}: check --name and --data-dir"
         )));
     }
-    if identity.removed {
-        return Err(End::refused(format!(
-            "data directory {dir} cannot be reused because {name} was removed from its cluster. Delete it. To add the \
-             member again, run `triune member add {name}` and start it with an empty directory"
-        )));
-    }
     if identity.forcing.is_some() {
         return Err(End::refused(format!(
             "the recovery of {dir} was interrupted; run `triune recover --force-new-cluster --data-dir {dir}` again"
@@ -137,7 +131,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     if identity.formed {
         return Ok(identity);
     }
-    if !settings.join.is_empty() && !identity.listed.is_empty() {
+    if !settings.is_founder() && !identity.listed.is_empty() {
         return Err(End::refused(format!(
             "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
              directory with --join"
@@ -186,7 +180,7 @@ pub(super) const fn is_new(identity: &Identity) -> bool {
     !identity.formed && identity.listed.is_empty()
 }
 
-/// Marks the directory of a removed member, so that it never starts again. The caller must hold the lock.
+/// Marks the directory of a removed member, so that it never votes again. The caller must hold the lock.
 pub(super) fn mark_removed(disk: &dyn Disk) -> anyhow::Result<()> {
     let identity = Identity::load(disk)?.context("the identity file is missing")?;
     Ok(Identity { removed: true, ..identity }.save(disk)?)
@@ -215,15 +209,19 @@ fn blank(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> anyhow::Res
 }
 
 /// Moves the data aside. The next start generates a new disk ID and rejoins the cluster. Call it after
-/// [`End::Damaged`]. It is safe to retry.
+/// [`End::Damaged`] or [`End::AddedAgain`]. It is safe to retry.
 ///
 /// # Errors
 /// If the directory is in use, or the disk fails.
 pub fn retire(settings: &Settings) -> anyhow::Result<()> {
     let disk = open_disk(settings)?;
-    let old = Identity::load(&*disk).ok().flatten().map(|identity| identity.disk);
-    let aside = layout::retire(&*disk, old.map_or_else(random_id, Ok)?)?;
+    let old = Identity::load(&*disk).ok().flatten();
+    let aside = layout::retire(&*disk, old.as_ref().map_or_else(random_id, |old| Ok(old.disk))?)?;
     let dir = settings.data_dir.join(&aside);
+    if old.is_some_and(|old| old.removed) {
+        tracing::warn!(aside = %dir.display(), "this member was added again; you can delete its old data");
+        return Ok(());
+    }
     tracing::error!(
         aside = %dir.display(),
         "moved the damaged data aside; this member rejoins with a new disk ID; if the other members are healthy, \
@@ -484,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_directory_and_one_half_recovered_do_not_start() {
+    fn a_half_recovered_directory_does_not_start() {
         let dir = Dir::new("removed");
         let config = dir.config("m0", LIST);
         let disk = open_disk(&config).unwrap();
@@ -497,9 +495,6 @@ mod tests {
         first.forcing = None;
         first.save(&*disk).unwrap();
         assert!(identity(&*disk, &config).is_ok());
-        mark_removed(&*disk).unwrap();
-        let message = refusal(identity(&*disk, &config).unwrap_err());
-        assert!(message.contains("was removed") && message.contains("triune member add m0"), "{message}");
     }
 
     #[test]

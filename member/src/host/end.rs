@@ -20,6 +20,9 @@ pub enum End {
     Damaged(String),
     /// The member was removed from its cluster, and its directory records that.
     Removed,
+    /// The member was removed, and its cluster has added it again. [Move the old data aside](super::retire) and start
+    /// again, and it joins.
+    AddedAgain,
     /// The member cannot run until the operator changes something.
     Refused(anyhow::Error),
 }
@@ -53,6 +56,7 @@ impl fmt::Display for End {
             Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
             Self::Damaged(reason) => write!(f, "the data is damaged: {reason}"),
             Self::Removed => f.write_str("removed from its cluster"),
+            Self::AddedAgain => f.write_str("added again after its removal"),
             Self::Refused(error) => write!(f, "{error:#}"),
         }
     }

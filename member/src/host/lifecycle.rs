@@ -133,9 +133,11 @@ impl Lifecycle {
 
         let (transport, stop, identity) = (&self.transport, self.stop.clone(), identity.clone());
         let bootstrap = Bootstrap { settings, transport, disk, responder: &responder, stop };
-        let formed = if identity.formed {
+        let formed = if identity.removed {
+            return Err(bootstrap.after_removal(&identity).await);
+        } else if identity.formed {
             Formed { identity, members: Vec::new() }
-        } else if settings.join.is_empty() {
+        } else if settings.is_founder() {
             bootstrap.form(identity, &mut announcements).await?
         } else {
             bootstrap.join(identity).await?
@@ -147,12 +149,7 @@ impl Lifecycle {
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
         // The member replaced a lost disk and restarted before it received the member table.
         let unknown = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
-        let formed = if unknown {
-            let cluster = formed.identity.cluster;
-            bootstrap.rejoin(formed.identity, cluster).await?
-        } else {
-            formed
-        };
+        let formed = if unknown { bootstrap.join(formed.identity).await? } else { formed };
         for resident in residents {
             resident.load(Arc::clone(disk)).await;
         }

@@ -22,6 +22,9 @@ pub struct Settings {
     pub initial_cluster: Vec<(String, String)>,
     /// Peer addresses of a running cluster that this member was added to. Empty if it forms a new cluster.
     pub join: Vec<String>,
+    /// Whether a founding member forms its cluster in spite of `join`, once every address in `join` has answered that
+    /// it has no cluster. Default false.
+    pub join_or_form: bool,
     /// The number of replicated logs. It is fixed when the cluster forms. Default 1.
     pub groups: u32,
     /// How the logs are replicated.
@@ -47,6 +50,7 @@ impl Settings {
             peer_addr: (*peer_addr).into(),
             initial_cluster,
             join: Vec::new(),
+            join_or_form: false,
             groups: 1,
             consensus: ConsensusSettings::default(),
             storage: StorageSettings::default(),
@@ -55,8 +59,14 @@ impl Settings {
     }
 
     /// Whether these settings list only this member.
-    pub(super) const fn is_alone(&self) -> bool {
-        self.initial_cluster.len() <= 1 && self.join.is_empty()
+    pub(super) fn is_alone(&self) -> bool {
+        self.initial_cluster.iter().all(|(name, _)| *name == self.name)
+            && self.join.iter().all(|addr| *addr == self.peer_addr)
+    }
+
+    /// Whether this member forms a cluster if it finds none.
+    pub(super) fn is_founder(&self) -> bool {
+        self.initial_cluster.iter().any(|(name, _)| *name == self.name) && (self.join.is_empty() || self.join_or_form)
     }
 }
 

@@ -1,6 +1,8 @@
 //! `triune member`: lists and changes the members of a running cluster through the etcd API. The cluster decides
 //! whether a change is safe.
 
+mod set;
+
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
@@ -8,12 +10,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::Code;
-use triune_kv::api::SETTING_HEADER;
+use triune_kv::api::{NAME_HEADER, SETTING_HEADER};
 use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{
-    Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
-    ResponseHeader, StatusRequest,
+    Member, MemberAddRequest, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberRemoveRequest,
+    MemberUpdateRequest, ResponseHeader, StatusRequest,
 };
 use triune_listener::HostPort;
 
@@ -29,12 +31,14 @@ pub(super) enum MemberAction {
     List(CommonOptions),
     /// Add a member and print the command that starts it
     Add(Box<Add>),
-    /// Remove a member permanently; its process exits and its data directory cannot be reused
+    /// Remove a member; its process exits and its data is not used again
     Remove(Change),
     /// Promote a learner to a voter
     Promote(Change),
     /// Change the peer address of a member
     Update(Update),
+    /// Add or remove members until the cluster has exactly the listed ones
+    Set(set::Options),
 }
 
 /// Options that all `member` commands share.
@@ -82,6 +86,7 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
         MemberAction::Remove(change) => remove(change).await,
         MemberAction::Promote(change) => promote(change).await,
         MemberAction::Update(update) => self::update(update).await,
+        MemberAction::Set(options) => set::run(options).await,
     }?;
     Ok(ExitCode::SUCCESS)
 }
@@ -121,7 +126,7 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
              with its usual command and an empty --data-dir"
         );
     }
-    let request = MemberAddRequest { peer_ur_ls: vec![peer_url(peer_addr, before.first())], is_learner: learner };
+    let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
@@ -183,6 +188,12 @@ async fn update(Update { change: Change { member, common }, peer_addr }: Update)
     common.report(answer.header, &answer.members, &message)
 }
 
+fn add_request(name: &str, peer_url: String, is_learner: bool) -> anyhow::Result<tonic::Request<MemberAddRequest>> {
+    let mut request = tonic::Request::new(MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner });
+    request.metadata_mut().insert(NAME_HEADER, name.parse()?);
+    Ok(request)
+}
+
 /// Uses the scheme of an existing member.
 fn peer_url(addr: &HostPort, existing: Option<&Member>) -> String {
     let parts = existing.and_then(|member| member.peer_ur_ls.first()?.split_once("://"));
@@ -240,23 +251,34 @@ impl Server {
     }
 
     async fn members(&self) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
-        let request = MemberListRequest { linearizable: true };
-        let answer = self
-            .client()
-            .member_list(request)
-            .await
-            .map_err(|status| match status.code() {
-                Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
-                _ => self.refused(&status),
-            })?
-            .into_inner();
+        let answer = self.member_list().await?.into_inner();
         Ok((answer.header.unwrap_or_default(), answer.members))
+    }
+
+    /// Lists the members, and unlike etcd also names those that have not started.
+    async fn named_members(&self) -> anyhow::Result<Vec<Member>> {
+        let (metadata, MemberListResponse { mut members, .. }, _) = self.member_list().await?.into_parts();
+        for (id, name) in metadata.get_all(NAME_HEADER).iter().filter_map(|value| value.to_str().ok()?.split_once('='))
+        {
+            members
+                .iter_mut()
+                .filter(|member| id.parse() == Ok(member.id))
+                .for_each(|member| member.name = name.into());
+        }
+        Ok(members)
+    }
+
+    async fn member_list(&self) -> anyhow::Result<tonic::Response<MemberListResponse>> {
+        let request = MemberListRequest { linearizable: true };
+        self.client().member_list(request).await.map_err(|status| match status.code() {
+            Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
+            _ => self.refused(&status),
+        })
     }
 
     /// Finds a member by name or ID.
     async fn find(&self, wanted: &str) -> anyhow::Result<Member> {
-        let (_, members) = self.members().await?;
-        pick(&members, wanted).cloned()
+        pick(&self.named_members().await?, wanted).cloned()
     }
 }
 

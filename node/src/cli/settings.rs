@@ -1,12 +1,13 @@
 //! Generates the flags of `start` and `dev` from the table of settings.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use triune_member::settings::Key;
 
 use crate::config::keys::{KEYS, heading, value_name};
-use crate::config::{ConfigError, Layers};
+use crate::config::{ConfigError, Layers, Resolved};
 
 pub(super) type StartSettings = Settings<true>;
 pub(super) type DevSettings = Settings<false>;
@@ -26,6 +27,22 @@ impl<const IS_START: bool> Settings<IS_START> {
             .filter_map(|(name, text)| Some((name.into_string().ok()?, text.to_string_lossy().into_owned())));
         let file = self.file.or_else(|| std::env::var_os("TRIUNE_CONFIG").map(PathBuf::from));
         Layers::read(file, environment, self.flags)
+    }
+}
+
+/// Resolves the settings of `start`, and waits until the names to listen on are in DNS.
+pub(super) fn resolve_when_in_dns(layers: &Layers) -> Result<Resolved, ConfigError> {
+    let mut attempts = 0_u64;
+    loop {
+        match Resolved::start(layers) {
+            Err(error @ ConfigError::Unresolved { .. }) if attempts.is_multiple_of(5) => {
+                eprintln!("triune: {error}; waiting for DNS");
+            }
+            Err(ConfigError::Unresolved { .. }) => {}
+            result => return result,
+        }
+        attempts += 1;
+        std::thread::sleep(Duration::from_secs(1));
     }
 }
 

@@ -47,7 +47,8 @@ pub enum ConfigError {
     Exposed { listener: Listener, addr: SocketAddr, missing: &'static str },
     /// Set the advertised address: others cannot connect to a wildcard address.
     #[error(
-        "{} = {addr} is a wildcard address; set --{}-advertise to the host:port that others connect to",
+        "{} = {addr} is a wildcard address; set --advertise-host to the host that others connect to, or \
+         --{}-advertise for this port only",
         listener.addr_key().path, listener.name()
     )]
     AdvertiseNeeded { listener: Listener, addr: SocketAddr },
@@ -57,14 +58,11 @@ pub enum ConfigError {
     /// The list of members and this member disagree.
     #[error("--initial-cluster {problem}")]
     InitialCluster { problem: InitialClusterProblem },
-    /// Keep `--join` for a member that was added, `--initial-cluster` for one that forms the cluster with the others.
-    #[error(
-        "--join ({join}) and --initial-cluster ({initial}) cannot be used together; use --join for an existing \
-         cluster and --initial-cluster for a new one"
-    )]
-    JoinAndForm { join: Origin, initial: Origin },
+    /// Try again: the name of a new machine or pod may not be in DNS yet.
+    #[error("cannot listen on {value} ({key}), because the name does not resolve")]
+    Unresolved { key: &'static str, value: String },
     /// A member cannot join itself.
-    #[error("--join lists {own}, which is this member's own peer address; list only running members")]
+    #[error("--join lists only {own}, which is this member's own peer address; list running members")]
     JoinSelf { own: String },
     /// Choose a smaller `--port-offset` or fewer members.
     #[error("the {} port would be {port}, which is above 65535; choose a smaller --port-offset", listener.name())]
@@ -88,7 +86,7 @@ pub enum InitialClusterProblem {
     #[error("gives the address {0} to two members")]
     AddressTwice(String),
     /// This member is not in it.
-    #[error("does not list this member, {0}; add {0}=host:port, or set --name")]
+    #[error("does not list this member, {0}; add {0}=host:port, set --name, or use --join")]
     SelfMissing(String),
     /// This member is listed under another address than the one it has.
     #[error("lists this member at {listed}, but --peer-advertise (default: --peer-addr) is {own}")]

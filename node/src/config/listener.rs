@@ -167,8 +167,11 @@ pub fn parse_bind(text: &str) -> Parsed<SocketAddr> {
     }
     let addrs = text.parse::<HostPort>()?.as_str().to_socket_addrs().into_iter().flatten();
     let best = addrs.min_by_key(|addr| (addr.ip().is_loopback(), addr.is_ipv6()));
-    best.ok_or("an IP address or a host name that resolves on this machine")
+    best.ok_or(UNRESOLVED)
 }
+
+/// What [`parse_bind`] expects of a well-formed name that is not in DNS.
+pub(super) const UNRESOLVED: &str = "an IP address or a host name that resolves on this machine";
 
 /// Parses an address that others connect to.
 ///

@@ -25,7 +25,7 @@ pub use layers::{Layers, Written};
 pub use listener::{Api, Listener, Port, connectable, parse_bind};
 pub use origin::Origin;
 pub use resolve::{Dev, Resolved, Setting};
-pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_name};
+pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_members, parse_name};
 #[cfg(feature = "all-stores")]
 pub use sources::{SourceUrl, SourceUrls};
 pub(crate) use throwaway::Throwaway;

@@ -11,9 +11,9 @@ use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, number};
 use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
 use super::layers::Layers;
-use super::listener::{Api, Listener, Port, connectable, parse_bind};
+use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::origin::Origin;
-use super::sections::{Auth, Node, Peer, Tls, parse_name};
+use super::sections::{Auth, Node, Peer, Tls, advertised_host, host, parse_name};
 #[cfg(feature = "all-stores")]
 use super::sources::{self, SourceUrls};
 use super::throwaway::Throwaway;
@@ -80,6 +80,12 @@ impl Resolved {
         &self.settings
     }
 
+    /// Whether the operator has set `key`, which has the form `section.name`.
+    #[must_use]
+    pub fn is_set(&self, key: &str) -> bool {
+        self.settings.iter().any(|setting| setting.key == key && setting.origin != Origin::Default)
+    }
+
     /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[must_use]
@@ -141,7 +147,11 @@ impl Resolved {
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.refuse(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
-        check_members(&resolved.node, &resolved.peer_port().advertise)?;
+        let (own, join) = (&resolved.peer_port().advertise, &resolved.node.join);
+        if !resolved.is_set("node.initial_cluster") && *join == [own.clone()] {
+            return Err(ConfigError::JoinSelf { own: own.to_string() });
+        }
+        check_members(&resolved.node, own)?;
         resolved.check_listeners()?;
         Ok(resolved)
     }
@@ -230,10 +240,16 @@ struct Texts<'a> {
 
 impl Texts<'_> {
     fn compute_defaults(&mut self, index: u16) -> Result<(), ConfigError> {
+        let advertised = self.value(known("node.advertise_host"), advertised_host)?;
         for listener in Listener::ALL {
             let addr = listener.addr_key().path;
             self.defaults.push((addr, default_addr(self.layers, listener, index)?));
-            self.defaults.extend(listener.advertise_key().map(|key| (key.path, self.text(addr))));
+            let addr = self.text(addr);
+            let advertise = match (&advertised, addr.rsplit_once(':')) {
+                (Some(host), Some((_, port))) => format!("{host}:{port}"),
+                _ => addr,
+            };
+            self.defaults.extend(listener.advertise_key().map(|key| (key.path, advertise)));
         }
         let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         self.defaults.push(("node.name", parse_name(host_name.trim()).unwrap_or_else(|_| "m1".to_owned())));
@@ -266,16 +282,19 @@ impl Texts<'_> {
         if let Some((key, required)) = REQUIRES.into_iter().chain(jwt).find(is_broken) {
             return Err(ConfigError::Requires { key, required });
         }
-        if let (Some(join), Some(initial)) = (self.layers.find("node.join"), self.layers.find("node.initial_cluster")) {
-            return Err(ConfigError::JoinAndForm { join: join.origin.clone(), initial: initial.origin.clone() });
-        }
         Ok(())
     }
 
     fn port(&self, listener: Listener) -> Result<Port, ConfigError> {
-        let addr = self.value(&listener.addr_key(), parse_bind)?;
+        let addr = self.value(&listener.addr_key(), parse_bind).map_err(|error| match error {
+            ConfigError::BadValue { key, value, expected: UNRESOLVED, .. } => ConfigError::Unresolved { key, value },
+            error => error,
+        })?;
         let Some(key) = listener.advertise_key() else { return Ok(Port { addr, advertise: addr.into() }) };
-        if addr.ip().is_unspecified() && self.layers.find(key.path).is_none() {
+        if addr.ip().is_unspecified()
+            && self.layers.find(key.path).is_none()
+            && self.text("node.advertise_host").is_empty()
+        {
             return Err(ConfigError::AdvertiseNeeded { listener, addr });
         }
         Ok(Port { addr, advertise: self.value(&key, connectable)? })
@@ -320,17 +339,18 @@ impl Texts<'_> {
 }
 
 fn default_addr(layers: &Layers, listener: Listener, index: u16) -> Result<String, ConfigError> {
-    let key = keys::find("node.port_offset").expect("it is a setting");
-    let offset: u16 = Texts { layers, defaults: Vec::new() }.value(key, number)?;
+    let texts = Texts { layers, defaults: Vec::new() };
+    let offset: u16 = texts.value(known("node.port_offset"), number)?;
     let port = u32::from(listener.default_port() + listener.dev_step() * index) + u32::from(offset);
     let port = u16::try_from(port).map_err(|_| ConfigError::PortTooHigh { listener, port })?;
-    Ok(format!("127.0.0.1:{port}"))
+    Ok(format!("{}:{port}", texts.value(known("node.listen_host"), host)?))
+}
+
+fn known(path: &str) -> &'static Key {
+    keys::find(path).expect("it is a setting")
 }
 
 fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort) -> Result<(), ConfigError> {
-    if join.contains(own) {
-        return Err(ConfigError::JoinSelf { own: own.to_string() });
-    }
     if !(1..=5).contains(&initial_cluster.len()) {
         return Err(InitialClusterProblem::Count(initial_cluster.len()).into());
     }
@@ -344,10 +364,10 @@ fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort
         }
     }
     match initial_cluster.iter().find(|member| member.name == *name) {
-        None => Err(InitialClusterProblem::SelfMissing(name.clone()).into()),
+        None if join.is_empty() => Err(InitialClusterProblem::SelfMissing(name.clone()).into()),
         Some(listed) if listed.peer != *own => {
             Err(InitialClusterProblem::SelfElsewhere { listed: listed.peer.to_string(), own: own.to_string() }.into())
         }
-        Some(_) => Ok(()),
+        _ => Ok(()),
     }
 }

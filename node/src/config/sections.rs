@@ -1,6 +1,7 @@
 //! The settings of the binary itself, one struct for each section of the configuration file.
 
 use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
 use rustls::pki_types::ServerName;
@@ -9,7 +10,7 @@ use triune_listener::tls::{ClientAuth, ClientTls, PeerTls};
 use triune_member::settings;
 use triune_member::settings::{Invalid, Parsed, boolean, local, number, positive, shared};
 
-use super::listener::Api;
+use super::listener::{Api, connectable};
 
 settings! {
     /// The section `node`.
@@ -20,13 +21,19 @@ settings! {
         data_dir: PathBuf = |text| file(text)?.ok_or("a path"), local("node.data_dir", "data-dir", "").named("DIR");
         /// Comma-separated client interfaces to enable: etcd, redis, kafka, admin [default: all]
         listeners: Vec<Api> = Api::parse_list, shared("node.listeners", "listeners", "").named("LISTENERS");
+        /// Host name or IP address that all ports listen on, unless a port has its own address; 0.0.0.0 or :: for all
+        listen_host: String = host, local("node.listen_host", "listen-host", "127.0.0.1").named("HOST").per_member();
+        /// Host name or IP address at which clients and members reach all ports [default: where each port listens]
+        advertise_host: Option<String> = advertised_host,
+            local("node.advertise_host", "advertise-host", "").named("HOST").per_member();
         /// Add K to every default port number
         port_offset: u16 = number, local("node.port_offset", "port-offset", "0").named("K");
-        /// Names and peer addresses of all members of a new cluster; used only until this member has joined [default:
-        /// this member only]
-        initial_cluster: Vec<InitialMember> = founders,
+        /// Names and peer addresses of all members of a new cluster. If one of them already has a cluster, this member
+        /// joins that one. Used only until this member has joined [default: this member only]
+        initial_cluster: Vec<InitialMember> = parse_members,
             local("node.initial_cluster", "initial-cluster", "").named("NAME=HOST:PORT,...").per_member();
-        /// Peer addresses of the cluster to join after `triune member add`; used only until this member has joined
+        /// Peer addresses of the cluster to join after `triune member add`. With --initial-cluster, a new cluster forms
+        /// only after all of them have answered that they have none. Used only until this member has joined
         join: Vec<HostPort> = peers, local("node.join", "join", "").named("HOST:PORT,...").per_member();
         /// Number of replicated logs, 1 to 1024; equal on all members and fixed when the cluster is created
         groups: u32 = |text| text.parse().ok().filter(|n| (1..=1024).contains(n)).ok_or("an integer from 1 to 1024"),
@@ -182,8 +189,23 @@ fn transport(text: &str) -> Parsed<PeerTransport> {
     }
 }
 
-/// Sorts them by name.
-fn founders(text: &str) -> Parsed<Vec<InitialMember>> {
+/// Returns a host in the form that `host:port` needs, so an IPv6 address gets brackets.
+pub(super) fn host(text: &str) -> Parsed<String> {
+    let host = if text.parse::<Ipv6Addr>().is_ok() { format!("[{text}]") } else { text.to_owned() };
+    format!("{host}:1").parse::<HostPort>().or(Err("a host name or an IP address, without a port"))?;
+    Ok(host)
+}
+
+pub(super) fn advertised_host(text: &str) -> Parsed<Option<String>> {
+    let Some(host) = (!text.is_empty()).then(|| host(text)).transpose()? else { return Ok(None) };
+    connectable(&format!("{host}:1")).map(|_| Some(host))
+}
+
+/// Parses a list of `name=host:port`, and sorts it by name.
+///
+/// # Errors
+/// Describes the valid values.
+pub fn parse_members(text: &str) -> Parsed<Vec<InitialMember>> {
     let founder = |text: &str| {
         let (name, peer) = text.split_once('=')?;
         Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })

@@ -89,9 +89,11 @@ fn invalid_settings_are_rejected_with_advice() {
     refused(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
     refused(&[("consensus.protocol", "raft,1=zab")], "raft,1=zab", "below node.groups");
     refused(&[("node.insecure", "yes")], "node.insecure", "true or false");
-    let both = [("node.join", "127.0.0.1:1"), ("node.initial_cluster", "here=127.0.0.1:2380")];
-    refused(&both, "--join", "cannot be used together");
-    refused(&[("node.join", "127.0.0.1:1,127.0.0.1:2380")], "127.0.0.1:2380", "running members");
+    refused(&[("node.join", "127.0.0.1:2380")], "127.0.0.1:2380", "running members");
+    refused(&[("node.listen_host", "0.0.0.0")], "wildcard", "--advertise-host");
+    refused(&[("node.listen_host", "db1:2380")], "node.listen_host", "without a port");
+    refused(&[("node.advertise_host", "::")], "node.advertise_host", "wildcard");
+    refused(&[("node.listen_host", "0.0.0.0"), ("node.advertise_host", "db1")], "peer.addr", "--insecure");
     refused(&[("node.join", "127.0.0.1")], "node.join", "host:port");
     refused(&[("consensus.read", "index")], "consensus.read", "read-index or lease");
     refused(&[("consensus.drift_ppm", "500000")], "drift_ppm", "400000");
@@ -126,6 +128,20 @@ fn a_host_name_is_resolved_for_listening_and_advertised_as_a_name() {
     let resolved = start(&[("peer.addr", "localhost:7"), ("node.initial_cluster", "here=localhost:7")]).unwrap();
     let peer = resolved.peer_port();
     assert_eq!((peer.addr.to_string().as_str(), peer.advertise.as_str()), ("127.0.0.1:7", "localhost:7"));
+}
+
+#[test]
+fn one_host_is_advertised_for_all_ports_that_have_no_address_of_their_own() {
+    let hosts = [("node.listen_host", "::"), ("node.advertise_host", "db1"), ("node.insecure", "true")];
+    let resolved =
+        start(&[&hosts[..], &[("etcd.addr", "0.0.0.0:7"), ("kafka.advertise", "proxy:8")]].concat()).unwrap();
+    let port = |listener| resolved.port(listener).map(|port| format!("{} {}", port.addr, port.advertise)).unwrap();
+    assert_eq!(port(Listener::Peer), "[::]:2380 db1:2380");
+    assert_eq!(port(Listener::RedisCluster), "[::]:7000 db1:7000");
+    assert_eq!(port(Listener::Etcd), "0.0.0.0:7 db1:7");
+    assert_eq!(port(Listener::Kafka), "[::]:9092 proxy:8");
+    assert_eq!(resolved.port(Listener::Admin).unwrap().addr.to_string(), "[::]:8379");
+    assert_eq!(resolved.node.initial_cluster.first().unwrap().peer.as_str(), "db1:2380");
 }
 
 #[test]

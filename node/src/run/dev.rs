@@ -164,7 +164,7 @@ fn supervise(
                 let _gone = reporter.send(Report::Refused(member.node.name.clone(), error));
                 break;
             }
-            End::Damaged(_) => {
+            End::Damaged(_) | End::AddedAgain => {
                 tracing::error!("{end}");
                 if let Err(error) = retire(&settings::member(&member)) {
                     tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");

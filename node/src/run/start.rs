@@ -48,10 +48,15 @@ pub fn run(config: Resolved) -> ExitCode {
                 move |cluster| tracing::info!(member = name, %cluster, "ready"),
             )
             .await;
-            let End::Damaged(reason) = &end else { return end };
-            tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
+            match &end {
+                End::Damaged(reason) => {
+                    tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
+                }
+                End::AddedAgain => {}
+                _ => return end,
+            }
             if let Err(error) = retire(&settings::member(&config)) {
-                return End::Refused(error.context("cannot move the damaged data aside"));
+                return End::Refused(error.context("cannot move the old data aside"));
             }
         }
     });
@@ -59,13 +64,11 @@ pub fn run(config: Resolved) -> ExitCode {
         End::Stopped => ExitCode::SUCCESS,
         End::Removed => {
             let (name, dir) = (&config.node.name, config.node.data_dir.display());
-            eprintln!(
-                "triune: {name} was removed from its cluster and has stopped; {dir} cannot be reused, so delete it"
-            );
+            eprintln!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}");
             ExitCode::SUCCESS
         }
         End::Refused(error) => fail(error),
-        End::Poisoned(_) | End::Damaged(_) => {
+        End::Poisoned(_) | End::Damaged(_) | End::AddedAgain => {
             tracing::error!("{end}");
             ExitCode::from(EXIT_POISONED)
         }

@@ -124,8 +124,6 @@ fn a_directory_of_another_member_or_of_another_format_is_refused() {
 
 #[test]
 fn a_member_that_was_never_added_gets_an_explanatory_error() {
-    let both = ["start", "--join", "127.0.0.1:1", "--initial-cluster", "m0=127.0.0.1:2380"];
-    refused(&both, &["--join", "--initial-cluster", "cannot be used together"]);
     refused(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "running members"]);
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });

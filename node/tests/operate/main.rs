@@ -28,6 +28,7 @@ mod locks;
 mod member_add;
 mod monitoring;
 mod networks;
+mod one_command_line;
 mod one_commit;
 mod open_files;
 #[path = "../../../txn/tests/postgres/server.rs"]

@@ -123,7 +123,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::WrongCluster => "wrong cluster",
-            Self::WrongNode => "wrong node id, which is normal for a while after a disk was replaced",
+            Self::WrongNode => "wrong node id: the member at this address has another data directory now",
             Self::BadVersion => "incompatible protocol version; upgrade all members together",
             Self::SameNode => "same node id on both ends",
             Self::Busy => "busy",

@@ -1,0 +1,80 @@
+//! `triune member set`: makes the members equal to a list. It can be repeated, so a tool that scales a cluster needs to
+//! remember nothing.
+
+use anyhow::{anyhow, ensure};
+use clap::Args;
+use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
+
+use super::{CommonOptions, Server, add_request, addresses, id_text, peer_url};
+use crate::config::{InitialMember, parse_members};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Options {
+    /// Names and peer addresses of all members, as in --initial-cluster
+    #[arg(value_name = "NAME=HOST:PORT,...")]
+    members: String,
+    #[command(flatten)]
+    common: CommonOptions,
+}
+
+pub(super) async fn run(Options { members, common }: Options) -> anyhow::Result<()> {
+    let wanted = parse_members(&members).map_err(|expected| anyhow!("{members}: expected {expected}"))?;
+    let server = common.target.first().await?;
+    let members = server.named_members().await?;
+    let (missing, surplus) = compare(&members, &wanted)?;
+    let mut changes = Vec::new();
+    for InitialMember { name, peer } in missing {
+        let request = add_request(name, peer_url(peer, members.first()), false)?;
+        server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
+        changes.push(format!("member {name} added; it becomes a voter once it has started and caught up"));
+    }
+    changes.extend(surplus.iter().map(|member| format!("member {} removed", label(member))));
+    remove_all(&server, surplus).await?;
+    if changes.is_empty() {
+        changes.push("the cluster already has these members".to_owned());
+    }
+    let (header, members) = server.members().await?;
+    common.report(Some(header), &members, &changes.join("\n"))
+}
+
+/// Returns the members to add and those to remove. A list that needs both is more likely a mistake, such as the list of
+/// another cluster, and would remove voters before their successors have the data.
+fn compare<'a>(
+    members: &'a [Member],
+    wanted: &'a [InitialMember],
+) -> anyhow::Result<(Vec<&'a InitialMember>, Vec<&'a Member>)> {
+    let is = |member: &Member, it: &InitialMember| match member.name.as_str() {
+        "" => addresses(&member.peer_ur_ls) == it.peer.as_str(),
+        name => name == it.name,
+    };
+    let missing = Vec::from_iter(wanted.iter().filter(|it| !members.iter().any(|member| is(member, it))));
+    let surplus = Vec::from_iter(members.iter().filter(|member| !wanted.iter().any(|it| is(member, it))));
+    ensure!(
+        missing.is_empty() || surplus.is_empty(),
+        "this list would add {} and remove {}; nothing was changed. Add the new members first, and remove the old ones \
+         when the new ones are voters",
+        Vec::from_iter(missing.iter().map(|it| it.name.as_str())).join(", "),
+        Vec::from_iter(surplus.iter().map(|member| label(member))).join(", ")
+    );
+    Ok((missing, surplus))
+}
+
+/// The cluster refuses to remove a running voter that it needs for a quorum, until the stopped ones are gone.
+async fn remove_all(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
+    let mut refusals = 0;
+    while let Some(member) = members.pop() {
+        match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {
+            Ok(_) => refusals = 0,
+            Err(status) if status.message().contains("unhealthy") && refusals < members.len() => {
+                refusals += 1;
+                members.insert(0, member);
+            }
+            Err(status) => return Err(server.refused(&status).context(format!("cannot remove {}", label(member)))),
+        }
+    }
+    Ok(())
+}
+
+fn label(member: &Member) -> String {
+    if member.name.is_empty() { id_text(member.id) } else { member.name.clone() }
+}

@@ -1,0 +1,92 @@
+{{/* A StatefulSet's name has at most 52 characters, and this one also gets suffixes. */}}
+{{- define "triune.name" -}}
+{{ ternary .Release.Name (printf "%s-triune" .Release.Name) (contains "triune" .Release.Name) | trunc 48 | trimSuffix "-" }}
+{{- end }}
+
+{{/* The DNS name of a member is its pod's name in this domain. */}}
+{{- define "triune.domain" -}}
+{{ include "triune.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* All members, as in --initial-cluster. */}}
+{{- define "triune.members" -}}
+{{- range $n := until (int .Values.replicas) }}
+{{- $pod := printf "%s-%d" (include "triune.name" $) $n }}
+{{- if $n }},{{ end }}{{ $pod }}={{ $pod }}.{{ include "triune.domain" $ }}:2380
+{{- end }}
+{{- end }}
+
+{{- define "triune.endpoints" -}}
+{{- range $n := until (int .Values.replicas) }}
+{{- if $n }},{{ end }}{{ include "triune.name" $ }}-{{ $n }}.{{ include "triune.domain" $ }}:2379
+{{- end }}
+{{- end }}
+
+{{- define "triune.tlsSecret" -}}
+{{ .Values.tlsSecret | default (printf "%s-tls" (include "triune.name" .)) }}
+{{- end }}
+
+{{- define "triune.rootSecret" -}}
+{{ .Values.rootSecret | default (printf "%s-root" (include "triune.name" .)) }}
+{{- end }}
+
+{{- define "triune.selector" -}}
+app.kubernetes.io/name: triune
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: member
+{{- end }}
+
+{{- define "triune.labels" -}}
+app.kubernetes.io/name: triune
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* What the pods of the members and of the Job share. It meets the Pod Security Standard "restricted". */}}
+{{- define "triune.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{- define "triune.container" -}}
+name: triune
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion | toString) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities:
+    drop: [ALL]
+{{- end }}
+
+{{/* With these, the client commands of `triune` log in as root. */}}
+{{- define "triune.login" -}}
+- name: TRIUNE_CACERT
+  value: /etc/triune/tls/ca.crt
+- name: TRIUNE_USER
+  value: root
+- name: TRIUNE_PASSWORD
+  valueFrom:
+    secretKeyRef:
+      name: {{ include "triune.rootSecret" . }}
+      key: password
+{{- end }}
+
+{{- define "triune.ports" -}}
+- {name: etcd, port: 2379}
+- {name: redis, port: 6379}
+- {name: redis-cluster, port: 7000}
+- {name: kafka, port: 9092}
+- {name: admin, port: 8379}
+{{- end }}

@@ -1,0 +1,44 @@
+{{- /*
+It runs before the StatefulSet and the list of members change. New pods therefore find themselves added, and pods are
+deleted only after their members are removed. If the cluster refuses a change, the upgrade fails and no pod is touched.
+*/}}
+{{- if and .Values.membersJob (not .Values.stopped) }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "triune.name" . }}-set-members
+  labels: {{- include "triune.labels" . | nindent 4 }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 3
+  # Below Helm's default timeout, so that the Job does not change members after Helm has given up.
+  activeDeadlineSeconds: 240
+  template:
+    metadata:
+      labels: {{- include "triune.labels" . | nindent 8 }}
+    spec:
+      {{- include "triune.pod" . | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - {{- include "triune.container" . | nindent 10 }}
+          args:
+            - member
+            - set
+            - {{ include "triune.members" . }}
+            - --endpoints={{ include "triune.endpoints" . }}
+            - --timeout=30
+          env: {{- include "triune.login" . | nindent 12 }}
+          resources:
+            requests: {cpu: 10m, memory: 64Mi}
+            limits: {memory: 128Mi}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/triune/tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret:
+            secretName: {{ include "triune.tlsSecret" . }}
+            items:
+              - {key: ca.crt, path: ca.crt}
+{{- end }}

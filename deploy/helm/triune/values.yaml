@@ -1,0 +1,45 @@
+# The number of members, 1 to 5. Change it with `helm upgrade`, which also adds and removes the members.
+replicas: 3
+# Stops all pods, and keeps the members and their volumes. Set it back with `helm upgrade --no-hooks`.
+stopped: false
+# The Job that adds and removes members before each upgrade and rollback. Without it, run `triune member set` yourself.
+membersJob: true
+
+image:
+  repository: triune
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# More flags of `triune start`, such as --groups=3, and more variables.
+extraArgs: []
+extraEnv: []
+
+# A Secret with ca.crt, tls.crt and tls.key. Without one, the chart creates a CA and a certificate for ten years.
+tlsSecret: ""
+# A Secret whose key `password` has the password of the user root. Without one, the chart creates it.
+rootSecret: ""
+
+# Kubernetes does not let an upgrade change these two.
+storage:
+  size: 10Gi
+  className: ""
+
+# By default the cache may use a quarter of the memory limit for each of its two classes.
+resources:
+  requests:
+    cpu: 500m
+    memory: 2Gi
+  limits:
+    memory: 2Gi
+
+# The default prefers a different node for each member.
+affinity: {}
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+clusterDomain: cluster.local
+# Use "::" if the pods have IPv6 addresses.
+listenHost: 0.0.0.0

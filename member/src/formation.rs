@@ -48,6 +48,9 @@ pub struct Announcement {
     /// The ids of the sender's stores. Empty if unknown.
     #[prost(uint32, repeated, tag = "9")]
     pub stores: Vec<u32>,
+    /// From a formed member: the peer addresses of the members that were added and have not started.
+    #[prost(string, repeated, tag = "10")]
+    pub awaited: Vec<String>,
 }
 
 impl Announcement {
@@ -260,6 +263,7 @@ pub fn announcement(identity: &Identity) -> Announcement {
         protocols: identity.protocols.clone(),
         groups: identity.groups,
         stores: identity.stores.clone(),
+        awaited: Vec::new(),
     }
 }
 

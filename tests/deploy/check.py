@@ -112,6 +112,9 @@ def check_chart(chart):
     settled("rolled back to 5, onto the volumes of removed members", 5)
     chart.pod(3).lose_machine()
     until("it is not ready", lambda: len(chart.hosts()) == 4)
+    restart = ["helm", "upgrade", "triune", CHART, "--reuse-values", "--set=podAnnotations.restart=early", "--timeout=20s"]
+    assert subprocess.run(restart, capture_output=True).returncode and chart.pod(4).starts == 1
+    assert "triune-3; nothing was changed" in "".join(log.read_text() for log in chart.directory.glob("*before-upgrade*.log"))
     chart.upgrade("--set=replicas=3")
     settled("scaled to 3 while a surplus member was down", 3)
     chart.upgrade("--set=replicas=4")

@@ -16,8 +16,8 @@ use triune_storage::{Disk, Identity, ListedMember};
 use triune_transport::{ClusterId, NodeId, Transport};
 
 use super::end::End;
-use super::restore;
 use super::settings::Settings;
+use super::{data_dir, restore};
 use crate::api::{Call, Refusal};
 use crate::formation::{
     Announcement, Formation, Join, Members, Replace, Request, RequestFrame, Response, ResponseFrame, Step,
@@ -114,11 +114,14 @@ impl Responder {
                 announcement.listed =
                     members.iter().map(|m| ListedMember { name: m.name.clone(), disk: m.disk }).collect();
                 announcement.listed.sort();
+                announcement.awaited =
+                    members.iter().filter(|m| !m.is_started()).map(|m| m.peer_addr.clone()).collect();
             }
             if announcement.listed.is_empty() {
                 return Response::Retry("this member is rejoining and has no member table yet".to_owned());
             }
-        } else {
+        } else if !remote.formed {
+            // Only the addresses that this member polls can tell it of a cluster. The sender may be left over from an old one.
             let _full = self.received.try_send(remote);
         }
         Response::Formation(announcement)
@@ -302,16 +305,14 @@ impl Bootstrap<'_> {
     }
 
     /// Returns how a member ends whose directory records its removal. Its data stays in place unless the cluster waits
-    /// for it, so that a forgotten process cannot take the place of a newer member with its name.
+    /// for a member at its address, so that a forgotten process cannot take the place of a newer member with its name.
     pub(super) async fn after_removal(&self, identity: &Identity) -> End {
         let (name, dir) = (&identity.name, self.settings.data_dir.display());
-        // etcd's clients add members without a name.
-        let waits = |member: &ListedMember| member.disk == 0 && (member.name == *name || member.name.is_empty());
         let is_taken = |member: &ListedMember| member.disk != 0 && member.name == *name;
         for (_, addr) in self.peers(identity) {
             let answer = send(&addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await;
-            if let Ok(Response::Formation(Announcement { listed, .. })) = answer
-                && listed.iter().any(waits)
+            if let Ok(Response::Formation(Announcement { listed, awaited, .. })) = answer
+                && awaited.contains(&self.settings.peer_addr)
                 && !listed.iter().any(is_taken)
             {
                 return End::AddedAgain;
@@ -319,7 +320,7 @@ impl Bootstrap<'_> {
         }
         End::refused(format!(
             "{name} was removed from its cluster, so it cannot start with the data in {dir}. To add it again, run \
-             `triune member add {name}` and start it with --join or --initial-cluster"
+             `triune member add {name}` with its peer address, and start it with --join or --initial-cluster"
         ))
     }
 
@@ -342,6 +343,11 @@ impl Bootstrap<'_> {
                 };
                 match answer {
                     JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
+                    // It was accepted, and removed before it had the member table.
+                    JoinOutcome::Denied(reason) if identity.formed && reason == Refusal::DiskIsGone.to_string() => {
+                        data_dir::mark_removed(&**self.disk).map_err(End::Refused)?;
+                        return Err(self.after_removal(&identity).await);
+                    }
                     JoinOutcome::Denied(reason) => {
                         return Err(End::refused(format!("{peer} rejected the request of {name} to join: {reason}")));
                     }

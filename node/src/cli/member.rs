@@ -301,6 +301,8 @@ fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
 struct Progress {
     /// `None` if the member is unreachable.
     leads: Option<bool>,
+    /// It knows a leader, and is not a learner that replaces a lost disk.
+    votes: bool,
     /// How many entries it has yet to apply to reach the most advanced member.
     lag: Option<u64>,
 }
@@ -340,6 +342,7 @@ async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
             let me = status.header.unwrap_or_default().member_id;
             *progress = Progress {
                 leads: Some(status.leader != 0 && status.leader == me),
+                votes: status.leader != 0 && !status.is_learner,
                 lag: Some(top.saturating_sub(status.raft_applied_index)),
             };
         }

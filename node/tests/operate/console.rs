@@ -49,7 +49,8 @@ fn pages_escape_stored_bytes_and_survive_any_parameter() {
         stream.read_to_string(&mut response).ok().map(|_| response)
     };
     let page = |path: &str| get("localhost:1", path).unwrap();
-    retry("the member serves", || get("[::1]:1", "/keys").filter(|page| page.starts_with("HTTP/1.1 200")));
+    retry("the member serves", || get("[::1]:1", "/readyz").filter(|page| page.starts_with("HTTP/1.1 200")));
+    assert!(get("[::1]:1", "/keys").unwrap().starts_with("HTTP/1.1 200"));
     let endpoint = cluster.endpoints().remove(0);
     triune(&[&"topic", &"create", &"t", &"--endpoints", &endpoint]).unwrap();
     triune(&[&"consumer-group", &"reset", &"<b>", &"t", &"--to=earliest", &"--endpoints", &endpoint]).unwrap();

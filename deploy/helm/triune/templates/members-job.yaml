@@ -1,15 +1,20 @@
 {{- /*
 It runs before the StatefulSet and the list of members change. New pods therefore find themselves added, and pods are
-deleted only after their members are removed. If the cluster refuses a change, the upgrade fails and no pod is touched.
+deleted only after their members are removed. If the Job fails, so does the upgrade, and no pod is touched.
+
+An upgrade also needs every member that stays to run, because a rolling update does not wait for pods with a lower
+number. A rollback does not, because it may be the cure.
 */}}
 {{- if and .Values.membersJob (not .Values.stopped) }}
+{{- range list "upgrade" "rollback" }}
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "triune.name" . }}-set-members
-  labels: {{- include "triune.labels" . | nindent 4 }}
+  name: {{ include "triune.name" $ }}-before-{{ . }}
+  labels: {{- include "triune.labels" $ | nindent 4 }}
   annotations:
-    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook: pre-{{ . }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 3
@@ -17,19 +22,22 @@ spec:
   activeDeadlineSeconds: 240
   template:
     metadata:
-      labels: {{- include "triune.labels" . | nindent 8 }}
+      labels: {{- include "triune.labels" $ | nindent 8 }}
     spec:
-      {{- include "triune.pod" . | nindent 6 }}
+      {{- include "triune.pod" $ | nindent 6 }}
       restartPolicy: Never
       containers:
-        - {{- include "triune.container" . | nindent 10 }}
+        - {{- include "triune.container" $ | nindent 10 }}
           args:
             - member
             - set
-            - {{ include "triune.members" . }}
-            - --endpoints={{ include "triune.endpoints" . }}
+            - {{ include "triune.members" $ }}
+            - --endpoints={{ include "triune.endpoints" $ }}
             - --timeout=30
-          env: {{- include "triune.login" . | nindent 12 }}
+            {{- if eq . "upgrade" }}
+            - --require-healthy
+            {{- end }}
+          env: {{- include "triune.login" $ | nindent 12 }}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
             limits: {memory: 128Mi}
@@ -38,7 +46,8 @@ spec:
       volumes:
         - name: tls
           secret:
-            secretName: {{ include "triune.tlsSecret" . }}
+            secretName: {{ include "triune.tlsSecret" $ }}
             items:
               - {key: ca.crt, path: ca.crt}
+{{- end }}
 {{- end }}

@@ -5,7 +5,8 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
 
-use super::{CommonOptions, Server, add_request, addresses, id_text, peer_url};
+use super::{CommonOptions, Server, add_request, addresses, all_progress, id_text, peer_url};
+use crate::cli::client::Target;
 use crate::config::{InitialMember, parse_members};
 
 #[derive(Debug, Args)]
@@ -13,15 +14,22 @@ pub(in crate::cli) struct Options {
     /// Names and peer addresses of all members, as in --initial-cluster
     #[arg(value_name = "NAME=HOST:PORT,...")]
     members: String,
+    /// Fail unless every voter that stays is running, so that a rolling restart can follow
+    #[arg(long)]
+    require_healthy: bool,
     #[command(flatten)]
     common: CommonOptions,
 }
 
-pub(super) async fn run(Options { members, common }: Options) -> anyhow::Result<()> {
+pub(super) async fn run(Options { members, require_healthy, common }: Options) -> anyhow::Result<()> {
     let wanted = parse_members(&members).map_err(|expected| anyhow!("{members}: expected {expected}"))?;
     let server = common.target.first().await?;
     let members = server.named_members().await?;
     let (missing, surplus) = compare(&members, &wanted)?;
+    if require_healthy || !surplus.is_empty() {
+        let kept = members.iter().filter(|member| !member.is_learner && !surplus.contains(member));
+        check_voters(&Vec::from_iter(kept.cloned()), require_healthy, &common.target).await?;
+    }
     let mut changes = Vec::new();
     for InitialMember { name, peer } in missing {
         let request = add_request(name, peer_url(peer, members.first()), false)?;
@@ -57,6 +65,19 @@ fn compare<'a>(
         Vec::from_iter(surplus.iter().map(|member| label(member))).join(", ")
     );
     Ok((missing, surplus))
+}
+
+/// The cluster checks one removal at a time, so it would refuse only halfway through.
+async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyhow::Result<()> {
+    let progress = kept.iter().zip(all_progress(kept, target).await);
+    let down = Vec::from_iter(progress.filter(|(_, progress)| !progress.votes).map(|(member, _)| label(member)));
+    ensure!(!kept.is_empty(), "none of the listed members votes yet; nothing was changed");
+    ensure!(
+        if needs_all { down.is_empty() } else { 2 * down.len() < kept.len() },
+        "these voters would stay, but are unreachable or do not vote: {}; nothing was changed",
+        down.join(", ")
+    );
+    Ok(())
 }
 
 /// The cluster refuses to remove a running voter that it needs for a quorum, until the stopped ones are gone.

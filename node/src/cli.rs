@@ -48,7 +48,7 @@ use std::process::ExitCode;
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use triune_member::host::recover::{Recover, recover};
 
-use crate::config::{ConfigError, Resolved, variables};
+use crate::config::{ConfigError, variables};
 use crate::{run, stores};
 use settings::StartSettings;
 
@@ -277,8 +277,8 @@ fn without_url(mut error: clap::Error) -> clap::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Layers;
     use crate::config::keys::KEYS;
+    use crate::config::{Layers, Resolved};
 
     fn parse(line: &str) -> Result<Action, clap::Error> {
         Cli::try_parse_from(line.split_whitespace()).map(|cli| cli.command)

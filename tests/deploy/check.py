@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import ssl
+import subprocess
 import sys
 import tempfile
 import threading

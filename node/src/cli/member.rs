@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn json_has_etcds_names_and_hex_ids() {
-        let progress = Progress { leads: Some(true), lag: Some(3) };
+        let progress = Progress { leads: Some(true), votes: true, lag: Some(3) };
         let text = member_json(&member(0xab, "m1"), Some(&progress)).to_string();
         assert!(text.contains("\"ID\":\"00000000000000ab\"") && text.contains("\"lag\":3"), "{text}");
     }

@@ -74,8 +74,10 @@ fn a_cluster_grows_shrinks_and_grows_onto_the_old_directories() {
         for at in [1, 2] {
             assert!(exit_of(&mut cluster, at).await.success());
         }
+        member(&cluster, "set", &format!("{one},m1=127.0.0.1:9")).unwrap();
         cluster.launch(1);
-        assert!(!exit_of(&mut cluster, 1).await.success(), "it was not added again");
+        assert!(!exit_of(&mut cluster, 1).await.success(), "another machine was added under its name");
+        member(&cluster, "remove", "m1").unwrap();
         assert!(cluster.data(1).join("wal").exists(), "its data stays in place");
 
         std::fs::remove_dir_all(cluster.data(2)).unwrap();

@@ -77,6 +77,27 @@ impl RedbStore {
         Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
 
+    /// Moves the rows to the front of the file and cuts off the rest. It needs no free space, but reads wait, and views
+    /// fare as when a full disk closes the engine.
+    fn compact_in_place(&self) -> Result<(), StoreError> {
+        let engine = self.engine();
+        let _writer = engine.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(StoreError::Poisoned);
+        }
+        let mut database = engine.database.write().unwrap_or_else(PoisonError::into_inner);
+        *database = None;
+        let compacted = open_engine(Backend::sparse(&engine.file), &engine.config, false).and_then(|mut reopened| {
+            reopened.compact().map_err(|e| engine_error(e.into()))?;
+            Ok(reopened)
+        });
+        if compacted.as_ref().is_err_and(|error| !matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))) {
+            self.poisoned.store(true, Ordering::Release);
+        }
+        *database = Some(compacted?);
+        Ok(())
+    }
+
     /// The length of the file. It grows by doubling, and its unused end takes no disk space.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 //!
 //! redb compacts a database in place only while no transaction is open, which would stop all readers. So the rows are
 //! copied in key order to `<path>.defrag`, one slice per step. The copy is compacted and renamed over the original.
+//! Only on a disk without room to begin a copy is the store first compacted in place, while readers wait.
 //!
 //! ```text
 //! Copying ── last slice: compact, rename, switch readers ──▶ Retiring ── last old view dropped ──▶ Ended
@@ -23,7 +24,7 @@ use redb::Database;
 
 use super::{Backend, Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
 use crate::guarded::{Guard, GuardedFile};
-use crate::{Disk, DiskError, DiskFile, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
+use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
 
 /// A defragmentation in progress. Dropping it abandons the work and removes the copy.
 #[derive(Debug)]
@@ -40,10 +41,9 @@ impl Defragmentation {
     /// # Errors
     /// When the store is already being defragmented, and as [`Defragmentation::step`].
     pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        // A store can fill its disk to the last block. Once its rows are deleted, one commit frees their pages, and each
-        // further one cuts half of the free end off the file. That makes room for the copy.
+        // A store can fill its disk to the last block, and deleting its rows frees none of them.
         if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
-            (0..3).try_for_each(|_| store.commit(StoreBatch::default()))?;
+            store.compact_in_place()?;
         }
         match &mut *store.lock_journal() {
             Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
@@ -242,7 +242,7 @@ const RETIRE_PAUSE: Duration = Duration::from_millis(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Fate, MemDisk, MemStore};
+    use crate::{Fate, MemDisk, MemStore, OrderedStore};
 
     const TABLES: [Table; 3] = [Table(0), Table(7), Table(255)];
 
@@ -351,15 +351,30 @@ mod tests {
     fn a_full_disk_ends_it_and_leaves_the_store_writable() {
         let disk = MemDisk::new();
         let store = fragmented(&disk);
+        store.commit(batch(100..10_000, Some(1))).unwrap();
         // The copy would fit, but only by taking the reserve.
-        disk.open("other", OpenMode::Create).unwrap().allocate(24 << 20).unwrap();
-        disk.set_capacity(Some(disk.used() + (512 << 10)));
+        disk.open("other", OpenMode::Create).unwrap().allocate(100 << 20).unwrap();
+        disk.set_capacity(Some(disk.used() + START_BYTES));
         assert!(matches!(defragment(&store, &disk), Err(StoreError::Disk(DiskError::NoSpace { .. }))));
         assert_eq!(disk.list("").unwrap(), ["other", "state"]);
-        store.commit(batch([0], None)).unwrap();
+        store.commit(batch(100..10_000, None)).unwrap();
         // Less than an eighth of the disk is enough for a small copy.
-        disk.set_capacity(Some(disk.used() + (1 << 20)));
+        disk.set_capacity(Some(disk.used() + START_BYTES));
         defragment(&store, &disk).unwrap();
+    }
+
+    #[test]
+    fn an_emptied_store_shrinks_on_a_disk_without_a_free_block() {
+        let disk = MemDisk::new();
+        let store = fragmented(&disk);
+        [Some(1), None].into_iter().for_each(|fill| store.commit(batch(100..10_000, fill)).unwrap());
+        let (view, before) = (store.view().unwrap(), disk.used());
+        disk.set_capacity(Some(before));
+        let mut defragmentation = Defragmentation::begin(Arc::clone(&store), Arc::new(disk.clone())).unwrap();
+        assert_eq!(rows(&*view).len(), 60);
+        drop(view);
+        while defragmentation.step().unwrap() {}
+        assert!(disk.used() < before / 4 && rows(&*store.view().unwrap()).len() == 60);
     }
 
     #[test]

@@ -1,11 +1,9 @@
 //! Progress bars on stderr. They are drawn only on a terminal, and dropping a bar erases it.
 
-use std::io::stderr;
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
-use rustix::{process, termios};
 
 /// What a bar counts.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +45,11 @@ pub(crate) fn above<T>(print: impl FnOnce() -> T) -> T {
 
 /// A job in the background would draw over the shell's prompt.
 static IS_VISIBLE: LazyLock<bool> = LazyLock::new(|| {
-    termios::tcgetpgrp(stderr()) == Ok(process::getpgrp()) && !ProgressDrawTarget::stderr().is_hidden()
+    // A group that lies outside this PID namespace has the number 0, which rustix cannot return.
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let fields = Vec::from_iter(stat.rsplit(") ").next().unwrap_or_default().split(' '));
+    matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
+        && !ProgressDrawTarget::stderr().is_hidden()
 });
 static BARS: LazyLock<MultiProgress> = LazyLock::new(|| {
     MultiProgress::with_draw_target(if is_visible() {

@@ -47,7 +47,11 @@ impl Survey {
         if let Some((_, cluster)) = last.cluster.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Arc::clone(cluster);
         }
-        let (own_name, mut topology) = (&self.recorder.name, self.recorder.bridge.topology().borrow().clone());
+        // A new cluster has a leader a moment before it has a member table.
+        let mut watched = self.recorder.bridge.topology();
+        let is_settled = |topology: &Topology| topology.leader.is_none() || !topology.members.is_empty();
+        let _shown_as_it_is = timeout(ANSWER_TIMEOUT, watched.wait_for(is_settled)).await.is_ok();
+        let (own_name, mut topology) = (&self.recorder.name, watched.borrow().clone());
         if topology.members.iter().all(|member| member.name != *own_name) {
             let mut own = MemberRecord::default();
             (own.name, own.version) = (own_name.clone(), env!("CARGO_PKG_VERSION").into());

@@ -1,6 +1,7 @@
 //! Combines the reports of all members into one view.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use triune_member::Topology;
@@ -48,6 +49,8 @@ pub struct Member {
     pub groups_led: Option<u64>,
     /// The committed entries of all groups that it has not applied. Under load, a few always show.
     pub lag: Option<u64>,
+    /// How long it took to answer the member that asked.
+    pub answer_ms: Option<u64>,
     /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
     /// Of the file system of its data directory.
@@ -60,21 +63,21 @@ pub struct Member {
 /// A member's latest report.
 pub(crate) struct Answer {
     pub(crate) report: Report,
-    /// If not, only its past counts.
-    pub(crate) is_current: bool,
+    /// `None` if the report is an earlier one. Only its past counts then.
+    pub(crate) took: Option<Duration>,
 }
 
 impl Cluster {
     /// `answers` are in the order of the topology's members.
     pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[Answer]) -> Self {
-        let current = || answers.iter().filter(|answer| answer.is_current).map(|answer| &answer.report);
-        let commit = |group: usize| current().filter_map(|report| Some(report.positions.get(group)?.0)).max();
-        let members =
-            topology.members.iter().zip(answers).map(|(record, answer)| Member::new(record, answer, at_ms, commit));
+        let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
+        let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
         let members = Vec::from_iter(members);
         // A process that hangs keeps its connections, so no member reports it.
         let silent = members.iter().filter(|member| member.role == Role::Unreachable);
         let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
+        let slow = members.iter().filter(|member| member.answer_ms.is_some_and(|ms| ms >= SLOW_MS));
+        let silent = silent.chain(slow.map(|member| problems::slow(own_name, &member.name)));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
             id: format!("{:016x}", topology.cluster_id),
@@ -98,11 +101,14 @@ impl Cluster {
 
 impl Member {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 8] =
-        ["Name", "Role", "Version", "Groups led", "Lag", "Log sync", "Disk free", "Peer address"];
+    pub const COLUMNS: [&str; 9] =
+        ["Name", "Role", "Version", "Groups led", "Lag", "Answer", "Log sync", "Disk free", "Peer address"];
 
-    fn new(record: &MemberRecord, answer: &Answer, now_ms: u64, commit: impl Fn(usize) -> Option<u64>) -> Self {
-        let report = answer.is_current.then_some(&answer.report);
+    fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
+        let report = answer.took.map(|_| &answer.report);
+        // A later answer has later indexes, and would make a prompt member look behind.
+        let peers = all.iter().filter(|it| it.took.zip(answer.took).is_some_and(|(it, own)| it <= own + SAME_MOMENT));
+        let commit = |group: usize| peers.clone().filter_map(|it| Some(it.report.positions.get(group)?.0)).max();
         let lag = |report: &Report| {
             let groups = report.positions.iter().enumerate();
             groups
@@ -117,14 +123,15 @@ impl Member {
             role: report.map_or(silent, |report| report.role),
             groups_led: report.map(|report| report.groups_led),
             lag: report.and_then(lag),
+            answer_ms: answer.took.map(|took| took.as_millis() as u64),
             sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
-            disk_free_bytes: report.map(|report| report.disk_free_bytes),
+            disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
             series: answer.report.series.clone(),
         }
     }
 
     /// Returns its row in a table for people.
-    pub fn cells(&self) -> [String; 8] {
+    pub fn cells(&self) -> [String; 9] {
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let cells = [
             text(&self.name),
@@ -132,6 +139,7 @@ impl Member {
             text(&self.version),
             self.groups_led.map(count),
             self.lag.map(count),
+            self.answer_ms.map(|ms| format!("{ms} ms")),
             self.sync_ms.map(|ms| format!("{ms:.1} ms")),
             self.disk_free_bytes.map(size),
             text(&self.peer_addr),
@@ -181,6 +189,8 @@ fn add_names(names: &mut Vec<String>, more: Vec<String>) {
 }
 
 const SAME_EVENT_MS: u64 = 10_000;
+const SAME_MOMENT: Duration = Duration::from_millis(50);
+const SLOW_MS: u64 = 250;
 
 #[cfg(test)]
 mod tests {
@@ -197,21 +207,29 @@ mod tests {
 
     #[test]
     fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
-        let answer = |positions: [(u64, u64); 2], is_current| Answer {
+        let answer = |positions: [(u64, u64); 2], took_ms: Option<u64>| Answer {
             report: Report { positions: positions.into(), ..Report::default() },
-            is_current,
+            took: took_ms.map(Duration::from_millis),
         };
-        let found =
-            cluster(&[answer([(10, 10), (7, 7)], true), answer([(8, 6), (9, 9)], true), answer([(99, 0); 2], false)]);
+        let found = cluster(&[
+            answer([(10, 10), (7, 7)], Some(0)),
+            answer([(8, 6), (9, 9)], Some(1)),
+            answer([(99, 0); 2], None),
+        ]);
         assert_eq!(Vec::from_iter(found.members.iter().map(|member| member.lag)), [Some(2), Some(4), None]);
         assert_eq!(found.problems, [problems::unreachable("m1", "m3")]);
+
+        let found =
+            cluster(&[answer([(5, 5); 2], Some(0)), answer([(9, 9); 2], Some(600)), answer([(5, 5); 2], Some(1))]);
+        assert!(found.members.iter().all(|member| member.lag == Some(0)), "a late answer makes nobody lag");
+        assert_eq!(found.problems, [problems::slow("m1", "m2")]);
     }
 
     #[test]
     fn an_event_is_listed_once_for_all_members_but_again_if_it_repeats() {
         let answer = |name: &str, times: &[u64]| {
             let events = times.iter().map(|&at_ms| Event { at_ms, text: "it".into(), members: vec![name.into()] });
-            Answer { report: Report { events: events.collect(), ..Report::default() }, is_current: true }
+            Answer { report: Report { events: events.collect(), ..Report::default() }, took: Some(Duration::ZERO) }
         };
         let found = cluster(&[answer("m1", &[0, 4_000]), answer("m2", &[1_000]), answer("m3", &[60_000])]);
         let events = Vec::from_iter(found.events.iter().map(|event| (event.at_ms, event.members.join(" "))));

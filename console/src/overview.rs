@@ -38,7 +38,7 @@ pub fn overview_html(cluster: &Cluster) -> String {
 }
 
 fn members(members: &[Member]) -> Markup {
-    let is_number = |column| (3..=6).contains(&column);
+    let is_number = |column| (3..=7).contains(&column);
     html! {
         table id="members" {
             tr { @for (at, heading) in Member::COLUMNS.iter().enumerate() { th.number[is_number(at)] { (heading) } } }

@@ -4,7 +4,7 @@ use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
 
 use crate::report::Problem;
-use crate::text::size;
+use crate::text::{count, size};
 
 /// Lists the problems of the member `name`. `status` is `None` if the member does not answer.
 pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> Vec<Problem> {
@@ -22,19 +22,19 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> V
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
     alarms.sort();
     alarms.dedup();
-    for alarm in alarms {
+    for alarm in &alarms {
         match alarm {
             AlarmKind::Quota => add(
                 &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
-                "Puts fail. Delete and compact keys, or raise --etcd-quota-bytes. Then run `etcdctl alarm disarm`.",
+                "Puts fail. Delete and compact keys, or raise --etcd-quota-bytes. Then run: etcdctl alarm disarm",
             ),
             AlarmKind::NoSpace => add(
                 "Alarm NOSPACE: it was raised through etcd's API",
-                "All three stores refuse new data until you run `etcdctl alarm disarm`.",
+                "All three stores refuse new data until you run: etcdctl alarm disarm",
             ),
             AlarmKind::Corrupt => add(
                 "Alarm CORRUPT: a member's state is reported as damaged",
-                "Reads and writes fail. Replace the member that `etcdctl alarm list` names, then disarm the alarm.",
+                "Reads and writes fail. Replace the member that etcdctl lists with the alarm, then disarm the alarm.",
             ),
         }
     }
@@ -55,8 +55,10 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> V
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
         add("The clock differs from the majority's", "Check the machine's time synchronization.");
     }
-    for (limit, level) in usage.iter().filter(|(_, level)| level.reaches_percent(80)) {
-        let advice = format!("{} of {} are in use. Reduce the use, or raise the limit.", level.used, level.max);
+    let has_alarm = |limit: &str| limit == QUOTA && alarms.contains(&AlarmKind::Quota);
+    for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !has_alarm(limit)) {
+        let [used, max] = [level.used, level.max].map(|it| if limit.contains("bytes") { size(it) } else { count(it) });
+        let advice = format!("{used} of {max} are in use. Reduce the use, or raise the setting.");
         add(&format!("The limit {limit} is near"), &advice);
     }
     problems
@@ -66,9 +68,15 @@ pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} is unreachable"), "Check its process and the network, or replace the member.")
 }
 
+pub(crate) fn slow(name: &str, peer: &str) -> Problem {
+    problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
+}
+
 fn problem(name: &str, text: &str, advice: &str) -> Problem {
     Problem { text: text.into(), advice: advice.into(), members: vec![name.into()] }
 }
 
 /// From here on, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
+/// The name of the key-value store's quota among the limits.
+pub(crate) const QUOTA: &str = "etcd.quota_bytes";

@@ -99,7 +99,7 @@ impl Recorder {
 
     fn problems(&self, status: Option<&Status>) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
-        status.inspect(|status| usage.record("etcd.quota_bytes", status.db_bytes_in_use, status.quota_bytes));
+        status.inspect(|status| usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes));
         self.bridge.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, &usage);
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();

@@ -58,9 +58,11 @@ impl Survey {
             topology.members.push(own);
         }
         let Topology { members, .. } = &topology;
-        let reports = join_all(members.iter().map(|member| self.ask(member))).await;
-        let answers = members.iter().zip(reports).map(|(member, report)| Answer {
-            is_current: report.is_some(),
+        let asked = Instant::now();
+        let reports =
+            join_all(members.iter().map(|member| async move { (self.ask(member).await, asked.elapsed()) })).await;
+        let answers = members.iter().zip(reports).map(|(member, (report, took))| Answer {
+            took: report.is_some().then_some(took),
             report: report.or_else(|| last.reports.remove(&member.name)).unwrap_or_default(),
         });
         let answers = Vec::from_iter(answers);

@@ -24,7 +24,7 @@ async function poll() {
       await update();
       [updated, stale.textContent] = [new Date(), ""];
     } catch {
-      const text = `This member does not answer. The page is from ${updated.toLocaleTimeString()}. Try the console of another member.`;
+      const text = `This member does not answer. The page is from ${updated.toISOString().slice(11, 19)} UTC. Try the console of another member.`;
       if (stale.textContent !== text) stale.textContent = text;
     }
   }

@@ -109,6 +109,8 @@ impl Target {
             Ok(response) => Ok(Token(Some(response.get_ref().token.parse()?))),
             // As with etcdctl, a script works both before and after authentication is enabled.
             Err(status) if status.message().ends_with("authentication is not enabled") => Ok(Token(None)),
+            // What follows a colon is probably a password.
+            Err(_) if user.contains(':') => bail!("cannot log in; with --user NAME:PASSWORD, unset TRIUNE_PASSWORD"),
             Err(status) => bail!("cannot log in as {user}: {}", status.message()),
         }
     }
@@ -172,6 +174,14 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
 }
 
 pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
-    let advice = if status.message().ends_with("user name is empty") { "; log in with --user" } else { "" };
+    let advice = match status.message() {
+        text if text.ends_with("user name is empty") => "; log in with --user",
+        text if text.ends_with("permission denied") => "; this command needs the role root",
+        // The client's own timeout expired.
+        _ if status.code() == tonic::Code::Cancelled => {
+            "; the cluster may have no leader. Check `triune status`, or increase --timeout"
+        }
+        _ => "",
+    };
     anyhow::anyhow!("{endpoint} returned {:?}: {}{advice}", status.code(), status.message())
 }

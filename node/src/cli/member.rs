@@ -243,8 +243,6 @@ impl Server {
             Code::Unavailable | Code::DeadlineExceeded => {
                 "; check with `triune member list` whether the change took effect before you retry"
             }
-            // The client's own timeout expired.
-            Code::Cancelled => "; the cluster may have no leader. Check `triune status`, or increase --timeout",
             _ => "",
         };
         anyhow::anyhow!("{:#}{advice}", refused(&self.endpoint, status))

@@ -31,7 +31,7 @@ pub(super) struct NewMember {
     /// Its address for Kafka clients [default: port 9092, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     kafka_addr: Option<HostPort>,
-    /// Its address for metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
+    /// Its address for the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
 }

@@ -121,9 +121,12 @@ impl Listener {
                 "Address to listen on for Redis Cluster clients",
             ),
             Self::Kafka => ("kafka.addr", "kafka-addr", "127.0.0.1:9092", "Address to listen on for Kafka clients"),
-            Self::Admin => {
-                ("admin.addr", "admin-addr", "127.0.0.1:8379", "Address to listen on for metrics and health checks")
-            }
+            Self::Admin => (
+                "admin.addr",
+                "admin-addr",
+                "127.0.0.1:8379",
+                "Address to listen on for the console, metrics and health checks",
+            ),
         };
         Key { help, ..local(path, flag, default).named("HOST:PORT").per_member() }
     }

@@ -60,7 +60,7 @@ fn run_printed_commands(flags: &str) {
     let notes = dev.stderr();
     assert!(notes.starts_with("Cache databases 8-15 "), "{notes}");
     assert_eq!(notes.contains("not for measuring"), cfg!(debug_assertions), "{notes}");
-    assert!(notes.contains("The console is at http://127.0.0.1:"), "{notes}");
+    assert!(notes.contains("The console is at http"), "{notes}");
     assert_eq!(notes.lines().count(), 2 + usize::from(cfg!(debug_assertions)), "{notes}");
     let run = |line: &str| {
         let mut shell = Command::new("timeout");

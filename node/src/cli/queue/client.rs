@@ -168,8 +168,10 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
 /// SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
     let Some((user, password)) = login else { return Ok(stream) };
+    // What follows a colon is probably a password.
+    let name = user.split(':').next().unwrap_or_default();
     let refused =
-        |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {user}: {reason}"));
+        |reason| io::Error::new(io::ErrorKind::PermissionDenied, format!("cannot log in as {name}: {reason}"));
     let response = call_once(&mut stream, &SaslHandshakeRequest { mechanism: "PLAIN".into() })?;
     response.error_code.into_result().map_err(|code| refused(code.to_string()))?;
     let response =

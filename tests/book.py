@@ -123,7 +123,8 @@ def run(name, script, expected):
         command = ["timeout", "--signal=KILL", str(SECONDS_MAX), *isolated, "bash", "session.sh"]
         files = {"stdin": subprocess.DEVNULL, "stdout": stdout, "stderr": stderr}
         status = subprocess.run(command, cwd=folder, env=environment, **files).returncode
-    output = (folder / "stdout").read_text()
+    # A `triune dev` in the background prints its examples at any moment, between the lines of other commands.
+    output = re.sub(r"^(etcdctl|redis-cli|echo|printf) .*hello.*\n", "", (folder / "stdout").read_text(), flags=re.M)
     if status == 0 and re.search(expected, output, re.S):
         print(f"{name}: ok, {time.monotonic() - start:.0f} s")
         shutil.rmtree(folder)

@@ -126,7 +126,8 @@ def healthy(root):
     root.open("", "No problems", "is the leader in term")
     expect(root.page.locator("#members")).to_contain_text(re.compile(r"(follower.* ms.*GiB.*){2}"))
     for plot in root.page.get_by_role("img").all():
-        assert plot.locator("polyline[stroke-width='2'], circle").count(), plot.inner_html()
+        # A rate needs two samples, which a cluster that has just started does not have.
+        expect(plot.locator("polyline[stroke-width='2'], circle").first).to_be_attached()
     root.screenshot("cluster")
 
 

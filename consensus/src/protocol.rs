@@ -5,7 +5,8 @@
 
 use std::fmt;
 
-use triune_transport::Nanos;
+use triune_storage::Index;
+use triune_transport::{Nanos, NodeId};
 
 use crate::{Config, Effects, Input, RecoverError, Recovered, View, Wire};
 
@@ -47,6 +48,11 @@ pub trait Protocol: Sized + Clone {
     fn lease(&self) -> Option<Nanos> {
         self.view().lease
     }
+
+    /// Returns the last index that `peer` has acknowledged to this leader. `None` if this replica does not lead.
+    ///
+    /// A transfer holds back proposals until its target has the whole log, so ask this before choosing one.
+    fn matched(&self, peer: NodeId) -> Option<Index>;
 
     /// Returns the replica's current status.
     fn view(&self) -> View<Self::Detail>;

@@ -2,6 +2,8 @@
 //!
 //! The member holds no channels. A call carries an id chosen by its API, and the reply carries the id back.
 
+use std::sync::Arc;
+
 pub use triune_consensus::Role;
 use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
@@ -11,6 +13,7 @@ use crate::accounts::Principal;
 pub use crate::error::{AuthError, Fatal, OwnError, Refusal};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
+use crate::placement::{Pace, Placement};
 pub use crate::status::{AlarmKind, DiskLevel, GroupStatus, Header, Reports, Room, Status};
 pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
@@ -45,6 +48,10 @@ pub enum Request {
     StoreFailed { group: GroupId, corrupt: bool },
     /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
+    /// Answers [`Output::OpenGroup`].
+    GroupOpened { group: GroupId, state: Box<StoredState> },
+    /// Answers [`Output::DeleteGroup`].
+    GroupDeleted(GroupId),
     /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
     WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
@@ -89,8 +96,16 @@ pub enum Call {
     IsApplying,
     /// Returns the free space in group 0's store file to the file system. See [`Output::Defragment`].
     Defragment,
-    /// Lists every group as this member's replicas see it.
+    /// Lists the groups that have a replica here, as those replicas see them.
     Groups,
+    /// Lists all groups with their voters and their moves. It is answered locally.
+    Placement,
+    /// Adds data groups until the cluster has this many. They are spread over the members that run.
+    AddDataGroups { total: u32 },
+    /// Begins to move a group to these disks; the first should lead. Unless it is paused, the planner may undo that.
+    MoveGroup { group: GroupId, target: Vec<NodeId> },
+    /// Sets how fast groups move.
+    SetPace(Pace),
     /// Sends a command without effect through a group's log.
     Probe { group: u32 },
     /// Raises the cluster version to the newest that any member understands. Refused with [`Refusal::Invalid`] while a
@@ -102,8 +117,11 @@ pub enum Call {
     /// Adds a member that has not started. It is promoted when it has caught up, unless it is to stay a `learner`. If
     /// `name` is empty, the process that joins supplies it.
     MemberAdd { peer_addr: String, name: String, learner: bool },
-    /// Answered when the configuration without the member is applied.
+    /// Answered when the configuration without the member is applied. Its groups move away first, and that goes on after
+    /// the call has timed out. Refused with [`Refusal::Invalid`] if the other members cannot take them.
     MemberRemove { member: u64 },
+    /// Cancels a removal that has not ended.
+    MemberKeep { member: u64 },
     /// Answered when the learner votes. Refused while it lags.
     MemberPromote { member: u64 },
     /// Changes a member's peer address until its next start.
@@ -176,6 +194,17 @@ pub enum Output {
     Flush(Flush),
     /// Execute this after all earlier flushes, then send [`Request::Snapshot`].
     Snapshot { group: GroupId, op: SnapshotOp },
+    /// Open the rows of this data group, or create them, after all earlier outputs for the state files. Then send
+    /// [`Request::GroupOpened`].
+    OpenGroup(GroupId),
+    /// Remove its rows atomically, whether they are open or not, in the same order. Then send [`Request::GroupDeleted`].
+    DeleteGroup(GroupId),
+    /// The placement table has changed.
+    Placement(Arc<Placement>),
+    /// This member begins or ceases to serve a data group. Its writes and reads get [`Refusal::NotHosted`] otherwise.
+    Hosting { group: GroupId, is_hosted: bool },
+    /// Another member has said that it leads this data group, or no longer says so.
+    Leader { group: GroupId, leader: Option<NodeId> },
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].

@@ -168,7 +168,7 @@ pub enum Refusal {
     #[error("a cluster has at most {max} learners; promote or remove one first")]
     TooManyLearners { max: usize },
     /// The limit includes learners that will be promoted automatically.
-    #[error("a cluster has at most {max} voters: remove one first, or add this member as a learner")]
+    #[error("a cluster has at most {max} voters: run `triune group add` to grow beyond that, or add a learner")]
     TooManyVoters { max: usize },
     /// Only a learner can be promoted.
     #[error("can only promote a learner member")]
@@ -197,6 +197,9 @@ pub enum Refusal {
     /// The cluster has fewer groups.
     #[error("there is no group {group}: this cluster has {count}")]
     NoSuchGroup { group: u32, count: u32 },
+    /// This member has no usable replica of the data group. Nothing was changed; call one of the group's voters.
+    #[error("this member does not host group {0}")]
+    NotHosted(GroupId),
     /// A store can never accept this request, or an operator must act first. Nothing was changed.
     #[error("{0}")]
     Invalid(Box<str>),

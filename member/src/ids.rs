@@ -5,6 +5,17 @@ use triune_transport::{GroupId, NodeId};
 /// The group that holds the system tables and the users.
 pub const FIRST_GROUP: GroupId = GroupId(0);
 
+/// Data groups are numbered from here on, without gaps. The global groups have lower numbers.
+pub const FIRST_DATA_GROUP: GroupId = GroupId(2_000);
+
+/// The most data groups that a cluster can have.
+pub const DATA_GROUPS_MAX: u32 = 256;
+
+/// Whether this number belongs to a group that only some members host. See [`crate::placement`].
+pub const fn is_data_group(group: GroupId) -> bool {
+    group.0.wrapping_sub(FIRST_DATA_GROUP.0) < DATA_GROUPS_MAX
+}
+
 /// Names a call at this member. The API chooses it and never reuses it while the member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);

@@ -14,6 +14,7 @@
 //! | write a store | [`store`], and `examples/counter.rs` |
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`Bridge`] and [`api`] for everything |
+//! | know which member has which group | [`placement`] |
 //! | simulate it | [`Member`], which has no thread, socket, file or clock |
 //!
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
@@ -31,6 +32,7 @@ mod ids;
 pub mod limits;
 mod list;
 mod machine;
+pub mod placement;
 mod protocols;
 mod replica;
 mod rng;

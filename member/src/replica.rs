@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use triune_consensus::{Effect, Input, Protocol, Seat, View, WireError};
+use triune_consensus::{Effect, Index, Input, Protocol, Seat, View, WireError};
 use triune_transport::{FrameParts, LinkSession, Nanos, NodeId};
 
 /// The methods of [`Seat`] that a member uses, without the protocol's type.
@@ -31,6 +31,9 @@ pub trait Replica: Send {
 
     /// As [`Seat::lease`].
     fn lease(&self) -> Option<Nanos>;
+
+    /// As [`Protocol::matched`].
+    fn matched(&self, peer: NodeId) -> Option<Index>;
 
     /// As [`Seat::view`], without the protocol's own part.
     fn view(&self) -> View<()>;
@@ -65,6 +68,10 @@ where
 
     fn lease(&self) -> Option<Nanos> {
         Self::lease(self)
+    }
+
+    fn matched(&self, peer: NodeId) -> Option<Index> {
+        self.replica().matched(peer)
     }
 
     fn view(&self) -> View<()> {

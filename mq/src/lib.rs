@@ -110,7 +110,10 @@ pub use segments::SegmentStore;
 pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
 pub use segments::view::PinnedView;
 pub use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
-pub use sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, INFLATED_BYTES_MAX, SHARDS_MAX, TOPIC_PARTITIONS_MAX};
+pub use sizes::{
+    BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_SHARDS_MAX, FIRST_DATA_SHARD, INFLATED_BYTES_MAX, SHARDS_MAX,
+    TOPIC_PARTITIONS_MAX,
+};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

@@ -14,3 +14,9 @@ pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
 /// Every shard has a copy of the topic table, so more would cost memory and spread the work no further.
 pub const SHARDS_MAX: u32 = 64;
+
+/// The number of the first data shard. Those hold only partitions, and can be added later. See [`Shard`](crate::Shard).
+pub const FIRST_DATA_SHARD: u32 = 2_000;
+
+/// The most data shards.
+pub const DATA_SHARDS_MAX: u32 = 256;

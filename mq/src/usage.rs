@@ -23,7 +23,7 @@ impl SharedLimits {
             participants: transactions.participants.total(),
             partitions: stats.partitions as usize,
             delay_partitions: queue.delay_partitions(),
-            topic_copies: stats.topics as usize * queue.shard().count as usize,
+            topic_copies: stats.topics as usize * queue.shard().total(),
             quotas: queue.quotas().iter().len(),
             member_bytes: consumers.members.total().max(shares.members.total()),
             offset_bytes: consumers.offsets.total().max(shares.offsets.total()),

@@ -11,6 +11,8 @@ mod cluster_name;
 #[cfg(any(feature = "kv", feature = "mq"))]
 mod credentials;
 mod dev;
+#[cfg(feature = "all-stores")]
+mod group;
 #[cfg(feature = "mq")]
 mod listing;
 #[cfg(feature = "kv")]
@@ -81,6 +83,8 @@ pub fn run() -> ExitCode {
         Action::Status(options) => client::run(status::run(options)),
         #[cfg(feature = "kv")]
         Action::Member(action) => client::run(member::run(action)),
+        #[cfg(feature = "all-stores")]
+        Action::Group(action) => client::run(group::run(action)),
         #[cfg(feature = "all-stores")]
         Action::Upgrade(action) => client::run(upgrade::run(action)),
         #[cfg(feature = "all-stores")]
@@ -153,6 +157,10 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "kv")]
     Member(member::MemberAction),
+    /// Show where the groups are, or add data groups so that the queue grows with the members
+    #[command(subcommand)]
+    #[cfg(feature = "all-stores")]
+    Group(group::Action),
     /// Add, list or remove users, with their rights in all three stores
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]

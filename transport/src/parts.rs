@@ -22,6 +22,11 @@ impl FrameParts {
         Self { own, shared }
     }
 
+    /// Adds `trailer` behind the last byte.
+    pub fn push(&mut self, trailer: Bytes) {
+        self.shared.push((self.own.len(), trailer));
+    }
+
     /// The length of the whole frame in bytes.
     pub fn len(&self) -> usize {
         self.own.len() + self.shared.iter().map(|(_, payload)| payload.len()).sum::<usize>()

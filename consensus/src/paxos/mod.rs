@@ -296,6 +296,10 @@ impl Protocol for Paxos {
         self.lease_end()
     }
 
+    fn matched(&self, peer: NodeId) -> Option<Index> {
+        Some(self.lead.as_ref()?.peers.get(&peer)?.matched)
+    }
+
     fn view(&self) -> View<PaxosDetail> {
         View {
             role: self.shown_role(),

@@ -281,6 +281,10 @@ impl Protocol for Raft {
         self.lease_end()
     }
 
+    fn matched(&self, peer: NodeId) -> Option<Index> {
+        Some(self.lead.as_ref()?.peers.get(&peer)?.matched)
+    }
+
     fn view(&self) -> View<RaftDetail> {
         View {
             role: self.shown_role(),

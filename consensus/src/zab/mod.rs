@@ -262,6 +262,10 @@ impl Protocol for Zab {
         self.lease_end()
     }
 
+    fn matched(&self, peer: NodeId) -> Option<Index> {
+        Some(self.lead.as_ref()?.peers.get(&peer)?.progress.matched)
+    }
+
     fn view(&self) -> View<ZabDetail> {
         View {
             role: self.shown_role(),

@@ -180,7 +180,7 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
         transactions.apply(&mut Participants { queue: &mut sender, groups, stamp_ms: 1 }, &op);
     }
     let next = || {
-        let delivery = sender.delivery_for(1, &target)?;
+        let delivery = sender.delivery_for(1, |stream| target.received(stream))?;
         delivery.apply(&mut Participants { queue: &mut target, groups, stamp_ms: 1 }, transactions);
         Some(delivery.to_bytes().into())
     };

@@ -5,7 +5,7 @@
 //! 3. A write is sent again only while its client is still there.
 //! 4. Observers get all other outputs, in order, before any later answer leaves.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,6 +24,7 @@ use super::gauges::Gauges;
 use super::presence::Presence;
 use crate::api::{Call, Header, Output, Refusal, Reply, Request, RequestId, Resend, Status};
 use crate::limits::LimitValues;
+use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
 
 /// A part of the process that follows the member's outputs, such as the events of its store.
@@ -108,14 +109,30 @@ pub struct Topology {
     pub epoch: u64,
     /// See [`Output::Stuck`].
     pub stuck: Vec<NodeId>,
-    /// See [`Topology::leader_of`].
+    /// The leaders that this member's other replicas know. See [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
+    /// The placement table.
+    pub placement: Arc<Placement>,
+    pub(crate) hosted: BTreeSet<GroupId>,
+    pub(crate) heard_leaders: HashMap<GroupId, Option<NodeId>>,
 }
 
 impl Topology {
     /// Returns the leader of any group, if one is known.
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
-        if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() }
+        let own = if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() };
+        own.filter(|_| self.hosts(group)).or_else(|| self.heard_leaders.get(&group).copied().flatten())
+    }
+
+    /// Whether this member takes the group's writes and reads. Any member takes questions for its leader.
+    pub fn hosts(&self, group: GroupId) -> bool {
+        !is_data_group(group) || self.hosted.contains(&group)
+    }
+
+    /// Lists the groups that this member leads.
+    pub fn led(&self) -> BTreeSet<GroupId> {
+        let groups = self.other_leaders.keys().copied().chain([GroupId(0)]);
+        groups.filter(|group| self.leader_of(*group) == Some(self.node)).collect()
     }
 }
 
@@ -199,20 +216,20 @@ impl Bridge {
         self.port.get()?.stats()
     }
 
-    /// Asks for the flushed rows of the first groups. The channel closes if the member is not running.
+    /// Asks for the flushed rows of these groups. The channel closes if the member is not running, or lacks one.
     ///
     /// It also hastens the next flush, for a caller that finds the rows too old and asks again.
-    pub fn view(&self, groups: usize) -> oneshot::Receiver<Result<View, StoreError>> {
+    pub fn view(&self, groups: Vec<GroupId>) -> oneshot::Receiver<Result<View, StoreError>> {
         let _only_later_if_lost = self.request(Request::Flush);
         let (sender, receiver) = oneshot::channel();
         self.files.get().inspect(|jobs| jobs(FileJob::View(groups, sender)));
         receiver
     }
 
-    /// Runs `work` between two flushes, on the state files of all groups in order. It delays the next flush.
+    /// Runs `work` between two flushes, on the state files of all groups that are open here. It delays the next flush.
     ///
     /// It is dropped instead if the member is not running, or if the disk is far behind.
-    pub fn with_files(&self, work: impl FnOnce(&[&dyn StateFile]) + Send + 'static) {
+    pub fn with_files(&self, work: impl FnOnce(&BTreeMap<GroupId, &dyn StateFile>) + Send + 'static) {
         self.files.get().inspect(|jobs| jobs(FileJob::Run(Box::new(work))));
     }
 

@@ -1,14 +1,16 @@
 //! Work on the state files for other threads. The store thread does it between two flushes.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use triune_storage::{Disk, StateFile, StateView, StoreError};
+use triune_transport::GroupId;
 
 /// Each group's state after exactly one log entry, as of the last flush.
 pub struct View {
-    /// Indexed by group.
+    /// In the order in which they were asked for.
     pub groups: Vec<Box<dyn StateView>>,
     /// While a view exists, the store cannot reuse space on this disk.
     pub disk: Arc<dyn Disk>,
@@ -16,13 +18,13 @@ pub struct View {
 
 /// Dropped without an answer if the member stops.
 pub(crate) enum FileJob {
-    /// Hand out the rows of this many groups.
-    View(usize, oneshot::Sender<Result<View, StoreError>>),
-    /// Run this on the files of all groups.
+    /// Hand out the rows of these groups.
+    View(Vec<GroupId>, oneshot::Sender<Result<View, StoreError>>),
+    /// Run this on the files of all groups that are open here.
     Run(FileWork),
 }
 
-type FileWork = Box<dyn FnOnce(&[&dyn StateFile]) + Send>;
+type FileWork = Box<dyn FnOnce(&BTreeMap<GroupId, &dyn StateFile>) + Send>;
 
 /// Queues a job without blocking.
 pub(crate) type FileJobs = Box<dyn Fn(FileJob) + Send + Sync>;

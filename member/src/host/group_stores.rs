@@ -4,6 +4,7 @@
 //! nothing in the groups that had room.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use triune_storage::{Disk, DiskError, FindInLog, OrderedStore, StateFile, StoreBatch, StoreError};
@@ -26,24 +27,41 @@ pub(super) struct GroupStores {
 }
 
 impl GroupStores {
-    /// `count` includes group 0.
+    /// Opens the global groups. `count` includes group 0.
     pub(super) fn open(
         disk: &Arc<dyn Disk>,
         stores: &StoreList,
         file: Arc<dyn OrderedStore>,
         count: u32,
     ) -> Result<Self, StoreError> {
-        let mut by_group = BTreeMap::new();
-        for group in (1..count).map(GroupId) {
-            let rows = GroupRows::open(&file, group, stores.all_tables())?;
+        let mut all = Self { file, by_group: BTreeMap::new() };
+        (1..count).try_for_each(|group| all.add(disk, stores, GroupId(group)))?;
+        // A state file makes only the name of its own directory durable, not that of the directory above.
+        disk.sync_dir("")?;
+        Ok(all)
+    }
+
+    /// Opens or creates a group's store, unless it is open.
+    pub(super) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
+        if let Entry::Vacant(entry) = self.by_group.entry(group) {
+            let rows = GroupRows::open(&self.file, group, stores.all_tables())?;
             if let Err(error) = rows.next_generation() {
                 tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
             }
-            by_group.insert(group, GroupStore { file: stores.open_file(group, Arc::new(rows.clone()), disk)?, rows });
+            entry.insert(GroupStore { file: stores.open_file(group, Arc::new(rows.clone()), disk)?, rows });
         }
-        // A state file makes only the name of its own directory durable, not that of the directory above.
-        disk.sync_dir("")?;
-        Ok(Self { file, by_group })
+        Ok(())
+    }
+
+    /// Empties an open group's store atomically, and closes it.
+    pub(super) fn remove(&mut self, group: GroupId) -> Result<(), StoreError> {
+        self.replace(group, self.successor(group)?)?;
+        self.by_group.remove(&group);
+        Ok(())
+    }
+
+    pub(super) fn has(&self, group: GroupId) -> bool {
+        self.by_group.contains_key(&group)
     }
 
     pub(super) fn get(&self, group: GroupId) -> &GroupStore {
@@ -51,8 +69,8 @@ impl GroupStores {
     }
 
     /// Returns the stores in the order of their groups.
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
-        self.by_group.values().map(|store| &store.file)
+    pub(super) fn iter(&self) -> impl Iterator<Item = (GroupId, &Arc<dyn StateFile>)> {
+        self.by_group.iter().map(|(group, store)| (*group, &store.file))
     }
 
     pub(super) fn commit(

@@ -14,7 +14,7 @@ use super::peers::Peers;
 use super::port::MemberPort;
 use super::store_thread::{Job, Jobs};
 use crate::api::{FIRST_GROUP, Fatal, Output, Reply, Request};
-use crate::handle::{Bridge, Port as _};
+use crate::handle::{Bridge, Port as _, Topology};
 use crate::store::{self, Input};
 use crate::system::MemberRecord;
 
@@ -53,6 +53,18 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Offload { group, job }) => offload(self.port.clone(), group, job),
             Some(Output::Flush(flush)) => self.jobs.push(Job::Flush(flush)),
             Some(Output::Snapshot { group, op }) => self.jobs.push(Job::Snapshot { group, op }),
+            Some(Output::OpenGroup(group)) => self.jobs.push(Job::Open(group)),
+            Some(Output::DeleteGroup(group)) => self.jobs.push(Job::Delete(group)),
+            Some(Output::Placement(table)) => self.bridge.update_topology(|topology| topology.placement = table),
+            Some(Output::Leader { group, leader }) => {
+                self.bridge.update_topology(|topology| _ = topology.heard_leaders.insert(group, leader));
+            }
+            Some(Output::Hosting { group, is_hosted }) => {
+                tracing::info!(%group, is_hosted, "this member's part in a data group has changed");
+                self.bridge.update_topology(|Topology { hosted, .. }| {
+                    _ = if is_hosted { hosted.insert(group) } else { hosted.remove(&group) };
+                });
+            }
             Some(Output::Role { group, role, leader, epoch }) if group != FIRST_GROUP => {
                 tracing::debug!(%group, ?role, leader = leader.map(tracing::field::display), epoch, "role changed");
                 self.bridge.update_topology(|topology| _ = topology.other_leaders.insert(group, leader));

@@ -15,6 +15,7 @@ use triune_transport::GroupId;
 
 use super::state_files::{StateFiles, Successor};
 use crate::format::transfer::{Incoming, ReceiveError, Received};
+use crate::ids::is_data_group;
 
 #[derive(Default)]
 pub(super) struct SnapshotReceiver {
@@ -56,7 +57,8 @@ impl SnapshotReceiver {
         self.abandon(files, group);
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
-            self.refused_at.insert(group, Instant::now());
+            // A member that cannot take one data group still serves the others.
+            self.refused_at.extend((!is_data_group(group)).then(|| (group, Instant::now())));
             return None;
         }
         Some(SnapshotEvent::Failed { position })
@@ -156,7 +158,7 @@ impl SnapshotReceiver {
         }
     }
 
-    fn abandon(&mut self, files: &StateFiles, group: GroupId) {
+    pub(super) fn abandon(&mut self, files: &StateFiles, group: GroupId) {
         if let Some(transfer) = self.by_group.remove(&group) {
             files.abandon(transfer.successor);
         }

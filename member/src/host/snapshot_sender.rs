@@ -24,6 +24,8 @@ pub(super) enum Job {
     },
     /// A read or a drop.
     Use(SnapshotOp),
+    /// The group is being deleted.
+    Close,
 }
 
 pub(super) struct SnapshotSender {
@@ -76,6 +78,10 @@ impl SnapshotSender {
             }
             Job::Use(SnapshotOp::Drop { position }) => self.open.remove(&(group, position)).and(None),
             Job::Use(_) => None,
+            Job::Close => {
+                self.open.retain(|(other, _), _| *other != group);
+                None
+            }
         }
     }
 

@@ -37,7 +37,7 @@ pub(super) enum Successor {
 }
 
 impl StateFiles {
-    /// Opens or creates the files of `groups` groups in a locked data directory.
+    /// Opens or creates the files of `groups` global groups in a locked data directory.
     ///
     /// # Errors
     /// If the disk fails, or a file is damaged.
@@ -50,17 +50,50 @@ impl StateFiles {
         let mut files =
             Self { disk: Arc::clone(disk), stores: stores.clone(), first, first_rows, shared: None, shared_rows: None };
         if groups > 1 {
-            let rows = open_rows(disk, stores, layout::SHARED_STATE)?;
-            shared::upgrade(&rows)?;
-            files.shared = Some(GroupStores::open(disk, stores, rows.clone(), groups)?);
-            files.shared_rows = Some(rows);
+            files.open_shared(groups)?;
         }
         Ok(files)
     }
 
-    /// Lists the files in the order of their groups.
+    /// Opens or creates the file of a data group, unless it is open.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn add(&mut self, group: GroupId) -> Result<&Arc<dyn StateFile>, StateError> {
+        if self.shared.is_none() {
+            self.open_shared(1)?;
+        }
+        self.shared.as_mut().expect("it was opened").add(&self.disk, &self.stores, group)?;
+        self.disk.sync_dir("").map_err(StoreError::from)?;
+        Ok(self.get(group))
+    }
+
+    /// Deletes the rows and the chunks of a data group, and closes its file.
+    pub(super) fn remove(&mut self, group: GroupId) -> Result<(), StateError> {
+        self.add(group)?;
+        Ok(self.shared.as_mut().expect("it was opened").remove(group)?)
+    }
+
+    /// Lists the open files in the order of their groups.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn StateFile>> {
-        [&self.first].into_iter().chain(self.shared.iter().flat_map(GroupStores::iter))
+        self.by_group().map(|(_, file)| file)
+    }
+
+    /// The same, each with its group.
+    pub fn by_group(&self) -> impl Iterator<Item = (GroupId, &Arc<dyn StateFile>)> {
+        [(FIRST_GROUP, &self.first)].into_iter().chain(self.shared.iter().flat_map(GroupStores::iter))
+    }
+
+    pub(super) fn has(&self, group: GroupId) -> bool {
+        group == FIRST_GROUP || self.shared.as_ref().is_some_and(|shared| shared.has(group))
+    }
+
+    fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
+        let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
+        shared::upgrade(&rows)?;
+        self.shared = Some(GroupStores::open(&self.disk, &self.stores, rows.clone(), groups)?);
+        self.shared_rows = Some(rows);
+        Ok(())
     }
 
     pub(super) fn get(&self, group: GroupId) -> &Arc<dyn StateFile> {

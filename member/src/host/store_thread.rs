@@ -53,6 +53,9 @@ pub(super) enum Job {
         group: GroupId,
         op: SnapshotOp,
     },
+    /// Open or delete a data group.
+    Open(GroupId),
+    Delete(GroupId),
     /// Defragment the store of group 0.
     Defragment(Caller),
     Files(FileJob),
@@ -124,6 +127,7 @@ impl StoreThread {
             sender: sender.clone(),
             receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
+            postponed: Vec::new(),
             flush_errors: [None, None],
             metrics,
             port: Arc::clone(&port),
@@ -183,6 +187,8 @@ struct Worker {
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
+    /// Jobs on data groups that found the disk full. The member sends no other for such a group meanwhile.
+    postponed: Vec<Job>,
     /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
     /// consistent state.
     flush_errors: [Option<StoreError>; 2],
@@ -244,6 +250,9 @@ impl Worker {
         for (group, event) in self.receiver.end_pauses(Instant::now()) {
             self.answer(Request::Snapshot { group, event, state: None });
         }
+        for job in std::mem::take(&mut self.postponed) {
+            self.execute(job).into_iter().for_each(|answer| self.answer(answer));
+        }
     }
 
     fn execute(&mut self, job: Job) -> Option<Request> {
@@ -254,21 +263,50 @@ impl Worker {
                 Err(error) => failed(flush.batches.first().map_or(FIRST_GROUP, |(group, _)| *group), &error),
             }),
             Job::Snapshot { group, op } => self.snapshot(group, op),
-            Job::Files(FileJob::View(count, sender)) => {
-                let views = || self.files.iter().take(count).map(|file| file.pinned_view()).collect();
-                let groups = self.flush_errors.iter().take(count).flatten().next().cloned().map_or_else(views, Err);
+            Job::Open(group) => {
+                let rows = self.files.add(group).cloned();
+                let state = rows.and_then(|rows| StoredState::read(&self.files.stores, group, rows));
+                self.conclude(group, job, state.map(|state| Request::GroupOpened { group, state: Box::new(state) }))
+            }
+            Job::Delete(group) => {
+                self.receiver.abandon(&self.files, group);
+                let _ended = self.sender.send((group, snapshot_sender::Job::Close));
+                let removed = self.files.remove(group);
+                self.conclude(group, job, removed.map(|()| Request::GroupDeleted(group)))
+            }
+            Job::Files(FileJob::View(wanted, _)) if !wanted.iter().all(|group| self.files.has(*group)) => None,
+            Job::Files(FileJob::View(wanted, sender)) => {
+                let views = || wanted.iter().map(|group| self.files.get(*group).pinned_view()).collect();
+                let mut errors = wanted.iter().filter_map(|it| self.flush_errors.get(usize::from(it.0 > 0))?.clone());
+                let groups = errors.next().map_or_else(views, Err);
                 let disk = Arc::clone(&self.files.disk);
                 let _cancelled = sender.send(groups.map(|groups| View { groups, disk }));
                 None
             }
             Job::Files(FileJob::Run(work)) => {
-                work(&self.files.iter().map(Arc::as_ref).collect::<Vec<_>>());
+                work(&self.files.by_group().map(|(group, file)| (group, &**file)).collect());
                 None
             }
             Job::Defragment(caller) => {
                 self.files.first_rows.request_full_merge();
                 self.defragmenter.request(caller);
                 None
+            }
+        }
+    }
+
+    fn conclude(&mut self, group: GroupId, job: Job, result: Result<Request, StateError>) -> Option<Request> {
+        match result {
+            Ok(answer) => Some(answer),
+            Err(StateError::Store(error)) if error.is_full() => {
+                self.postponed.push(job);
+                None
+            }
+            Err(error) => {
+                tracing::error!(%group, %error, "cannot open or delete a data group");
+                let is_intact =
+                    matches!(&error, StateError::Store(error) if !matches!(error, StoreError::Corrupt { .. }));
+                Some(Request::StoreFailed { group, corrupt: !is_intact && !matches!(error, StateError::Newer { .. }) })
             }
         }
     }

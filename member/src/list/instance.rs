@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use triune_storage::{Epoch, Index, StoreBatch, StoreError};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use crate::accounts::Account;
 use crate::error::{AuthError, Refusal};
@@ -46,6 +46,7 @@ impl Outbox {
             Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),
             Effect::Flush { urgent } => Effect::Flush { urgent },
             Effect::Chain(result) => Effect::Chain(result),
+            Effect::Publish(news) => Effect::Publish(news),
             Effect::Offload(job) => Effect::Offload(job.map(Input::new::<E>)),
         }));
     }
@@ -98,6 +99,8 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn report(&self, status: &mut Status);
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
+    fn stored_bytes(&self) -> u64;
+    fn hear(&mut self, group: GroupId, news: Bytes);
     fn is_removing_rows(&self) -> bool;
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
@@ -199,6 +202,16 @@ impl<E: LeaderState> Instance for E {
 
     fn quota_bytes(&self) -> u64 {
         Engine::quota_bytes(self)
+    }
+
+    fn stored_bytes(&self) -> u64 {
+        Engine::stored_bytes(self)
+    }
+
+    fn hear(&mut self, group: GroupId, news: Bytes) {
+        if E::IN_DATA_GROUPS {
+            Engine::hear(self, group, news);
+        }
     }
 
     fn is_removing_rows(&self) -> bool {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, StoreBatch, StoreError};
-use triune_transport::Nanos;
+use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Instance, Loaded, Outbox};
 use crate::accounts::{Account, Principal};
@@ -155,6 +155,14 @@ impl Stores {
         self.all().map(Instance::quota_bytes).sum()
     }
 
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.all().map(Instance::stored_bytes).sum()
+    }
+
+    pub(crate) fn hear(&mut self, group: GroupId, news: &Bytes) {
+        self.all_mut().for_each(|store| store.hear(group, news.clone()));
+    }
+
     pub(crate) fn is_removing_rows(&self) -> bool {
         self.all().any(Instance::is_removing_rows)
     }
@@ -211,5 +219,5 @@ impl Stores {
 }
 
 fn absent() -> Refusal {
-    Refusal::Invalid("this store exists only in group 0".into())
+    Refusal::Invalid("this group does not have the store".into())
 }

@@ -15,6 +15,7 @@ use super::instance::{Loaded, Outbox, Rows};
 use super::instances::Stores;
 use crate::error::{Refusal, StateError};
 use crate::format::command::{CommandError, Payload};
+use crate::ids::FIRST_GROUP;
 use crate::rng::Rng;
 use crate::store::{Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
 
@@ -28,6 +29,7 @@ pub(super) struct Facts {
     pub(super) scattered_tables: &'static [Table],
     pub(super) file_tables: &'static [Table],
     pub(super) in_every_group: bool,
+    pub(super) in_data_groups: bool,
     pub(super) wait_max: Nanos,
     pub(super) write_bytes_min: usize,
     pub(super) is_multiplexed: bool,
@@ -50,7 +52,7 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn admit_query(&self, query: &Query, corrupt: bool) -> Result<(), Refusal>;
     fn decode(&self, number: u32, field: Bytes, payload: &mut Payload) -> Result<Op, CommandError>;
     fn decode_response(&self, response: Bytes) -> Option<Reply>;
-    fn is_full<'a>(&self, group: &dyn Fn(GroupId) -> Option<&'a Stores>) -> bool;
+    fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool;
     fn coordinate(&self, groups: &mut dyn AllGroups);
 }
 
@@ -70,6 +72,7 @@ impl<E: LeaderState> Typed<E> {
             scattered_tables: E::SCATTERED_TABLES,
             file_tables: E::FILE_TABLES,
             in_every_group: E::IN_EVERY_GROUP,
+            in_data_groups: E::IN_DATA_GROUPS,
             wait_max: E::WAIT_MAX,
             write_bytes_min: E::WRITE_BYTES_MIN,
             is_multiplexed: E::IS_MULTIPLEXED,
@@ -115,8 +118,8 @@ impl<E: LeaderState> Kind for Typed<E> {
         Some(Reply::of(Into::<E::Answer>::into(E::Response::decode(response).ok()?)))
     }
 
-    fn is_full<'a>(&self, group: &dyn Fn(GroupId) -> Option<&'a Stores>) -> bool {
-        E::is_full((0..).map_while(|id| group(GroupId(id))?.get()))
+    fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool {
+        E::is_full(groups.filter_map(Stores::get))
     }
 
     fn coordinate(&self, groups: &mut dyn AllGroups) {
@@ -133,9 +136,13 @@ pub(super) fn no_such_store() -> Refusal {
 pub(crate) trait AllGroups {
     fn now(&self) -> Nanos;
     fn count(&self) -> u32;
+    fn data_groups(&self) -> u32;
+    /// The lowest group with a replica here whose number is at least `from`.
+    fn next_hosted(&self, from: GroupId) -> Option<GroupId>;
     fn stores(&self, group: GroupId) -> Option<&Stores>;
     fn leads(&self, group: GroupId) -> bool;
     fn propose(&mut self, group: GroupId, op: Op);
+    fn offer(&mut self, group: GroupId, op: Op);
     fn update(&mut self, group: GroupId, change: &mut dyn FnMut(&mut Stores, &mut Outbox));
 }
 
@@ -150,6 +157,14 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
         self.0.count()
     }
 
+    fn data_groups(&self) -> u32 {
+        self.0.data_groups()
+    }
+
+    fn hosted(&self) -> impl Iterator<Item = GroupId> {
+        std::iter::successors(Some(FIRST_GROUP), |last| self.0.next_hosted(GroupId(last.0 + 1)))
+    }
+
     fn other<O: Engine>(&self, group: GroupId) -> Option<&O> {
         self.0.stores(group)?.get()
     }
@@ -160,6 +175,10 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
 
     fn propose(&mut self, group: GroupId, op: impl Operation) {
         self.0.propose(group, op.into());
+    }
+
+    fn offer(&mut self, group: GroupId, op: impl Operation) {
+        self.0.offer(group, op.into());
     }
 
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>)) {

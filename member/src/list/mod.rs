@@ -164,9 +164,13 @@ impl StoreList {
         self.kind(question.store)?.decode_response(response).ok_or(Refusal::Unknown)
     }
 
-    /// Whether a store has used up its spare space. `group` returns the stores of each group, and then `None`.
-    pub(crate) fn is_any_full<'a>(&self, group: &dyn Fn(GroupId) -> Option<&'a Stores>) -> bool {
-        self.0.iter().any(|kind| kind.is_full(group))
+    /// Whether a store has used up its spare space in these groups.
+    pub(crate) fn is_any_full<'a>(&self, groups: &(impl Iterator<Item = &'a Stores> + Clone)) -> bool {
+        self.0.iter().any(|kind| kind.is_full(&mut groups.clone()))
+    }
+
+    pub(crate) fn can_use_data_groups(&self) -> bool {
+        self.facts().any(|facts| facts.in_data_groups)
     }
 
     pub(crate) fn coordinate(&self, groups: &mut dyn AllGroups) {

@@ -11,7 +11,7 @@ use super::StoreList;
 use super::instances::LoadedStores;
 use crate::error::StateError;
 use crate::format::mark::{Mark, SESSION_TABLE};
-use crate::ids::FIRST_GROUP;
+use crate::ids::{FIRST_GROUP, is_data_group};
 
 /// Everything that a group's rows hold.
 #[derive(Debug)]
@@ -35,7 +35,10 @@ impl StoredState {
             true
         })?;
         let sessions = SessionTable::from_rows(sessions)?;
-        let kinds = list.0.iter().filter(|kind| kind.facts().in_every_group || group == FIRST_GROUP);
+        let kinds = list.0.iter().filter(|kind| match is_data_group(group) {
+            true => kind.facts().in_data_groups,
+            false => kind.facts().in_every_group || group == FIRST_GROUP,
+        });
         let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
         Ok(Self { mark, sessions, stores })
     }

@@ -64,7 +64,8 @@ pub struct FirstGroup {
 pub struct OtherGroups {
     /// Their logs and hard states. The member fills in `applied` and `formed`.
     pub streams: BTreeMap<GroupId, Recovered>,
-    /// Their rows, from group 1 on. The number must match the cluster's, or the member stops.
+    /// The rows of the global groups, from 1 on. The number must match the cluster's, or the member stops. It asks for
+    /// the rows of its data groups later.
     pub stores: Vec<Arc<dyn OrderedStore>>,
 }
 

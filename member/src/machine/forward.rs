@@ -9,6 +9,7 @@
 //! The decoder never allocates by a length or a count before it has seen the bytes behind it.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message as _;
 use triune_consensus::{FRAME_HEADER_BYTES, FRAME_VERSION, ProposeError};
 use triune_transport::GroupId;
 
@@ -16,6 +17,7 @@ use crate::api::DiskLevel;
 use crate::format::command::{Command, ControlOp, Envelope};
 use crate::ids::CommandId;
 use crate::list::StoreList;
+use crate::placement::Transferred;
 use crate::store::Question;
 use crate::time::{Report, Time};
 use crate::version::ClusterVersion;
@@ -47,6 +49,40 @@ pub(crate) enum Forward {
     Time(Report),
     /// Sent when a link opens. It stops a binary that is too old even if that could not read a snapshot.
     Version(ClusterVersion),
+    /// From the leader of a data group, to every member.
+    News(News),
+    /// From every member of a cluster with data groups, each second.
+    Vitals(Vitals),
+    /// For the leader to propose under its own session. See `Groups::offer`.
+    Offer(Command),
+}
+
+/// What the members without a replica of a data group need to know of it. See `edge/news.rs`.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct News {
+    #[prost(uint64, tag = "1")]
+    pub(crate) epoch: u64,
+    /// Counts the frames of one leader.
+    #[prost(uint64, tag = "2")]
+    pub(crate) seq: u64,
+    /// See `Engine::stored_bytes`.
+    #[prost(uint64, tag = "3")]
+    pub(crate) stored_bytes: u64,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) transferred: Option<Transferred>,
+    /// See `Context::publish`.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub(crate) published: Bytes,
+}
+
+/// Whether a member can take groups and leaderships.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(crate) struct Vitals {
+    /// The free disk space above `DiskLevel::Low`.
+    #[prost(uint64, tag = "1")]
+    pub(crate) spare_bytes: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_stopping: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,6 +158,18 @@ pub(crate) fn encode(group: GroupId, message: &Forward) -> Bytes {
                 buf.put_i64_le(time.day_offset_ms);
             }
         }
+        Forward::News(news) => {
+            header(&mut buf, NEWS, group);
+            put_bytes(&mut buf, &news.encode_to_vec().into());
+        }
+        Forward::Vitals(vitals) => {
+            header(&mut buf, VITALS, group);
+            put_bytes(&mut buf, &vitals.encode_to_vec().into());
+        }
+        Forward::Offer(command) => {
+            header(&mut buf, OFFER, group);
+            put_command(&mut buf, command);
+        }
         Forward::Replaced => header(&mut buf, REPLACED, group),
         Forward::Removed => header(&mut buf, REMOVED, group),
         Forward::Leaderless => header(&mut buf, LEADERLESS, group),
@@ -157,6 +205,9 @@ pub(crate) fn decode(mut frame: Bytes, stores: &StoreList) -> Option<(GroupId, F
             let wall_ms = frame.try_get_u64_le().ok()?;
             Forward::Time(Report { wall_ms, time: if frame.is_empty() { None } else { Some(take_time(&mut frame)?) } })
         }
+        NEWS => Forward::News(News::decode(take_bytes(&mut frame)?).ok()?),
+        VITALS => Forward::Vitals(Vitals::decode(take_bytes(&mut frame)?).ok()?),
+        OFFER => Forward::Offer(take_command(&mut frame, stores)?),
         REPLACED => Forward::Replaced,
         REMOVED => Forward::Removed,
         LEADERLESS => Forward::Leaderless,
@@ -215,6 +266,9 @@ const RESPONSE: u16 = 10;
 const DISK: u16 = 14;
 const TIME: u16 = 16;
 const VERSION: u16 = 17;
+const NEWS: u16 = 18;
+const VITALS: u16 = 19;
+const OFFER: u16 = 20;
 
 #[cfg(test)]
 mod tests {
@@ -247,6 +301,9 @@ mod tests {
             Forward::Version(ClusterVersion::NEWEST),
             Forward::Time(Report { wall_ms: 1, time: None }),
             Forward::Time(Report { wall_ms: 1, time: Some(Time { log_ms: 5, day_offset_ms: -3 }) }),
+            Forward::News(News { epoch: 3, published: "news".into(), ..News::default() }),
+            Forward::Vitals(Vitals { spare_bytes: 7, is_stopping: true }),
+            Forward::Offer(command.clone()),
             Forward::Propose(vec![command.clone(), Command { sections: vec![], ..command }]),
             Forward::Rejected(vec![(id, Rejection::NotLeader), (id, Rejection::Busy)]),
             Forward::Question { req: 1, question: Question { store: 32, body: "body".into() } },

@@ -34,7 +34,9 @@ use triune_transport::{Channel, GroupId, Lane, LinkSession, Nanos, NodeId};
 
 use crate::api::{Call, FIRST_GROUP, Fatal, Output, Refusal, Reply, Request};
 use crate::error::StateError;
+use crate::ids::is_data_group;
 use crate::list::StoredState;
+use crate::placement::Placement;
 use crate::store::{Engine, Setup};
 use crate::system::op::{ConfigContext, FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, first_records};
@@ -113,6 +115,8 @@ impl Member {
         stored.iter().try_for_each(|group| local.require(group.mark.version)).map_err(MemberError::Settings)?;
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
+        let logs = others.streams.iter().filter(|(group, _)| is_data_group(**group));
+        logs.for_each(|(group, log)| state.found_log(*group, order::is_erased(log)));
         let mut queues = Queues::default();
         state
             .follow_members(&mut Turn { now, queues: &mut queues, out: &mut Vec::new() })
@@ -248,8 +252,7 @@ impl Member {
     pub fn check_invariants(&self) {
         self.edge.check_invariants();
         self.state.check_invariants();
-        for ((id, replica), group) in self.order.views().zip(&self.state.groups) {
-            assert_eq!(id, group.id, "the replicas and the groups are in different orders");
+        for (id, replica) in self.order.views() {
             assert!(replica.commit <= replica.last.index, "group {id} has committed beyond its log");
         }
     }
@@ -289,9 +292,14 @@ impl Member {
         &self.state.first().mark.config
     }
 
-    /// Returns the position and the digest of every other group.
+    /// Returns the placement table.
+    pub fn placement(&self) -> &Placement {
+        &self.state.system().tables.placement
+    }
+
+    /// Returns the position and the digest of every other group that has a replica here.
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, Position, u64)> {
-        self.state.groups.iter().skip(1).map(|group| (group.id, group.mark.position, group.digest()))
+        self.state.groups.values().skip(1).map(|group| (group.id, group.mark.position, group.digest()))
     }
 
     /// Returns the replica's view.
@@ -299,7 +307,7 @@ impl Member {
         self.views().next().map(|(_, view)| view)
     }
 
-    /// Returns the views of the replicas of all groups.
+    /// Returns the views of all replicas. Those of data groups name replicas by their IDs, not by their disks.
     pub fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
         self.order.views()
     }
@@ -399,8 +407,8 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
     if channel != Channel::Forward || forward::kind_of(&frame) == 0 {
         return turn.queues.order.push_back(ToOrder::Frame { from, session, frame });
     }
-    let Some((group, message)) =
-        forward::decode(frame, state.list()).filter(|(group, _)| (group.0 as usize) < state.groups.len())
+    let Some((group, message)) = forward::decode(frame, state.list())
+        .filter(|(group, _)| state.groups.contains_key(group) || is_data_group(*group))
     else {
         return tracing::warn!(peer = %from, "dropped a frame that cannot be decoded; check that all members run the same version");
     };
@@ -416,6 +424,12 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
         Forward::Question { req, question } => turn.push_lane(group, ToLane::Question { from, req, question }),
         Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
         Forward::Time(report) => turn.queues.order.push_back(ToOrder::Clock(ToClock::Report(from, report))),
+        Forward::News(news) => turn.queues.edge.push_back(ToEdge::News(group, from, news)),
+        Forward::Vitals(vitals) => {
+            turn.queues.order.push_back(ToOrder::PeerStopping(from, vitals.is_stopping));
+            turn.queues.edge.push_back(ToEdge::Vitals(from, vitals));
+        }
+        Forward::Offer(command) => turn.push_lane(group, ToLane::Offered(command)),
         Forward::Leaderless => {}
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed: a disk id never returns.
@@ -458,6 +472,8 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             }
             turn.push_replica(group, ToReplica::Snapshot(event));
         }
+        Request::GroupOpened { group, state } => turn.queues.state.push_back(ToState::Opened(group, state)),
+        Request::GroupDeleted(group) => turn.queues.state.push_back(ToState::Deleted(group)),
         Request::WallClock { ms, at } => turn.queues.order.push_back(ToOrder::Clock(ToClock::Wall { ms, at })),
         Request::HandedOver { group, epoch, to } => turn.push_replica(group, ToReplica::HandedOver { epoch, to }),
         Request::Resign(group) if group != FIRST_GROUP => turn.push_replica(group, ToReplica::Resign),

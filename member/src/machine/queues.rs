@@ -18,7 +18,7 @@ use triune_consensus::{
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
-use super::forward::{self, Forward, Rejection};
+use super::forward::{self, Forward, News, Rejection, Vitals};
 use crate::accounts::Principal;
 use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Refusal, Reply, RequestId, Room, Status, StoreFile,
@@ -26,6 +26,7 @@ use crate::api::{
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
 use crate::list::StoredState;
+use crate::placement::{Placement, Transferred};
 use crate::store::{Input, Op, Query, Question};
 use crate::system::MemberRecord;
 use crate::time::{Report, Time};
@@ -96,11 +97,22 @@ pub(super) enum ToOrder {
     Clock(ToClock),
     /// These groups exist besides group 0. Each has its mark, unless it is blank.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
-    /// The configuration that the other groups should have, according to group 0 at `index`.
+    /// What the other groups should look like, according to group 0 at `index`. `config` is for those without a row.
     Placement {
         index: Index,
         config: Arc<Configuration>,
+        table: Arc<Placement>,
     },
+    /// Start the replica of a data group. It has no mark if it is blank.
+    Open {
+        group: GroupId,
+        replica: NodeId,
+        applied: Option<SnapshotMark>,
+    },
+    /// Stop the replica of a data group if it runs, empty its log, and answer with `ToState::Erased`.
+    Erase(GroupId),
+    /// Whether this peer is shutting down.
+    PeerStopping(NodeId, bool),
     Drain,
     /// Both are filled in here and passed on to the state machine.
     GroupList(RequestId),
@@ -185,6 +197,11 @@ pub(super) enum ToState {
     LogSpace {
         full: bool,
     },
+    Opened(GroupId, Box<StoredState>),
+    Erased(GroupId),
+    Deleted(GroupId),
+    /// What the leader of a data group has published.
+    News(GroupId, Bytes),
     Defragment(RequestId),
     GroupList(RequestId, Vec<GroupStatus>),
     Status(RequestId, Box<Status>),
@@ -238,6 +255,15 @@ pub(super) enum ToEdge {
         outcome: Result<(), AdminError>,
     },
     Room(Room),
+    /// The data groups whose quorum is short of space.
+    ShortGroups(BTreeMap<GroupId, DiskLevel>),
+    /// See `Vitals::spare_bytes`.
+    SpareBytes(u64),
+    Vitals(NodeId, Vitals),
+    News(GroupId, NodeId, News),
+    Report(GroupId, Fact),
+    /// The group has confirmed the target of its row at this version.
+    Placed(GroupId, u64),
     /// Transfer the leadership of group 0 to this member.
     Yield(NodeId),
     Link {
@@ -249,10 +275,24 @@ pub(super) enum ToEdge {
     Drain,
 }
 
+/// A part of the news of a data group that has a replica here.
+#[derive(Debug)]
+pub(super) enum Fact {
+    StoredBytes(u64),
+    Transferred(Option<Transferred>),
+    Published(Bytes),
+}
+
 /// For the edge machine, about one group.
 #[derive(Debug)]
 pub(super) enum ToLane {
     Role(RoleState),
+    /// Whether the local replica of this data group is one of its voters.
+    Hosted(bool),
+    /// For the group's leader, wherever it is.
+    Offer(Op),
+    /// A peer's offer.
+    Offered(Command),
     /// This member's session was opened, or closed. After a close, its unanswered commands will never be applied.
     Session(Option<SessionId>),
     /// A snapshot replaced the state. `sessions` tells which commands it includes.
@@ -351,6 +391,7 @@ pub(super) struct Progress {
     pub(super) settled: bool,
     /// The distinct configurations that the other groups have applied here.
     pub(super) others: Arc<BTreeSet<Configuration>>,
+    pub(super) placement: Arc<Placement>,
     /// This member leads and has applied everything that earlier leaders committed.
     pub(super) established: bool,
 }

@@ -55,6 +55,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     const SCATTERED_TABLES: &'static [Table] = &[];
     /// If false, only group 0 has this store.
     const IN_EVERY_GROUP: bool = true;
+    /// Whether the [data groups](crate::placement) have this store. At most one store of a member is in them.
+    const IN_DATA_GROUPS: bool = false;
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
     /// uses it, because a member that still lacks it stops at its first operation.
     const CAN_BE_ADDED: bool = false;
@@ -176,11 +178,17 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn quota_bytes(&self) -> u64 {
         0
     }
+    /// The bytes that a replica of this store takes on disk. Only a data group is asked, to find room for it.
+    fn stored_bytes(&self) -> u64 {
+        0
+    }
+    /// Takes what the leader of a data group has [published](Context::publish). Only the store of group 0 gets it.
+    fn hear(&mut self, group: GroupId, news: Bytes) {}
     /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
     fn is_removing_rows(&self) -> bool {
         false
     }
-    /// Whether the stores of all groups together have used up their [`Space::Spare`].
+    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`].
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         false
     }
@@ -192,8 +200,12 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
 pub trait Groups<E: Engine> {
     /// The member's monotonic clock.
     fn now(&self) -> Nanos;
-    /// How many groups the cluster has, or 0 until it has formed.
+    /// How many global groups the cluster has, or 0 until it has formed.
     fn count(&self) -> u32;
+    /// How many data groups the cluster has.
+    fn data_groups(&self) -> u32;
+    /// Lists the groups that have a replica here. That of a data group may be far behind.
+    fn hosted(&self) -> impl Iterator<Item = GroupId>;
     /// Returns `None` if the member has no such group, or the group does not have the store.
     fn get(&self, group: GroupId) -> Option<&E> {
         self.other(group)
@@ -204,6 +216,8 @@ pub trait Groups<E: Engine> {
     fn leads(&self, group: GroupId) -> bool;
     /// Like [`Context::propose`], for any store of a group that this member leads.
     fn propose(&mut self, group: GroupId, op: impl Operation);
+    /// Asks the leader of any group to propose `op`. The request may be lost, late or repeated.
+    fn offer(&mut self, group: GroupId, op: impl Operation);
     /// Changes what is local in one store. Its replicated state must stay as it is.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>));
 }
@@ -296,7 +310,7 @@ pub enum Space {
 pub struct Setup {
     /// The group that the store belongs to.
     pub group: GroupId,
-    /// How many groups the cluster has.
+    /// How many global groups the cluster has.
     pub groups: u32,
     /// The member's monotonic clock.
     pub now: Nanos,
@@ -406,6 +420,7 @@ pub enum Effect<A, O, V, I> {
     Flush { urgent: bool },
     Chain(u64),
     Offload(Job<I>),
+    Publish(Bytes),
 }
 
 /// Long work for another thread. See [`Context::offload`].
@@ -465,6 +480,12 @@ impl<E: LeaderState> Context<E> {
     /// Proposes an operation in this term or not at all. The store learns of success only by applying it.
     pub fn propose(&mut self, op: E::Op) {
         self.effects.push(Effect::Propose(op));
+    }
+
+    /// Sends `news` to [`Engine::hear`] on every other member, if this one leads a data group. They get the last news of
+    /// a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`].
+    pub fn publish(&mut self, news: Bytes) {
+        self.effects.push(Effect::Publish(news));
     }
 
     /// Completes a deferred [`LeaderState::prepare`].

@@ -223,6 +223,7 @@ pub enum Reply {
     },
     Status(Box<Status>),
     Groups(Vec<GroupStatus>),
+    Placement(Box<crate::placement::PlacementStatus>),
     /// The probe's index in the log, and the group's configuration there.
     Probe {
         index: u64,

@@ -10,6 +10,7 @@ use super::op::{ConfigContext, MemberAdd, MemberAddress, MemberBind, MemberChang
 use super::record::{Intent, MemberRecord};
 use super::tables::{FORMER_DISKS_MAX, LEARNERS_MAX, System, VOTERS_MAX};
 use crate::error::Refusal;
+use crate::placement::MEMBERS_MAX;
 use crate::rng::mix;
 
 impl System {
@@ -74,7 +75,11 @@ impl System {
         if !add.name.is_empty() && self.members.values().any(|r| r.name == add.name) {
             return Err(Refusal::MemberExists);
         }
-        if add.learner {
+        if self.placement.is_used() {
+            if self.members.len() >= MEMBERS_MAX {
+                return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
+            }
+        } else if add.learner {
             if self.members.values().filter(|r| !r.is_to_vote()).count() >= LEARNERS_MAX {
                 return Err(Refusal::TooManyLearners { max: LEARNERS_MAX });
             }
@@ -93,7 +98,7 @@ impl System {
             member_id,
             peer_addr: add.peer_addr.clone(),
             learner: true,
-            promote: !add.learner,
+            promote: !add.learner && self.has_room_for_voter().is_ok(),
             ..MemberRecord::default()
         };
         self.put_member(record.clone());
@@ -161,7 +166,7 @@ impl System {
                 }
             }
             Intent::Remove => {
-                let there = record.peers().any(|(node, _)| self.config.contains(node));
+                let there = record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
                 if !there {
                     self.drop_member(record.ordinal, index);
                     return Ok(true);
@@ -171,8 +176,15 @@ impl System {
                 if !record.learner && self.members.values().all(leaves) {
                     return Err(Refusal::NotEnoughStarted);
                 }
+                // The member that the client called checks more, but it may not know of a concurrent removal.
+                let stays = |r: &&MemberRecord| r.is_started() && !r.is_leaving() && r.ordinal != record.ordinal;
+                let staying = self.members.values().filter(stays).count();
+                if !record.is_leaving() && self.placement.data_rows().any(|(_, row)| row.target().count() > staying) {
+                    return Err(Refusal::Invalid("too few members would remain for the data groups".into()));
+                }
             }
-            Intent::None => return Ok(true),
+            Intent::Demote if !record.learner && !record.is_changing() && self.placement.is_used() => {}
+            Intent::Demote | Intent::None => return Ok(true),
         }
         self.put_member(MemberRecord { intent: op.intent, ..record });
         Ok(false)
@@ -250,6 +262,8 @@ impl System {
                 if record.intent() == Intent::Promote {
                     record.intent = Intent::None.into();
                 }
+            } else if record.intent() == Intent::Demote {
+                record.intent = Intent::None.into();
             }
             self.put_member(record);
         }

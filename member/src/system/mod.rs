@@ -1,7 +1,8 @@
-//! The system tables as a store of group 0: the members, the alarms, the number of groups and the cluster's name.
+//! The system tables as a store of group 0: the members, the alarms, the groups and the cluster's name.
 
 mod membership;
 pub mod op;
+mod placing;
 pub(crate) mod reconcile;
 mod record;
 #[cfg(test)]
@@ -146,6 +147,12 @@ impl Engine for SystemStore {
             Op::SetName(name) => {
                 cx.chain(name.bytes().fold(CHAIN_NAME, |hash, byte| mix(hash ^ u64::from(byte))));
                 self.tables.set_name(name);
+                return Ok(Step::Done(MembershipReply::Done));
+            }
+            Op::Placement(op) => {
+                let changed = op.change.map_or(Ok(0), |change| self.tables.place(change, origin.index));
+                self.record(cx, CHAIN_PLACE, *changed.as_ref().unwrap_or(&0));
+                changed?;
                 return Ok(Step::Done(MembershipReply::Done));
             }
             Op::Alarm(op) => {
@@ -293,3 +300,4 @@ const CHAIN_ADDRESS: u64 = 1 << 11;
 const CHAIN_BIND: u64 = 1 << 12;
 const CHAIN_WITHDRAW: u64 = 1 << 13;
 const CHAIN_NAME: u64 = 1 << 15;
+const CHAIN_PLACE: u64 = 1 << 17;

@@ -7,6 +7,8 @@ use prost::Message;
 
 use super::record::{ClientAddrs, Intent, MemberRecord};
 use crate::format::command::{Body, CommandError, Payload};
+use crate::placement::op::Change;
+pub use crate::placement::op::PlacementOp;
 use crate::store::{Operation, Weight};
 use crate::version::ClusterVersion;
 
@@ -26,6 +28,7 @@ pub enum Op {
     MemberWithdraw(MemberChange),
     /// Names the cluster. An empty text removes the name.
     SetName(String),
+    Placement(PlacementOp),
 }
 
 impl Operation for Op {
@@ -43,6 +46,7 @@ impl Operation for Op {
             Self::MemberAddress(op) => body.put_field(23, op),
             Self::MemberBind(op) => body.put_field(24, op),
             Self::MemberWithdraw(op) => body.put_field(25, op),
+            Self::Placement(op) => body.put_field(28, op),
             Self::SetName(name) => body.put_field(31, name),
         }
     }
@@ -58,6 +62,7 @@ impl Operation for Op {
             23 => Self::MemberAddress(Message::decode(field)?),
             24 => Self::MemberBind(Message::decode(field)?),
             25 => Self::MemberWithdraw(Message::decode(field)?),
+            28 => Self::Placement(Message::decode(field)?),
             31 => Self::SetName(Message::decode(field)?),
             op => return Err(CommandError::Unknown { op }),
         })
@@ -68,7 +73,17 @@ impl Operation for Op {
     }
 
     fn since(&self) -> ClusterVersion {
-        if matches!(self, Self::SetName(_)) { ClusterVersion::CLUSTER_NAME } else { ClusterVersion::OLDEST }
+        match self {
+            Self::SetName(_) => ClusterVersion::CLUSTER_NAME,
+            Self::Placement(_) => ClusterVersion::PLACEMENT,
+            _ => ClusterVersion::OLDEST,
+        }
+    }
+}
+
+impl From<Change> for Op {
+    fn from(change: Change) -> Self {
+        Self::Placement(PlacementOp { change: Some(change) })
     }
 }
 

@@ -9,6 +9,7 @@
 //! a voter has a new disk                      add it as a learner, then replace the old
 //! a learner has a new disk                    add it as a learner, then remove the old
 //! a member is being removed                   remove it
+//! a voter is being demoted                    remove it; the first row then adds it again
 //! a disk belongs to no member                 remove it
 //! ```
 //! 1. A step names one disk and the member it is about; the entry it becomes carries both ([`ConfigContext`]).
@@ -17,6 +18,8 @@
 //!    that the table shows as complete is complete in every group.
 //! 4. In the other groups, a leaving voter first becomes a learner. If it leads group 0, it can then still observe
 //!    those groups and tell when to remove itself.
+//! 5. With a [placement table](crate::placement), each group has voters of its own. Rules 3 and 4 then give way to
+//!    one: a member is removed when no row names it.
 
 use triune_consensus::{ConfigChange, Configuration};
 use triune_transport::NodeId;
@@ -45,8 +48,14 @@ pub(crate) fn steps_of_system(members: &[MemberRecord], config: &Configuration) 
             let disk = record.peers().map(|(node, _)| node).find(|node| config.contains(*node));
             let context = ConfigContext { member: record.member_id, removes: true, ..ConfigContext::default() };
             let intent = Some((record.member_id, Intent::Remove));
-            steps.extend(disk.map(|disk| Step { change: ConfigChange::Remove(disk), context, intent }));
+            // Only an entry that removes a disk can remove the member, and a demotion may just have done that.
+            let again = || step(record, node, &record.peer_addr, ConfigChange::AddLearner(node));
+            steps.push(disk.map_or_else(again, |disk| Step { change: ConfigChange::Remove(disk), context, intent }));
             continue;
+        }
+        if record.intent() == Intent::Demote && config.voters.contains(&node) {
+            let intent = Some((record.member_id, Intent::Demote));
+            steps.push(Step { change: ConfigChange::Remove(node), context: ConfigContext::default(), intent });
         }
         if record.is_started() && !config.contains(node) {
             steps.push(step(record, node, &record.peer_addr, ConfigChange::AddLearner(node)));

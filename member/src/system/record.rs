@@ -49,7 +49,7 @@ pub struct MemberRecord {
     /// Whether the leader promotes this learner once it has caught up.
     #[prost(bool, tag = "12")]
     pub promote: bool,
-    /// The pending change: 0 for none, 1 for removal, 2 for promotion.
+    /// The pending change: 0 for none, 1 for removal, 2 for promotion, 3 for demotion.
     #[prost(enumeration = "Intent", tag = "13")]
     pub(crate) intent: i32,
     /// A second replacement that waits for the first to complete, or 0.
@@ -70,6 +70,9 @@ pub struct MemberRecord {
 pub struct ClientAddrs(BTreeMap<u32, String>);
 
 impl ClientAddrs {
+    /// The number of the text that names the member's zone. See [`MemberRecord::zone`].
+    pub const ZONE: u32 = 8;
+
     /// Returns the text with this number.
     pub fn get(&self, number: u32) -> Option<&str> {
         self.0.get(&number).map(String::as_str)
@@ -125,6 +128,21 @@ impl MemberRecord {
         self.disk != 0
     }
 
+    /// Whether the member is being removed. With data groups, that lasts until they have moved away.
+    pub fn is_leaving(&self) -> bool {
+        self.intent() == Intent::Remove
+    }
+
+    /// Members of one zone may fail together, so each group's voters are spread over the zones.
+    pub fn zone(&self) -> Option<&str> {
+        self.addrs.as_ref()?.get(ClientAddrs::ZONE).filter(|zone| !zone.is_empty())
+    }
+
+    /// Whether a change of its disk or of its vote is in progress.
+    pub(crate) fn is_changing(&self) -> bool {
+        self.intent() != Intent::None || self.joining_disk != 0 || (self.promote && self.is_started())
+    }
+
     /// The newest cluster version that the member's binary understood at its last start.
     pub fn version_max(&self) -> ClusterVersion {
         let announced = self.addrs.as_ref().and_then(|addrs| addrs.get(VERSION_MAX)?.parse().ok());
@@ -144,7 +162,7 @@ impl MemberRecord {
     }
 
     /// Whether the member is a voter or will become one.
-    pub(super) fn is_to_vote(&self) -> bool {
+    pub(crate) fn is_to_vote(&self) -> bool {
         !self.learner || self.promote || self.intent() == Intent::Promote
     }
 
@@ -175,6 +193,8 @@ pub(crate) enum Intent {
     None = 0,
     Remove = 1,
     Promote = 2,
+    /// The planner wants a voter in another zone. Only in a cluster with data groups.
+    Demote = 3,
 }
 
 /// One member of the list a cluster was formed from.

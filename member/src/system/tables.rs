@@ -8,12 +8,13 @@ use bytes::Bytes;
 use prost::Message;
 use triune_consensus::Configuration;
 use triune_storage::{Index, StoreBatch, StoreView};
-use triune_transport::NodeId;
+use triune_transport::{GroupId, NodeId};
 
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
 use crate::error::{Refusal, StateError};
 use crate::format::mark::{MARK_KEY, MARK_TABLE, Mark};
+use crate::placement::{Pace, Placement, Row};
 use crate::rng::mix;
 use crate::status::AlarmKind;
 
@@ -52,6 +53,8 @@ struct GroupsRow {
 /// | `groups` | `GroupsRow`; absent: one group, replicated by Raft |
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
+/// | `pace` | [`Pace`]; absent: the default |
+/// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
 /// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last [`GONE_MAX`] |
 ///
@@ -72,6 +75,8 @@ pub struct System {
     pub(crate) protocols: String,
     /// Empty until an operator sets it.
     pub(super) name: String,
+    /// The same `Arc` for as long as the table does not change.
+    pub(crate) placement: Arc<Placement>,
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -110,6 +115,13 @@ impl System {
         if let Some(index) = key.strip_prefix(GONE_PREFIX).and_then(|k| <[u8; 8]>::try_from(k).ok()) {
             let Ok(row) = GoneRow::decode(value) else { return false };
             return self.gone.insert(u64::from_be_bytes(index), row).is_none();
+        }
+        if let Some(group) = key.strip_prefix(PLACEMENT_PREFIX).and_then(|k| <[u8; 4]>::try_from(k).ok()) {
+            let Ok(row) = Row::decode(value) else { return false };
+            return Arc::make_mut(&mut self.placement).rows.insert(GroupId(u32::from_be_bytes(group)), row).is_none();
+        }
+        if key == PACE_KEY {
+            return Pace::decode(value).map(|pace| Arc::make_mut(&mut self.placement).pace = pace).is_ok();
         }
         if key == ORDINAL_KEY
             && let Ok(ordinal) = <[u8; 4]>::try_from(value)
@@ -231,6 +243,9 @@ impl System {
         let disk = node.0;
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
         self.put_member(MemberRecord { former_disks, ..known });
+        for group in Vec::from_iter(self.placement.rows.keys().copied()) {
+            self.put_row(group, Row::founded_by(vec![disk]));
+        }
     }
 
     /// Raises or clears alarms, and returns the affected ones.
@@ -328,7 +343,7 @@ fn gone_key(index: u64) -> Bytes {
 
 /// The maximum number of voters, including learners that wait for automatic promotion.
 pub const VOTERS_MAX: usize = 5;
-/// The maximum number of learners in addition to the voters. etcd's default is 1.
+/// The maximum number of learners in addition to the voters, in a cluster without data groups. etcd's default is 1.
 pub const LEARNERS_MAX: usize = 27;
 /// How many removed members are remembered. If one of them reconnects, it is instructed to stop. Older ones are
 /// ignored.
@@ -337,6 +352,8 @@ pub const GONE_MAX: usize = 256;
 pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
 const NAME_KEY: &[u8] = b"name";
+pub(super) const PACE_KEY: &[u8] = b"pace";
+pub(super) const PLACEMENT_PREFIX: &[u8] = b"place/";
 const GONE_PREFIX: &[u8] = b"gone/";
 const GROUPS_KEY: &[u8] = b"groups";
 /// The protocol of clusters that were created before `--protocol` existed.

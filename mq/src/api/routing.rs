@@ -49,7 +49,7 @@ impl KafkaApi {
     }
 
     pub(super) fn is_spread(&self) -> bool {
-        self.shard().count > 1
+        self.shard().count > 1 || self.bridge.topology().borrow().placement.is_used()
     }
 
     pub(super) fn group_of_name(&self, name: &str) -> GroupId {

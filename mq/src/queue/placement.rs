@@ -8,11 +8,14 @@ pub struct Placement {
     /// The partitions go round this many shards. With 0, all are in `first`.
     #[prost(uint32, tag = "2")]
     pub(super) cycle: u32,
+    /// Added to each number of the cycle.
+    #[prost(uint32, tag = "3")]
+    pub(super) base: u32,
 }
 
 impl Placement {
     /// Names an existing shard even for a partition that does not exist.
     pub fn shard_of(self, partition: i32) -> u32 {
-        self.first.wrapping_add(partition.cast_unsigned()).checked_rem(self.cycle).unwrap_or(self.first)
+        self.base + self.first.wrapping_add(partition.cast_unsigned()).checked_rem(self.cycle).unwrap_or(self.first)
     }
 }

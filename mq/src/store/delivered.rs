@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use triune_member::Bridge;
-use triune_member::api::{Call, Refusal};
+use triune_member::api::{Call, Refusal, Reply};
 use triune_member::store::Engine;
 use triune_transport::GroupId;
 
+use super::remote::Question;
 use super::{MqStore, Query, QueueReply};
 use crate::{Decided, Published, Step, Txn};
 
@@ -49,9 +50,7 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
 /// Dropping the future ends only the wait.
 pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Published>, Refusal> {
     while let Some((shard, position)) = decided.awaited() {
-        // The local replica is enough: it applies only what is committed.
-        let call = Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(shard));
-        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), bridge.ask(call)).await;
+        let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(bridge, shard, position)).await;
         // The read's own refusal could suggest that nothing has changed.
         match reply.or(Err(Refusal::TimedOut))?.ok().and_then(|reply| reply.answer()) {
             Some(QueueReply::Arrival(offsets)) => decided.arrived(&offsets),
@@ -59,4 +58,22 @@ pub async fn delivered(bridge: &Bridge, mut decided: Decided) -> Result<Vec<Publ
         }
     }
     Ok(decided.records)
+}
+
+/// Returns the two calls that replace [`Query::Arrival`] on a member that does not host the shard. Make them in turn.
+pub fn remote_arrival(shard: u32, position: u64) -> [Call; 2] {
+    let ask = Call::ask::<MqStore>(&Question::Arrival(position).into()).in_group(GroupId(shard));
+    [Call::read::<MqStore>(Query::Receipt { shard, position }, false), ask]
+}
+
+async fn arrival(bridge: &Bridge, shard: u32, position: u64) -> Result<Reply, Refusal> {
+    // The local replica is enough: it applies only what is committed.
+    match bridge.ask(Call::read::<MqStore>(Query::Arrival(position), false).in_group(GroupId(shard))).await {
+        Err(Refusal::NotHosted(_)) => {
+            let [receipt, offsets] = remote_arrival(shard, position);
+            bridge.ask(receipt).await?;
+            bridge.ask(offsets).await
+        }
+        reply => reply,
+    }
 }

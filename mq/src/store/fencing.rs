@@ -7,6 +7,7 @@
 //! - **Now**, if the client is still connected and the request has arrived in the group's current term. A Kafka broker
 //!   relies on the same.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use triune_member::api::{Output, Refusal};
@@ -17,7 +18,7 @@ use crate::Fence;
 
 /// How far a member has come in each group. A copy shares the memory until the next change.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<Vec<Position>>);
+pub struct Progress(Arc<BTreeMap<GroupId, Position>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
@@ -40,13 +41,11 @@ impl Progress {
     }
 
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut Position)) {
-        let (positions, at) = (Arc::make_mut(&mut self.0), group.0 as usize);
-        positions.resize(positions.len().max(at + 1), Position::default());
-        positions.get_mut(at).map(change);
+        change(Arc::make_mut(&mut self.0).entry(group).or_default());
     }
 
     fn of(&self, group: GroupId) -> Position {
-        self.0.get(group.0 as usize).copied().unwrap_or_default()
+        self.0.get(&group).copied().unwrap_or_default()
     }
 }
 

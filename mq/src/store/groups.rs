@@ -7,6 +7,7 @@ use triune_member::store::{Context, LeaderReply, LeaderState, Origin, Ticket};
 use triune_storage::{Epoch, StoreBatch};
 use triune_transport::Nanos;
 
+use super::remote::{Answer, Question};
 use super::{MqStore, Op, QueueReply};
 use crate::group::{self, Coordinator, Entry, Timers, Waiters};
 use crate::share::GroupSetting;
@@ -22,7 +23,7 @@ pub(super) struct ConsumerGroups {
     timers: Option<Timers>,
 }
 
-/// A consumer's heartbeat on its way to the leader.
+/// A consumer's heartbeat on its way to the leader, or a question for a data group's.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(string, tag = "1")]
@@ -33,11 +34,13 @@ pub struct Request {
     member_id: String,
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
+    #[prost(oneof = "Question", tags = "5")]
+    question: Option<Question>,
 }
 
-/// The Kafka error code for a heartbeat.
+/// The Kafka error code for a heartbeat, or the answer to a question.
 #[derive(prost::Message)]
-pub struct Response(#[prost(int32, tag = "1")] i32);
+pub struct Response(#[prost(int32, tag = "1")] i32, #[prost(oneof = "Answer", tags = "2")] Option<Answer>);
 
 pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
     let bytes = op.len();
@@ -115,6 +118,7 @@ impl LeaderState for MqStore {
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
         self.groups.timers = Some(Timers::new(cx.now, &self.groups.coordinator));
         self.transactions.timers = Some(transaction::Timers::new(cx.now, &self.transactions.coordinator));
+        self.publish_receipts(cx);
     }
 
     fn end(&mut self, _: &mut Context<Self>) {
@@ -124,9 +128,12 @@ impl LeaderState for MqStore {
 
     fn request(&mut self, cx: &mut Context<Self>, request: Request) -> LeaderReply<Response> {
         let Some(timers) = &mut self.groups.timers else { return LeaderReply::Retry };
-        let Request { group_id, generation_id, member_id, group_instance_id } = request;
+        let Request { group_id, generation_id, member_id, group_instance_id, question } = request;
+        if let Some(question) = question {
+            return self.answer(question).map_or(LeaderReply::Retry, |it| LeaderReply::Now(Response(0, Some(it))));
+        }
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
-        LeaderReply::Now(Response(timers.heartbeat(cx.now, &self.groups.coordinator, &heartbeat).0.into()))
+        LeaderReply::Now(Response(timers.heartbeat(cx.now, &self.groups.coordinator, &heartbeat).0.into(), None))
     }
 
     fn next_tick(&self) -> Option<Nanos> {
@@ -148,13 +155,20 @@ impl LeaderState for MqStore {
 
 impl From<HeartbeatRequest> for Request {
     fn from(HeartbeatRequest { group_id, generation_id, member_id, group_instance_id }: HeartbeatRequest) -> Self {
-        Self { group_id, generation_id, member_id, group_instance_id }
+        Self { group_id, generation_id, member_id, group_instance_id, question: None }
+    }
+}
+
+impl From<Question> for Request {
+    fn from(question: Question) -> Self {
+        Self { question: Some(question), ..Self::default() }
     }
 }
 
 impl From<Response> for QueueReply {
-    fn from(Response(code): Response) -> Self {
-        group::GroupReply::Code(code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode)).into()
+    fn from(Response(code, answer): Response) -> Self {
+        let code = code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode);
+        answer.map_or_else(|| group::GroupReply::Code(code).into(), Self::from)
     }
 }
 

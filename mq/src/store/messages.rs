@@ -63,6 +63,13 @@ pub enum Query {
     Arrival(u64),
     /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
     Flush,
+    /// The same for one message, for a member that has no replica of the shard to ask for its arrival.
+    Receipt {
+        /// As in [`Decided::awaited`].
+        shard: u32,
+        /// The same.
+        position: u64,
+    },
     /// Is refused if one of these offsets is new and this group has no room for it.
     Room(Vec<CommitOffset>),
 }
@@ -104,7 +111,7 @@ pub enum QueueReply {
     Txn(Decided),
     /// For [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
-    /// Answers [`Query::Flush`].
+    /// Answers [`Query::Flush`] and [`Query::Receipt`].
     Flushed,
     /// Answers [`Query::Room`].
     HasRoom,

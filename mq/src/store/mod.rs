@@ -14,6 +14,7 @@ mod messages;
 mod op;
 mod participant;
 mod relay;
+mod remote;
 pub(crate) mod rights;
 pub mod routing;
 mod shards;
@@ -25,6 +26,7 @@ mod txn_format;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use triune_member::api::{AuthError, Refusal, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
@@ -34,7 +36,7 @@ use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
 use triune_transport::{GroupId, Nanos};
 
-pub use self::delivered::{check_room, delivered};
+pub use self::delivered::{check_room, delivered, remote_arrival};
 use self::groups::ConsumerGroups;
 pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
@@ -47,7 +49,7 @@ use self::transactions::Transactions;
 use crate::group::Coordinator;
 use crate::transaction::{self, Participants};
 use crate::{
-    Polls, Queue, QueueError, QueueStats, SHARDS_MAX, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
+    Polls, Positions, Queue, QueueError, QueueStats, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
 };
 
 /// The queue as a store of a member. Add it with [`crate::tasks::add_store`].
@@ -98,6 +100,7 @@ impl Engine for MqStore {
         tables::ORDER,
         tables::QUOTAS,
     ];
+    const IN_DATA_GROUPS: bool = true;
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
 
@@ -130,7 +133,7 @@ impl Engine for MqStore {
             queue,
             groups,
             transactions: Transactions { coordinator: transactions, timers: None },
-            limits: limits.shared_by(shards.count as usize),
+            limits: limits.shared_by(if shards.is_data { DATA_GROUPS_EXPECTED } else { shards.count as usize }),
             shared_limits: SharedLimits::default(),
             shards,
             relay: Relay::default(),
@@ -164,7 +167,7 @@ impl Engine for MqStore {
 
     /// A committed transaction still gets its answer during a shutdown.
     fn is_continuation(query: &Query) -> bool {
-        matches!(query, Query::Arrival(_))
+        matches!(query, Query::Arrival(_) | Query::Receipt { .. })
     }
 
     fn admit(op: &mut Op, limits: &Limits, _: &mut Rng) -> Result<(), Refusal> {
@@ -226,7 +229,15 @@ impl Engine for MqStore {
                 return self.execute(cx, origin, op, held);
             }
             Op::Spread(count) => self.spread(count, seed),
-            Op::Deliver(delivery) => self.deliver(&delivery, stamp_ms),
+            Op::Grow(data_count) => {
+                queue.grow_to(data_count, seed);
+                QueueReply::Shard(self.shard())
+            }
+            Op::Deliver(delivery) => {
+                let answer = self.deliver(&delivery, stamp_ms);
+                self.publish_receipts(cx);
+                answer
+            }
             Op::Trim(receipts) => self.trim(&receipts),
             Op::Hold { id, ms } => QueueReply::Held(queue.hold(id, ms, stamp_ms)),
             Op::Produce(appends) => {
@@ -268,8 +279,15 @@ impl Engine for MqStore {
                 return Ok(self.throttle(cx, origin, answer));
             }
             Op::Transaction(op) => {
+                let before = queue.sent();
                 let all = Participants { queue, groups: &mut self.groups.coordinator, stamp_ms };
-                self.transactions.apply(cx.now, all, &op)
+                let answer = self.transactions.apply(cx.now, all, &op);
+                if awaits_delivery && origin.ticket.is_some() {
+                    // A group without a leader must hold up only the transactions that use it.
+                    let sent = self.queue.sent_for_transaction(&op.transactional_id, &before);
+                    return Ok(self.after_receipts(origin, sent, answer));
+                }
+                answer
             }
             Op::AlterQuotas(changes) => QueueReply::Quotas(queue.alter_quotas(changes).then(|| queue.quotas())),
             Op::AlterBrokers(change) => {
@@ -323,7 +341,10 @@ impl Engine for MqStore {
                     .into(),
             ),
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
-            Query::Flush => return Ok(self.await_flush(ticket)),
+            Query::Flush => return Ok(self.await_receipts(ticket, self.queue.sent())),
+            Query::Receipt { shard, position } => {
+                return Ok(self.await_receipts(ticket, Positions::after(shard, position)));
+            }
             Query::Room(offsets) => {
                 match offsets
                     .into_iter()
@@ -429,8 +450,16 @@ impl Engine for MqStore {
         }
     }
 
+    fn stored_bytes(&self) -> u64 {
+        self.queue.stats().stored_bytes
+    }
+
+    fn hear(&mut self, group: GroupId, news: Bytes) {
+        self.relay.heard.extend(prost::Message::decode(news).map(|received| (group, received)));
+    }
+
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        let mut shards = groups.take(SHARDS_MAX as usize).peekable();
+        let mut shards = groups.peekable();
         let quota_bytes = shards.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         shards.map(|shard| shard.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
@@ -516,3 +545,5 @@ const LAG_ROWS_MAX: usize = 20_000;
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
 /// Each deleted topic visits every consumer group.
 const DELETIONS_MAX: usize = 1_000;
+/// A member has about this many data groups, and they share its memory.
+const DATA_GROUPS_EXPECTED: usize = 8;

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_member::ClusterVersion;
 use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
 
 use super::txn_format::LoggedTxn;
@@ -22,6 +23,8 @@ use crate::{
 pub enum Op {
     /// Makes this many groups the shards of the queue. The leader of group 0 proposes it once.
     Spread(u32),
+    /// Makes this many data groups shards of the queue. The leader of group 0 proposes it when the cluster has them.
+    Grow(u32),
     /// Applies messages from another group.
     Deliver(Delivery),
     /// Forgets the messages that other groups have applied.
@@ -144,6 +147,7 @@ impl Operation for Op {
                 body.put_field(FENCED, &Fenced(fence, head));
             }
             Self::Spread(count) => body.put_field(SPREAD, &count),
+            Self::Grow(count) => body.put_field(GROW, &count),
             Self::Deliver(delivery) => {
                 // Older members stop at the new number, so only the deliveries that it changes get it.
                 let is_new = delivery.has_subtransaction() && !delivery.may_drop_offsets;
@@ -199,6 +203,7 @@ impl Operation for Op {
                     (number, field) => Self::Fenced((fence, Self::decode(number, field, payload)?).into()),
                 }
             }
+            GROW => Self::Grow(u32::decode(field)?),
             SPREAD => Self::Spread(u32::decode(field)?),
             DELIVER | DELIVER_WHOLE => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
@@ -240,7 +245,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Fenced(fenced) => fenced.1.weight(),
-            Self::Spread(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
+            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Hold { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
             Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
@@ -249,6 +254,10 @@ impl Operation for Op {
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
+    }
+
+    fn since(&self) -> ClusterVersion {
+        if matches!(self, Self::Grow(_)) { ClusterVersion::PLACEMENT } else { ClusterVersion::OLDEST }
     }
 
     fn space(&self) -> Space {
@@ -308,3 +317,4 @@ const SHARE: u32 = 115;
 const FENCED: u32 = 116;
 const DELIVER_WHOLE: u32 = 117;
 const ALTER_BROKERS: u32 = 118;
+const GROW: u32 = 119;

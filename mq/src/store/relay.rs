@@ -1,69 +1,93 @@
 //! Carries the queue's messages between groups. See [`Shard`](crate::Shard).
 //!
 //! ```text
-//! group A applies an entry ─▶ A's outbox, on every member ─▶ B's leader proposes Deliver ─▶ B applies the messages
-//!                             A's leader proposes Trim, and the member that the client called answers ◀──┘
+//! group A applies an entry ─▶ A's outbox ─▶ B's leader proposes Deliver ─▶ B applies the messages
+//!          A's leader proposes Trim, and the member that the client called answers ◀──┘
 //! ```
-//! Every member has a replica of every group, so a leader finds the messages for its group in its own memory. Nothing
-//! here is durable: after a crash or an election, the next leader finds the same messages.
+//! Every member has the global groups, so B's leader finds their messages in its own memory. The leader of a data group
+//! offers its messages to B's leader instead, and publishes what it has received, because few members can see that.
+//!
+//! Nothing here is durable: after a crash or an election, the next leader finds the same messages.
 
 use std::collections::BTreeMap;
 
 use triune_member::api::FIRST_GROUP;
+use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
 use triune_member::store::Groups;
 use triune_transport::{GroupId, Nanos};
 
 use super::{MqStore, Op};
-use crate::{Queue, SHARDS_MAX};
+use crate::queue::shard::outbox::TOPICS;
+use crate::{DATA_SHARDS_MAX, FIRST_DATA_SHARD, Positions, SHARDS_MAX};
 
-/// By sender and receiver: the time for another proposal, unless the receiver's count of messages changes first.
-/// A group's proposals about its own outbox have its number twice.
+const _: () = assert!(FIRST_DATA_GROUP.0 == FIRST_DATA_SHARD && DATA_GROUPS_MAX == DATA_SHARDS_MAX);
+
 #[derive(Debug, Default)]
-pub(super) struct Relay(BTreeMap<(GroupId, GroupId), (Nanos, u64)>);
+pub(super) struct Relay {
+    /// By sender and receiver: the time for another proposal, unless the receiver's count of messages changes first.
+    /// A group's proposals about its own outbox have its number twice.
+    proposed: BTreeMap<(GroupId, GroupId), (Nanos, u64)>,
+    /// What each data group has received, according to its leader.
+    pub(super) heard: BTreeMap<GroupId, Positions>,
+}
 
 impl Relay {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.0.values().map(|(again_at, _)| *again_at).min()
+        self.proposed.values().map(|(again_at, _)| *again_at).min()
     }
 }
 
 /// Proposes what this member can for each outbox, and answers the clients whose messages have arrived.
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
-    let (now, count) = (groups.now(), groups.count().min(SHARDS_MAX));
+    let (now, count, data_count) = (groups.now(), groups.count().min(SHARDS_MAX), groups.data_groups());
+    // A local replica of a data group may be far behind, but a leader's is never.
+    let received = |shard: u32, stream| {
+        let heard = first.relay.heard.get(&GroupId(shard)).filter(|_| !groups.leads(GroupId(shard)));
+        let own = groups.get(GroupId(shard)).map_or(0, |store| store.queue.received(stream));
+        own.max(heard.map_or(0, |heard| heard.get(stream)))
+    };
     let (mut proposals, mut awaited, mut sent) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let mut propose = |from: GroupId, (to, store): (GroupId, &MqStore), op: &dyn Fn() -> Option<Op>| {
-        let received = store.queue.received_from(from.0);
-        let last =
-            sent.get(&(from, to)).or_else(|| first.relay.0.get(&(from, to)).filter(|(again_at, _)| *again_at > now));
-        if groups.leads(to)
-            && last.is_none_or(|(_, before)| *before != received)
+    let mut propose = |from: GroupId, to: GroupId, op: &dyn Fn() -> Option<Op>| {
+        let progress = received(to.0, from.0) + if from == to { 0 } else { received(to.0, TOPICS) };
+        let earlier = || first.relay.proposed.get(&(from, to)).filter(|(again_at, _)| *again_at > now);
+        if sent.get(&(from, to)).or_else(earlier).is_none_or(|(_, before)| *before != progress)
             && let Some(op) = op()
         {
-            sent.insert((from, to), (now.after(PROPOSE_EVERY), received));
+            sent.insert((from, to), (now.after(PROPOSE_EVERY), progress));
             proposals.push((to, op));
         }
     };
-    if count > 1 && first.shard().is_none() {
-        propose(FIRST_GROUP, (FIRST_GROUP, first), &|| Some(Op::Spread(count)));
-    }
-    let shards = || (0..SHARDS_MAX).map(GroupId).map_while(|id| Some((id, groups.get(id)?)));
-    for (from, store) in shards().filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
-        let (sender, queues): (_, Vec<&Queue>) = (&store.queue, shards().map(|(_, store)| &store.queue).collect());
-        for (to, receiver) in shards().filter(|(to, _)| *to != from) {
-            propose(from, (to, receiver), &|| sender.delivery_for(to.0, &receiver.queue).map(Op::Deliver));
+    if groups.leads(FIRST_GROUP) {
+        if count > 1 && first.shard().is_none() {
+            propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Spread(count)));
+        } else if first.queue.can_grow_to(data_count) {
+            propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Grow(data_count)));
         }
-        let receipts = sender.receipts(&queues);
-        propose(from, (from, store), &|| sender.can_trim(&receipts).then(|| Op::Trim(receipts.clone())));
+    }
+    let shards = groups.hosted().filter_map(|id| Some((id, groups.get(id)?)));
+    for (from, store) in shards.filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
+        let sender = &store.queue;
+        for to in sender.shard().others().map(GroupId).filter(|to| sender.has_messages_for(to.0)) {
+            if groups.leads(if is_data_group(from) { from } else { to }) {
+                propose(from, to, &|| sender.delivery_for(to.0, |stream| received(to.0, stream)).map(Op::Deliver));
+            }
+        }
+        let receipts = sender.receipts(received);
+        if groups.leads(from) {
+            propose(from, from, &|| sender.can_trim(&receipts).then(|| Op::Trim(receipts.clone())));
+        }
         awaited.extend(store.awaits_receipts().then_some((from, receipts)));
     }
     if !sent.is_empty() || first.relay.next_deadline().is_some_and(|again_at| again_at <= now) {
         groups.update(FIRST_GROUP, |first, _| {
-            first.relay.0.retain(|_, (again_at, _)| *again_at > now);
-            first.relay.0.extend(sent);
+            first.relay.proposed.retain(|_, (again_at, _)| *again_at > now);
+            first.relay.proposed.extend(sent);
         });
     }
-    proposals.into_iter().for_each(|(group, op)| groups.propose(group, op));
+    for (group, op) in proposals {
+        if groups.leads(group) { groups.propose(group, op) } else { groups.offer(group, op) }
+    }
     awaited
         .into_iter()
         .for_each(|(group, receipts)| groups.update(group, |store, cx| store.on_receipts(cx, &receipts)));

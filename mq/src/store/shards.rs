@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use prost::Message as _;
 use triune_member::api::{FIRST_GROUP, Refusal};
+use triune_member::placement::is_data_group;
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
 
 use super::{MqStore, Op, QueueReply};
@@ -12,6 +14,7 @@ use crate::{Delivery, Positions, SHARDS_MAX, Shard, group};
 #[derive(Debug)]
 pub(super) struct Shards {
     pub(super) is_first: bool,
+    pub(super) is_data: bool,
     /// What the cluster's number of groups asks for. The queue learns it through the log.
     pub(super) count: u32,
     /// Each answer with what had been sent when its operation was applied.
@@ -24,6 +27,7 @@ impl Shards {
     pub(super) fn new(setup: &Setup) -> Self {
         Self {
             is_first: setup.group == FIRST_GROUP,
+            is_data: is_data_group(setup.group),
             count: setup.groups.min(SHARDS_MAX),
             undelivered: BTreeMap::new(),
             arrivals: BTreeMap::new(),
@@ -52,11 +56,11 @@ impl MqStore {
         }
     }
 
-    pub(super) fn await_flush(&mut self, ticket: Ticket) -> Option<QueueReply> {
+    pub(super) fn await_receipts(&mut self, ticket: Ticket, sent: Positions) -> Option<QueueReply> {
         if !self.queue.has_messages() {
             return Some(QueueReply::Flushed);
         }
-        self.shards.undelivered.insert(ticket, (self.queue.sent(), QueueReply::Flushed));
+        self.shards.undelivered.insert(ticket, (sent, QueueReply::Flushed));
         None
     }
 
@@ -84,7 +88,12 @@ impl MqStore {
     pub(super) fn check_shard(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
         let (queue, is_first) = (&self.queue, self.shards.is_first);
         let must_wait = match op {
-            Op::CreateTopics(_) | Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Txn(_) | Op::Spread(_)
+            Op::CreateTopics(_)
+            | Op::AlterTopics(_)
+            | Op::DeleteTopics(_)
+            | Op::Txn(_)
+            | Op::Spread(_)
+            | Op::Grow(_)
                 if !is_first =>
             {
                 return Err(Refusal::Invalid("only group 0 changes topics".into()));
@@ -93,7 +102,7 @@ impl MqStore {
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Hold { .. } => false,
             _ if queue.is_held(origin.stamp_ms) => true,
             Op::Deliver(_) => false,
-            _ if !is_first && queue.shard().count == 1 => true,
+            _ if !is_first && !queue.is_spread() => true,
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
             Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
             Op::Share(op) => queue.outbox_is_full() && op.may_send(),
@@ -111,9 +120,21 @@ impl MqStore {
     /// Holds the answer until the other groups have applied all messages so far. Earlier messages count too, because
     /// the operation may repeat one whose answer was lost.
     pub(super) fn after_delivery(&mut self, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
-        let Some(ticket) = origin.ticket.filter(|_| self.queue.has_messages()) else { return Step::Done(answer) };
-        self.shards.undelivered.insert(ticket, (self.queue.sent(), answer));
+        self.after_receipts(origin, self.queue.sent(), answer)
+    }
+
+    /// Holds the answer until the other groups have applied these messages.
+    pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, answer: QueueReply) -> Step<QueueReply> {
+        let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(answer) };
+        self.shards.undelivered.insert(ticket, (sent, answer));
         Step::Deferred
+    }
+
+    /// Tells the members without a replica what this data group has received.
+    pub(super) fn publish_receipts(&self, cx: &mut Context<Self>) {
+        if self.shards.is_data {
+            cx.publish(self.queue.all_received().encode_to_vec().into());
+        }
     }
 
     pub(super) fn spread(&mut self, count: u32, seed: u64) -> QueueReply {

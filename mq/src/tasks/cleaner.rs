@@ -8,14 +8,15 @@ use triune_member::Bridge;
 use triune_member::api::Call;
 use triune_transport::GroupId;
 
+use crate::Cleaner;
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::{Cleaner, SHARDS_MAX};
 
 /// Visits all topics, pauses for `interval`, and repeats until it is dropped.
 pub(super) async fn run(bridge: Arc<Bridge>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
-        for group in (0..SHARDS_MAX).map(GroupId) {
+        let led = bridge.topology().borrow().led();
+        for group in led {
             visit_topics(&bridge, group).await;
         }
     }

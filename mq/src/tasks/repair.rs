@@ -11,8 +11,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use triune_member::Bridge;
 use triune_member::host::Host;
-use triune_storage::StateFile;
-use triune_transport::{Channel, NodeId, Service, ServiceId};
+use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
 use crate::{AnySegmentStore, RepairMessage, RepairStats, Repairer, SHARDS_MAX, SegmentStore};
 
@@ -71,8 +70,8 @@ impl Repair {
 
     fn with_shards(&self, work: impl FnOnce(&Self, &[&AnySegmentStore]) + Send + 'static) {
         let (this, Some(bridge)) = (self.clone(), self.bridge.upgrade()) else { return };
-        bridge.with_files(move |files: &[&dyn StateFile]| {
-            let shards = files.iter().take(SHARDS_MAX as usize).filter_map(|file| SegmentStore::of(*file));
+        bridge.with_files(move |files| {
+            let shards = files.range(..GroupId(SHARDS_MAX)).filter_map(|(_, file)| SegmentStore::of(*file));
             work(&this, &shards.map(|shard| shard as &AnySegmentStore).collect::<Vec<_>>());
         });
     }

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster_name;
 mod commit;
+pub(crate) mod groups;
 pub(crate) mod read_through;
 pub(crate) mod slots;
 pub(crate) mod sources;
@@ -87,7 +88,7 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH, cluster_name::PATH]
+        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH, cluster_name::PATH, groups::PATH]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
@@ -96,6 +97,7 @@ impl Extension for AllStores {
             status::PATH => unary(status::serve(&self.console).await),
             upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
             cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
+            groups::PATH => groups::serve(etcd, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

@@ -55,5 +55,9 @@ async fn owner_names(etcd: &EtcdApi, options: &CallOptions) -> Result<Vec<String
     let (_, Reply::Groups(groups)) = etcd.ask(options, Call::Groups).await? else { return Err(mismatch()) };
     let members = etcd.logins().bridge().topology().borrow().members.clone();
     let name = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|member| member.name.clone());
-    Ok(groups.iter().take(GROUPS_MAX).map(|group| name(group.leader_disk).unwrap_or_default()).collect())
+    Ok(groups
+        .iter()
+        .take_while(|it| (it.group as usize) < GROUPS_MAX)
+        .map(|group| name(group.leader_disk).unwrap_or_default())
+        .collect())
 }

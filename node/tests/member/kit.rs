@@ -12,7 +12,7 @@ use triune_kv::mvcc;
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{Call, Fatal, Flush, Header, Output, Refusal, Request, RequestId, StoreFile};
 use triune_member::format::mark::applied_mark;
-use triune_member::system::FormedMember;
+use triune_member::system::{ClientAddrs, FormedMember};
 use triune_member::{
     ClusterVersion, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Protocols, StoreList,
 };
@@ -59,6 +59,7 @@ pub(super) struct Node {
     pub(super) installs: usize,
     /// Frames it sent, by channel, lost ones included.
     sent: BTreeMap<Channel, usize>,
+    pub(super) sent_bytes: usize,
     formed: Vec<FormedMember>,
 }
 
@@ -102,6 +103,8 @@ pub(super) struct Cluster {
     pub(super) groups: u32,
     /// The newest cluster version of members that are started from now on.
     pub(super) version_max: ClusterVersion,
+    /// Members that are started from now on are in this many zones, in turn.
+    pub(super) zones: usize,
     protocols: Protocols,
     next_request: u64,
     boots: u64,
@@ -146,6 +149,7 @@ impl Cluster {
             drained: false,
             installs: 0,
             sent: BTreeMap::new(),
+            sent_bytes: 0,
             formed: formed.clone(),
         };
         let mut cluster = Self {
@@ -166,6 +170,7 @@ impl Cluster {
             keep_entries,
             groups,
             version_max: ClusterVersion::NEWEST,
+            zones: 0,
             protocols,
             next_request: 0,
             boots: 0,
@@ -207,6 +212,7 @@ impl Cluster {
             drained: false,
             installs: 0,
             sent: BTreeMap::new(),
+            sent_bytes: 0,
             formed: Vec::new(),
         };
         self.nodes.push(node);
@@ -239,10 +245,12 @@ impl Cluster {
         if self.groups > 1 {
             replica.keep_bytes = 8 << 10;
         }
+        let mut addrs = ClientAddrs::default();
+        addrs.set(ClientAddrs::ZONE, n.checked_rem(self.zones).map(|zone| format!("z{zone}")).unwrap_or_default());
         let config = MemberConfig {
             cluster: ClusterId(99),
             node: node.id,
-            addrs: Default::default(),
+            addrs,
             boot,
             formed: node.formed.clone(),
             peer_addr: format!("{}:2380", node.name),
@@ -323,6 +331,7 @@ impl Cluster {
                 MachineEffect::Send { to, channel, frame } => {
                     let from = self.nodes[n].id;
                     *self.nodes[n].sent.entry(channel).or_default() += 1;
+                    self.nodes[n].sent_bytes += frame.len();
                     if !self.cut.contains(&(from, to)) && self.mute != Some(channel) {
                         let at = self.now.after(Nanos::from_millis(1));
                         self.net.push_back((at, from, to, channel, frame.into_bytes()));
@@ -379,6 +388,8 @@ impl Cluster {
                 node.installs += usize::from(matches!(request, Some(Request::Snapshot { state: Some(_), .. })));
                 inputs.extend(request.map(MachineInput::Request));
             }
+            Output::OpenGroup(group) => inputs.push(MachineInput::Request(node.disk.files.open_group(group))),
+            Output::DeleteGroup(group) => inputs.push(MachineInput::Request(node.disk.files.delete_group(group))),
             Output::Offload { group, job } => {
                 inputs.push(MachineInput::Request(Request::Resume { group, input: job.run() }))
             }
@@ -398,6 +409,9 @@ impl Cluster {
             | Output::Lease { .. }
             | Output::Role { .. }
             | Output::Members(_)
+            | Output::Placement(_)
+            | Output::Hosting { .. }
+            | Output::Leader { .. }
             | Output::Stuck(_)
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}

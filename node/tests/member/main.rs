@@ -19,6 +19,7 @@ mod kit;
 mod leaving;
 mod limits;
 mod membership;
+mod placement;
 mod restored;
 mod rights;
 mod serving;

@@ -118,7 +118,8 @@ fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
         [17..=25, 32..=38, 48..=49, 64..=73, 96..=106, 108..=118, 130..=130, 134..=136];
     const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 40..=40, 41..=43];
-    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME)];
+    const LATER_OPERATIONS: &[(u32, ClusterVersion)] =
+        &[(28, ClusterVersion::PLACEMENT), (119, ClusterVersion::PLACEMENT), (31, ClusterVersion::CLUSTER_NAME)];
     const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
 
     let stores = [

@@ -115,6 +115,19 @@ impl Files {
         Some(Request::Snapshot { group, state: matches!(event, SnapshotEvent::Installed(_)).then(read), event })
     }
 
+    pub(crate) fn open_group(&self, group: GroupId) -> Request {
+        Request::GroupOpened { group, state: Box::new(StoredState::read(&self.list, group, self.rows(group)).unwrap()) }
+    }
+
+    pub(crate) fn delete_group(&mut self, group: GroupId) -> Request {
+        self.abandon(group, "snapshot given up");
+        self.taken.retain(|(other, _), _| *other != group);
+        let rows = GroupRows::open(&self.shared, group, self.list.all_tables()).unwrap();
+        rows.next_generation().and_then(|blank| blank.activate()).unwrap();
+        self.stores.get_mut().remove(&group);
+        Request::GroupDeleted(group)
+    }
+
     /// The stores of the groups from 1 to `groups`, exclusive.
     pub(crate) fn others(&self, groups: u32) -> Vec<Arc<dyn OrderedStore>> {
         (1..groups).map(|group| self.rows(GroupId(group))).collect()

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use triune_member::api::Refusal;
+use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
 use triune_member::{Bridge, Presence};
 
@@ -32,7 +33,8 @@ impl Transaction {
     /// # Errors
     /// The same.
     pub async fn commit_with(self, bridge: &Arc<Bridge>, options: Options) -> Result<Committed, Error> {
-        let (needs_leader, has_groups) = (options.needs_leader, !bridge.topology().borrow().other_leaders.is_empty());
+        let has_groups = bridge.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
+        let needs_leader = options.needs_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
         let (client, result) = oneshot::channel();
         let run = run(coordinator, Arc::clone(bridge), needs_leader, client);

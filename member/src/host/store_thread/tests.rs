@@ -260,7 +260,7 @@ fn another_group_has_its_own_segments_through_imports_and_restarts() {
     groups.abandon(GroupId(2), &interrupted).unwrap();
     assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
     let groups = GroupStores::open(&disk, &list(), file, 3).unwrap();
-    assert!(groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
+    assert!(groups.iter().map(|(_, store)| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
 }
 
 #[derive(Debug, Default)]
@@ -289,7 +289,7 @@ fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
             (1..).zip(sizes).map(|(group, bytes)| (GroupId(group), StoreBatch { ops: vec![chunk(0, bytes)] }));
         groups.commit(&batches.collect::<Vec<_>>(), &mut |_| Vec::new())
     };
-    let sizes = || groups.iter().map(|store| store.get(RECORDS, &[0; 8]).unwrap().map_or(0, |chunk| chunk.len()));
+    let sizes = || groups.iter().map(|(_, store)| store.get(RECORDS, &[0; 8]).unwrap().map_or(0, |chunk| chunk.len()));
     flush([10, 20, 100_000]).unwrap();
     assert_eq!(file.commits.load(Ordering::Relaxed), 1);
 

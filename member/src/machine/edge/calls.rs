@@ -3,15 +3,18 @@
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::lane::Lane;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Edge};
 use crate::accounts::Principal;
 use crate::api::{AlarmAction, Call, DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Status};
 use crate::format::command::{ControlOp, Probe};
-use crate::ids::Ticket;
+use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
 use crate::machine::queues::{Read, ReadKind, ToGroup, ToOrder, ToState, Turn};
+use crate::placement::Pace;
+use crate::placement::op::Change;
 use crate::sizes::REQUEST_BYTES_CEILING;
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
 use crate::system::op::{AlarmOp, MemberAdd, MemberAddress, MemberBind, MemberChange, MemberJoin};
@@ -36,8 +39,9 @@ impl Edge {
         let now = turn.now;
         self.check_stable_quorum(now, &call)?;
         self.check_multiplexed_room(&call)?;
-        match self.to_store_call(call)? {
+        match self.to_store_call(now, call)? {
             Call::Write { group, ops } => {
+                self.check_space(group, &ops)?;
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
                 self.enqueue(group, command)?;
             }
@@ -70,6 +74,9 @@ impl Edge {
             Call::MoveLeader(member) => self.move_leader(turn, caller.id, member)?,
             Call::Status => turn.queues.order.push_back(ToOrder::Status(caller.id, Box::new(self.status()))),
             Call::Groups => turn.queues.order.push_back(ToOrder::GroupList(caller.id)),
+            Call::Placement => {
+                turn.reply(caller.id, self.state.header, Ok(Reply::Placement(self.placement_status(now).into())));
+            }
             Call::Defragment => turn.queues.state.push_back(ToState::Defragment(caller.id)),
             Call::By { .. } => return Err(Refusal::Invalid("a call has at most one principal".into())),
             call => unreachable!("{call:?} is a call to the system tables"),
@@ -86,11 +93,17 @@ impl Edge {
             | Call::Probe { group } => (*group, false),
             call => (0, matches!(call, Call::Status)),
         };
-        match self.lanes.get(group as usize) {
+        // This member's table may not have a new data group yet.
+        let is_remote = is_data_group(GroupId(group)) && matches!(call, Call::Ask { .. });
+        let lane = self.lanes.get(&GroupId(group));
+        match lane.filter(|lane| lane.is_hosted || is_remote) {
             _ if self.duties.is_stopping() && !survives_drain => Err(Refusal::Stopped),
-            None => Err(Refusal::NoSuchGroup { group, count: self.config.form.groups }),
-            Some(lane) if caller.needs_leader && lane.role.leader.is_none() => Err(Refusal::NoLeader),
-            Some(_) => Ok(()),
+            None if !is_data_group(GroupId(group)) => {
+                Err(Refusal::NoSuchGroup { group, count: self.config.form.groups })
+            }
+            None if !is_remote => Err(Refusal::NotHosted(GroupId(group))),
+            lane if caller.needs_leader && lane.and_then(Lane::leader).is_none() => Err(Refusal::NoLeader),
+            _ => Ok(()),
         }
     }
 
@@ -136,8 +149,8 @@ impl Edge {
         Err(Refusal::Invalid(format!("cannot raise the cluster version to {next}: {obstacles}; {advice}").into()))
     }
 
-    /// Rewrites a call about members or alarms as a read or write of the system tables. Other calls stay as they are.
-    fn to_store_call(&self, call: Call) -> Result<Call, Refusal> {
+    /// Rewrites a call about members, groups or alarms as a read or write of the system tables. Other calls stay as they are.
+    fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, Refusal> {
         let change = |member, intent: Intent| system::Op::MemberChange(MemberChange { member, intent: intent.into() });
         Ok(Call::write(match call {
             Call::MemberList { linearizable } => {
@@ -153,7 +166,24 @@ impl Edge {
             Call::MemberAdd { peer_addr, name, learner } => {
                 system::Op::MemberAdd(MemberAdd { peer_addr: checked_addr(peer_addr)?, name, learner })
             }
-            Call::MemberRemove { member } => change(member, Intent::Remove),
+            Call::MemberRemove { member } => {
+                if let Some(record) = self.state.members.iter().find(|record| record.member_id == member) {
+                    self.overview(now).check_removal(record)?;
+                }
+                change(member, Intent::Remove)
+            }
+            Call::MemberKeep { member } => {
+                system::Op::MemberWithdraw(MemberChange { member, intent: Intent::Remove.into() })
+            }
+            Call::AddDataGroups { .. } if !self.config.stores.can_use_data_groups() => {
+                return Err(Refusal::Invalid("no store of this cluster uses data groups".into()));
+            }
+            Call::AddDataGroups { total } => self.overview(now).add_groups(total)?.into(),
+            Call::MoveGroup { group, target } => self.overview(now).move_group(group, &target)?.into(),
+            Call::SetPace(pace) if pace.bytes_per_s() < Pace::BYTES_PER_S_MIN => {
+                return Err(Refusal::Invalid("the pace must be at least 1 MiB a second".into()));
+            }
+            Call::SetPace(pace) => Change::Pace(pace).into(),
             Call::MemberPromote { member } => change(member, Intent::Promote),
             Call::MemberUpdate { member, peer_addr } => {
                 system::Op::MemberAddress(MemberAddress { member, peer_addr: checked_addr(peer_addr)? })
@@ -178,6 +208,15 @@ impl Edge {
         Ok(record.map(MemberRecord::standing_disks).unwrap_or_default())
     }
 
+    /// This raises no alarm: the other stores and groups continue, and retention may make room.
+    fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), Refusal> {
+        let own = || self.short_groups.get(&group).copied().unwrap_or_default();
+        let quorum = if is_data_group(group) { own() } else { self.room.quorum };
+        let lacks_spare = (self.state.spare_is_used || quorum >= DiskLevel::Low) && ops.needs(Space::Spare);
+        let is_full = quorum >= DiskLevel::Full && ops.weight() == Weight::Growing;
+        if lacks_spare || is_full { Err(Refusal::NoSpace) } else { Ok(()) }
+    }
+
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {
         let (limits, stores) = (&self.config.limits, &self.config.stores);
         stores.admit(&mut ops, &mut self.rng)?;
@@ -186,10 +225,6 @@ impl Edge {
             let advice = "upgrade all members, then run `triune upgrade finish`";
             let text = format!("this request needs cluster version {since}, but the cluster has {version}; {advice}");
             return Err(Refusal::Invalid(text.into()));
-        }
-        // This raises no alarm: the other stores continue, and retention may make room.
-        if (self.state.spare_is_used || self.room.quorum >= DiskLevel::Low) && ops.needs(Space::Spare) {
-            return Err(Refusal::NoSpace);
         }
         let wait_max = stores.wait_max(ops.as_slice().iter().map(Op::store));
         let bytes_min = stores.write_bytes_min(ops.as_slice().iter().map(Op::store));
@@ -205,7 +240,7 @@ impl Edge {
         if weight > Weight::Essential && self.state.corrupt {
             return Err(Refusal::Corrupt);
         }
-        if weight == Weight::Growing && (self.state.no_space || self.room.quorum >= DiskLevel::Full) {
+        if weight == Weight::Growing && self.state.no_space {
             return Err(Refusal::NoSpace);
         }
         if has_quota && (self.state.quota_alarm || self.state.bytes + head_bytes as u64 > limits.quota_bytes) {
@@ -291,7 +326,7 @@ impl Edge {
             usage,
             pending: self.waiting() as u64,
             leader_changes: self.leader_changes,
-            proposals: (self.proposals, self.lanes.iter().map(|lane| lane.failed).sum()),
+            proposals: (self.proposals, self.lanes.values().map(|lane| lane.failed).sum()),
             quota_bytes: self.config.limits.quota_bytes,
             ..Status::default()
         }

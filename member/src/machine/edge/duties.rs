@@ -75,6 +75,8 @@ impl Edge {
 
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.duties.phase = Phase::Draining;
+        // The peers must not hand back what they are about to get.
+        self.bulletin.repeat_at = None;
         turn.queues.state.push_back(ToState::Drain);
         turn.queues.order.push_back(ToOrder::Drain);
     }
@@ -88,7 +90,8 @@ impl Edge {
         let deadline = now.after(self.time_limit(WAIT_MAX));
         let version_max = self.config.version_max;
         let lane = self.lane(FIRST_GROUP);
-        let only_in = matches!(duty, Duty::Form | Duty::Settle | Duty::Withdraw).then_some(lane.role.epoch);
+        let only_in = matches!(duty, Duty::Form | Duty::Settle | Duty::Withdraw | Duty::Move | Duty::Vote)
+            .then_some(lane.role.epoch);
         if !lane.is_pending(duty) && (only_in.is_none() || lane.role.leads()) {
             let mut pending = Pending { only_in, ..Pending::new(Waiter::Duty(duty), body, deadline) };
             if duty == Duty::Form {
@@ -110,7 +113,7 @@ impl Edge {
 
     /// The order machine hands over the other groups.
     fn drain(&mut self, turn: &mut Turn<'_>) {
-        if self.state.config.voters.len() <= 1 || !self.lanes.iter().any(|lane| lane.role.leads()) {
+        if self.state.config.voters.len() <= 1 || !self.lanes.values().any(|lane| lane.role.leads()) {
             self.duties.phase = Phase::Drained;
             turn.output(Output::Drained);
         } else if self.first().role.leads() && self.admin.is_empty() {

@@ -13,22 +13,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::BytesMut;
 use triune_consensus::session::{Seq, SessionId, SessionTable, SessionTag, Verdict};
 use triune_consensus::{Index, MachineEffect};
-use triune_transport::{Channel, GroupId, Nanos};
+use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK};
 use super::window::{Duty, Pending, Waiter, Window};
 use crate::api::{FIRST_GROUP, Header, Output, Refusal, Reply, Resend};
 use crate::format::command::{Command, ControlOp, Envelope, OpenSession};
-use crate::ids::{CommandId, RequestId, Ticket};
+use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
 use crate::machine::forward::{Rejection, put_command};
-use crate::machine::queues::{RoleState, ToGroup, ToReplica, Turn};
+use crate::machine::queues::{ReadKind, RoleState, ToGroup, ToReplica, Turn};
 use crate::version::ClusterVersion;
 
 #[derive(Debug)]
 pub(super) struct Lane {
     group: GroupId,
+    /// That of the local replica.
     pub(super) role: RoleState,
+    /// Whether writes and reads may use the local replica.
+    pub(super) is_hosted: bool,
+    /// According to the news of a data group.
+    heard_leader: Option<NodeId>,
     /// Accompanies the replies that the lane makes itself.
     pub(super) header: Header,
     /// As group 0 has it on this member. Every new command carries it.
@@ -60,6 +65,8 @@ impl Lane {
         Self {
             group,
             role: RoleState::default(),
+            is_hosted: !is_data_group(group),
+            heard_leader: None,
             header: Header::default(),
             version: ClusterVersion::OLDEST,
             identity,
@@ -89,6 +96,31 @@ impl Lane {
         seq
     }
 
+    /// The replica of a member that has left the group may never learn of later leaders.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.role.leader.filter(|_| self.is_hosted || self.role.leads()).or(self.heard_leader)
+    }
+
+    pub(super) fn set_heard_leader(&mut self, leader: Option<NodeId>) {
+        self.heard_leader = leader;
+        self.reads.on_new_leader();
+    }
+
+    /// The lane outlives the replica: a later one uses the same session, so the sequence numbers must go on.
+    pub(super) fn set_hosted(&mut self, turn: &mut Turn<'_>, is_hosted: bool) {
+        if std::mem::replace(&mut self.is_hosted, is_hosted) != is_hosted {
+            turn.output(Output::Hosting { group: self.group, is_hosted });
+        }
+        if !is_hosted {
+            let refusal = Refusal::NotHosted(self.group);
+            self.abandon(turn, |_, _| true, Some(&Refusal::Unknown));
+            self.give_up(turn, |pending| pending.tries > 0, &Refusal::Unknown);
+            self.give_up(turn, |_| true, &refusal);
+            let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::Question(_)));
+            self.refuse_reads(turn, local, &refusal);
+        }
+    }
+
     pub(super) fn is_pending(&self, duty: Duty) -> bool {
         self.duties.contains(&duty)
     }
@@ -115,7 +147,7 @@ impl Lane {
             self.forward(turn, vec![Command::new(envelope, ControlOp::OpenSession(self.identity).encode())]);
         }
         self.send_commands(turn);
-        self.reads.end_turn(turn, self.role);
+        self.reads.end_turn(turn, RoleState { leader: self.leader(), ..self.role });
     }
 
     /// Gives up what has expired, and repeats what may be lost.

@@ -6,17 +6,22 @@
 //!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
 //!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
 //! ```
-//! The edge also makes the member's own commands (`duties.rs`) and changes group 0's configuration (`steps.rs`).
+//! The edge also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), and plans
+//! the moves of groups (`placing.rs`).
 
 mod calls;
 mod duties;
 mod lane;
+mod news;
+mod overview;
+mod placing;
 mod reads;
 mod steps;
 mod timing;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use triune_consensus::{AdminError, AdminId, AdminOp};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -24,8 +29,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::config::MemberLimits;
 use super::forward::Forward;
 use super::queues::{Progress, Read, ReadKind, RoleState, ToEdge, ToLane, ToReplica, ToState, Turn};
-use crate::api::{FIRST_GROUP, Refusal, Reply, RequestId, Room};
-use crate::format::command::OpenSession;
+use crate::api::{DiskLevel, FIRST_GROUP, Refusal, Reply, RequestId, Room};
+use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
 use crate::rng::{Rng, mix};
@@ -35,6 +40,7 @@ use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
 use duties::Duties;
 use lane::Lane;
+use news::Bulletin;
 use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
 use window::{Pending, Waiter};
@@ -54,6 +60,12 @@ pub(super) struct EdgeConfig {
     pub(super) election_max: Nanos,
 }
 
+impl EdgeConfig {
+    fn new_lane(&self, group: GroupId) -> Lane {
+        Lane::new(group, OpenSession { node: self.node.0, boot: self.boot })
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Edge {
     config: EdgeConfig,
@@ -62,8 +74,15 @@ pub(super) struct Edge {
     room: Room,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
-    /// Indexed by group number.
-    lanes: Vec<Lane>,
+    /// When the links of the others ended. A peer that never connected counts from the start.
+    down_since: BTreeMap<NodeId, Nanos>,
+    started_at: Option<Nanos>,
+    /// The data groups whose quorum is short of space.
+    short_groups: BTreeMap<GroupId, DiskLevel>,
+    bulletin: Bulletin,
+    table_changed: bool,
+    /// A data group gets its lane on first use.
+    lanes: BTreeMap<GroupId, Lane>,
     /// The lanes in which something may wait. The others are never visited.
     busy: BTreeSet<GroupId>,
     /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
@@ -90,13 +109,17 @@ enum AdminWait {
 
 impl Edge {
     pub(super) fn new(config: EdgeConfig) -> Self {
-        let identity = OpenSession { node: config.node.0, boot: config.boot };
         Self {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
             room: Room::default(),
             links: BTreeMap::new(),
-            lanes: (0..config.form.groups).map(|group| Lane::new(GroupId(group), identity)).collect(),
+            down_since: BTreeMap::new(),
+            started_at: None,
+            short_groups: BTreeMap::new(),
+            bulletin: Bulletin::default(),
+            table_changed: false,
+            lanes: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_lane(group))).collect(),
             busy: BTreeSet::from([FIRST_GROUP]),
             cancelled: BTreeSet::new(),
             last_admin: 0,
@@ -120,7 +143,21 @@ impl Edge {
             }
             ToEdge::Lane(group, message) => self.step_lane(turn, group, message),
             ToEdge::Cancel(id) => _ = self.cancelled.insert(Ticket::Call(id)),
-            ToEdge::Progress(progress) => self.state = progress,
+            ToEdge::Progress(progress) => {
+                self.table_changed |=
+                    progress.placement.is_used() && !Arc::ptr_eq(&progress.members, &self.state.members);
+                self.state = progress;
+            }
+            ToEdge::ShortGroups(levels) => self.short_groups = levels,
+            ToEdge::SpareBytes(bytes) => self.bulletin.set_spare_bytes(self.config.node, bytes),
+            ToEdge::Vitals(peer, vitals) => self.bulletin.set_spare_bytes(peer, vitals.spare_bytes),
+            ToEdge::Report(group, fact) => self.bulletin.on_fact(group, fact),
+            ToEdge::News(group, from, news) => {
+                if self.bulletin.on_news(turn, group, from, news) {
+                    self.set_heard_leader(turn, group, Some(from));
+                }
+            }
+            ToEdge::Placed(group, version) => self.report_placed(turn.now, group, version),
             ToEdge::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
             ToEdge::Room(room) => {
                 self.room = room;
@@ -135,7 +172,11 @@ impl Edge {
                     turn.send(peer, FIRST_GROUP, &Forward::Version(self.state.version));
                 }
             }
-            ToEdge::Link { peer, up: false } => _ = self.links.remove(&peer),
+            ToEdge::Link { peer, up: false } => {
+                self.links.remove(&peer);
+                self.down_since.insert(peer, turn.now);
+                self.forget_leaders(turn, |leader, _| leader == peer);
+            }
             ToEdge::Timeout => self.on_timeout(turn),
             ToEdge::Resign => self.resign(turn),
             ToEdge::Drain => self.begin_drain(turn),
@@ -149,7 +190,9 @@ impl Edge {
             self.each_busy_lane(|lane| lane.cancel(turn, &cancelled));
             turn.queues.state.push_back(ToState::Cancel(cancelled));
         }
+        self.started_at.get_or_insert(turn.now);
         self.do_duties(turn);
+        self.follow_placement(turn);
         self.each_busy_lane(|lane| lane.end_turn(turn));
         let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
             || !self.admin.is_empty()
@@ -160,11 +203,12 @@ impl Edge {
 
     /// Whether something has arrived since the turn ended that can leave at once.
     pub(super) fn wants_turn(&self) -> bool {
-        self.busy_lanes().any(Lane::wants_turn)
+        self.bulletin.is_urgent || self.busy_lanes().any(Lane::wants_turn)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.tick_at.into_iter().chain(self.duties.next_deadline()).min()
+        let repeat_at = self.state.placement.is_used().then(|| self.bulletin.repeat_at.unwrap_or(Nanos::ZERO));
+        [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
     }
 
     /// Answers every call, because the member has left its cluster.
@@ -202,6 +246,7 @@ impl Edge {
             }
             ToLane::Retry(read) => lane.reads.push_remote(read),
             ToLane::Question { from, req, question } => self.on_question(turn, group, (from, req), question),
+            ToLane::Hosted(is_hosted) => lane.set_hosted(turn, is_hosted),
             ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
                 let ops = Ops::One(op);
@@ -209,6 +254,22 @@ impl Edge {
                     .push(Pending { only_in: Some(epoch), ..Pending::of(Waiter::Nobody, ops, None, deadline) });
             }
             ToLane::Propose { .. } => {}
+            ToLane::Offer(op) => {
+                let Pending { command, .. } = Pending::of(Waiter::Nobody, Ops::One(op), None, Nanos::MAX);
+                match lane.leader().filter(|_| !lane.role.leads()) {
+                    Some(leader) => turn.send(leader, group, &Forward::Offer(command)),
+                    None => self.on_offer(turn.now, group, command),
+                }
+            }
+            ToLane::Offered(command) => self.on_offer(turn.now, group, command),
+        }
+    }
+
+    fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
+        let (role, has_room) = (self.lane(group).role, self.check_room().is_ok());
+        if role.leads() && has_room {
+            let pending = Pending::of_command(Waiter::Nobody, command, now.after(PEER_WAIT_MAX));
+            self.lane(group).push(Pending { only_in: Some(role.epoch), ..pending });
         }
     }
 
@@ -268,24 +329,24 @@ impl Edge {
     }
 
     fn first(&self) -> &Lane {
-        self.lanes.first().expect("group 0 exists")
+        self.lanes.get(&FIRST_GROUP).expect("group 0 exists")
     }
 
     /// Returns a lane and marks it as busy.
     fn lane(&mut self, group: GroupId) -> &mut Lane {
         self.busy.insert(group);
-        let lane = self.lanes.get_mut(group.0 as usize).expect("messages name existing groups");
+        let lane = self.lanes.entry(group).or_insert_with(|| self.config.new_lane(group));
         (lane.header, lane.version) = (self.state.header, self.state.version);
         lane
     }
 
     fn busy_lanes(&self) -> impl Iterator<Item = &Lane> {
-        self.busy.iter().filter_map(|group| self.lanes.get(group.0 as usize))
+        self.busy.iter().filter_map(|group| self.lanes.get(group))
     }
 
     fn each_busy_lane(&mut self, mut work: impl FnMut(&mut Lane)) {
         self.busy.retain(|group| {
-            let lane = self.lanes.get_mut(group.0 as usize).expect("only existing lanes are busy");
+            let lane = self.lanes.get_mut(group).expect("only existing lanes are busy");
             lane.header = self.state.header;
             work(lane);
             *group == FIRST_GROUP || lane.needs_ticks()
@@ -293,10 +354,10 @@ impl Edge {
     }
 
     pub(super) fn check_invariants(&self) {
-        for (group, lane) in (0..).map(GroupId).zip(&self.lanes) {
+        for (group, lane) in &self.lanes {
             lane.window.check_invariants();
             assert!(
-                lane.waiting() == 0 || self.busy.contains(&group),
+                lane.waiting() == 0 || self.busy.contains(group),
                 "calls wait in group {group}, which is not visited"
             );
         }

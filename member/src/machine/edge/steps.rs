@@ -12,6 +12,8 @@
 //! 3. The first probe shows that the change is committed, and the second is proposed only after that. Once the second is
 //!    committed, a quorum of the new voters has the change on disk and no longer needs the disk that it left out.
 //! 4. A promotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
+//!
+//! A cluster with a [placement table](crate::placement) needs no survey, because each group confirms its own moves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -94,21 +96,45 @@ impl Edge {
         if self.duties.is_stopping() || !self.admin.is_empty() {
             return;
         }
-        let seems_done = |step: &Step| step.is_done_in(self.state.others.iter());
+        let is_placed = self.state.placement.is_used();
+        let seems_done =
+            |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
         self.withdraw_refused(now, &steps, &waiting);
         // A request that is being withdrawn must not take effect afterwards.
         let withdraws = self.first().is_pending(Duty::Withdraw);
         steps.retain(|step| !(withdraws && step.intent.is_some()));
+        if !is_placed {
+            self.keep_surveyed(turn, &mut steps, waiting.is_empty());
+        }
+        if steps.is_empty() {
+            return;
+        }
+        // Rotate through the steps, so that a refused one does not block the others.
+        let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
+        let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
+        self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
+    }
+
+    /// Whether the step removes a member that a group may still need.
+    fn awaits_drain(&self, step: &Step) -> bool {
+        let leaving =
+            self.state.members.iter().filter(|it| step.context.removes && it.member_id == step.context.member);
+        leaving.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
+    }
+
+    /// Drops the steps that the other groups have not confirmed. `is_all` tells whether no further step waits for them.
+    fn keep_surveyed(&mut self, turn: &mut Turn<'_>, steps: &mut Vec<Step>, is_all: bool) {
         let changes_voters = steps.iter().any(Step::changes_voters);
         let surveyed = changes_voters && self.survey();
-        if waiting.is_empty() && surveyed == changes_voters {
+        if is_all && surveyed == changes_voters {
             self.steps.behind_since = None;
         } else {
             // This member may be cut off from a group, so let another member take over.
-            let since = *self.steps.behind_since.get_or_insert(now);
-            if self.state.config.voters.len() > 1 && now >= since.after(BEHIND_PATIENCE) {
+            let since = *self.steps.behind_since.get_or_insert(turn.now);
+            if self.state.config.voters.len() > 1 && turn.now >= since.after(BEHIND_PATIENCE) {
                 self.steps.behind_since = None;
+                steps.clear();
                 return self.resign(turn);
             }
         }
@@ -122,13 +148,6 @@ impl Edge {
                 self.end_survey();
             }
         }
-        if steps.is_empty() {
-            return;
-        }
-        // Rotate through the steps, so that a refused one does not block the others.
-        let Step { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
-        let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
-        self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
     }
 
     /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
@@ -244,7 +263,8 @@ mod tests {
             let intent = if leaving.contains(&disk) { Intent::Remove } else { Intent::None };
             MemberRecord { disk, member_id: disk, intent: intent.into(), ..MemberRecord::default() }
         };
-        (edge.lanes[0].role.role, edge.state.established) = (Role::Leader, true);
+        edge.lane(GroupId(0)).role.role = Role::Leader;
+        edge.state.established = true;
         edge.state.members = Arc::new((1..=5).map(record).collect());
         edge.state.config = Arc::new(voters(&[1, 2, 3, 4, 5]));
         edge.state.others =
@@ -257,7 +277,7 @@ mod tests {
     fn tick(edge: &mut Edge, group_1: &[u64]) -> Option<u64> {
         let turn = &mut Turn { now: Nanos::ZERO, queues: &mut Queues::default(), out: &mut Vec::new() };
         edge.reconcile(turn);
-        for seq in edge.lanes[1].window.find(|_| true) {
+        for seq in edge.lanes[&GroupId(1)].window.find(|_| true) {
             edge.steps.on_probed(GroupId(1), seq, &voters(group_1));
         }
         let Some(ToOrder::Replica(

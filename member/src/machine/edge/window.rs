@@ -39,7 +39,10 @@ pub(super) struct Pending {
 
 impl Pending {
     pub(super) fn new(waiter: Waiter, body: Body, deadline: Nanos) -> Self {
-        let command = Command::new(Envelope::default(), body);
+        Self::of_command(waiter, Command::new(Envelope::default(), body), deadline)
+    }
+
+    pub(super) const fn of_command(waiter: Waiter, command: Command, deadline: Nanos) -> Self {
         Self {
             waiter,
             command,
@@ -77,6 +80,8 @@ pub(super) enum Duty {
     Alarm,
     Withdraw,
     Settle,
+    Move,
+    Vote,
 }
 
 #[derive(Debug)]

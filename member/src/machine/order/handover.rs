@@ -79,9 +79,9 @@ impl Order {
             _ => return None,
         };
         let may_choose = wanted.is_none() || self.placement.draining;
-        let is_fit = |node: &NodeId| {
-            self.links.contains_key(node) && self.placement.target.voters.contains(node) && self.space.may_lead(*node)
-        };
+        let goal = self.placement.goal_of(group);
+        let is_fit =
+            |node: &NodeId| self.links.contains_key(node) && goal.voters.contains(node) && self.space.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
         voters.retain(|node| *node != self.node && (Some(*node) == wanted || may_choose && is_fit(node)));
         // A member that cannot win an election must not be chosen every time.

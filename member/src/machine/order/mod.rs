@@ -3,8 +3,10 @@
 //! This file steps the replicas and routes their effects. `propose.rs` feeds them commands, and `placement.rs` moves
 //! leaders and voters. A replica costs time only when it has an input or reaches its deadline.
 
+mod aliases;
 mod clock;
 mod handover;
+mod pacing;
 mod placement;
 mod propose;
 mod retention;
@@ -16,19 +18,24 @@ use std::convert::Infallible;
 
 use bytes::{Bytes, BytesMut};
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored, heartbeat_frame, is_heartbeat};
-use triune_consensus::{AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotOp, View};
+use triune_consensus::{
+    AdminId, AdminOp, Effect, Index, Input, MachineEffect, RoleChange, SnapshotEvent, SnapshotOp, View, Wake,
+};
 use triune_storage::IoSeq;
 use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId};
 
 use super::forward::Rejection;
-use super::queues::{RoleState, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{Fact, RoleState, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status};
-use crate::ids::CommandId;
+use crate::ids::{CommandId, is_data_group};
+use crate::placement::Transferred;
 use crate::replica::Replica;
 use crate::rng::{Rng, mix};
+use aliases::Aliases;
 pub(super) use clock::Clocks;
-pub(super) use placement::Factory;
+use pacing::Pacing;
 use placement::Placement;
+pub(super) use placement::{Factory, is_erased};
 use propose::Proposals;
 use retention::Retention;
 use space::Space;
@@ -48,6 +55,7 @@ pub(super) struct Order {
     heartbeat_frame: Bytes,
     factory: Factory,
     placement: Placement,
+    pacing: Pacing,
     retention: Retention,
     space: Space,
     clocks: Clocks,
@@ -60,11 +68,15 @@ pub(super) struct Order {
     pub(super) fatal: Option<Fatal>,
 }
 
+/// Any input but a message, which a replica decodes itself.
+type Plain = Input<Infallible>;
 type Rejections = Vec<(CommandId, Rejection)>;
 
 /// A replica and what the member keeps beside it.
 struct Slot {
     replica: Box<dyn Replica>,
+    aliases: Aliases,
+    /// It names the leader by its disk.
     role: RoleState,
     proposals: Proposals,
     /// The end of the lease, as last published.
@@ -73,8 +85,15 @@ struct Slot {
     handover: Option<(AdminId, AdminOp)>,
     /// See `Probe::table_index_min`.
     table_index_min: Index,
-    /// The last write to the log, until it is durable.
-    unsynced: Option<IoSeq>,
+    /// The last write to the log, and the last that is durable.
+    written: IoSeq,
+    synced: IoSeq,
+    /// The commit index at the last review that found another member preferred.
+    reviewed_commit: Option<Index>,
+    /// The leadership is not offered to a preferred member again before this.
+    transfer_at: Nanos,
+    /// The size of the last snapshot that was taken to be sent.
+    snapshot_bytes: u64,
     /// That of the last applied command.
     day_offset_ms: i64,
     /// As recorded in `Order::deadlines`.
@@ -99,6 +118,7 @@ impl Order {
             space: Space::new(factory.free_bytes_min),
             factory,
             placement: Placement::default(),
+            pacing: Pacing::default(),
             clocks,
             disagrees: false,
             rng: Rng::new(mix(boot)),
@@ -106,7 +126,7 @@ impl Order {
             effects: Vec::new(),
             fatal: None,
         };
-        order.insert(FIRST_GROUP, first);
+        order.insert(FIRST_GROUP, first, Aliases::default(), IoSeq::NONE);
         order
     }
 
@@ -117,12 +137,24 @@ impl Order {
             ToOrder::Link { peer, session, up } => self.on_link(turn, peer, session, up),
             ToOrder::Timeout => self.on_timeout(turn),
             ToOrder::SnapshotRefused(refused) => self.space.set_snapshot_refused(turn.now, refused),
-            ToOrder::DiskSpace(space) => self.space.on_measured(turn.now, space),
+            ToOrder::DiskSpace(space) => {
+                turn.queues.edge.push_back(ToEdge::SpareBytes(self.space.on_measured(turn.now, space)));
+            }
             ToOrder::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
             ToOrder::PeerDisk(peer, level) => self.space.on_report(turn.now, peer, level),
             ToOrder::Clock(message) => self.step_clocks(turn, message),
-            ToOrder::Groups(marks) => marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, mark)),
-            ToOrder::Placement { index, config } => self.placement.set_target(turn.now, index, config),
+            ToOrder::Groups(marks) => {
+                marks.into_iter().for_each(|(group, mark)| self.open_group(turn, group, self.node, mark));
+            }
+            ToOrder::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
+            ToOrder::Erase(group) => self.erase_group(turn, group),
+            ToOrder::Placement { index, config, table } => {
+                for (group, row) in table.data_rows() {
+                    self.slots.entry(group).and_modify(|slot| slot.aliases.learn(row));
+                }
+                self.placement.set_target(turn.now, index, config, table);
+            }
+            ToOrder::PeerStopping(peer, is_stopping) => self.placement.set_stopping(peer, is_stopping),
             ToOrder::Drain => self.placement.begin_drain(turn.now),
             ToOrder::GroupList(id) => {
                 let groups = self.slots.iter().map(|(group, slot)| slot.status(*group)).collect();
@@ -143,6 +175,8 @@ impl Order {
         self.review_space(turn);
         self.review_placement(turn);
         self.send_rejections(turn);
+        let (now, rate) = (turn.now, self.placement.table.pace.bytes_per_s());
+        self.pacing.release(now, rate, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
     }
 
     /// Whether something has arrived since the turn ended that can leave at once.
@@ -152,7 +186,8 @@ impl Order {
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let replica = self.deadlines.first().map(|(at, _)| *at);
-        [replica, self.placement.review_at, self.space.review_at, self.beat.next_deadline()].into_iter().flatten().min()
+        let own = [self.placement.review_at, self.space.review_at, self.pacing.next_deadline()];
+        own.into_iter().chain([replica, self.beat.next_deadline()]).flatten().min()
     }
 
     pub(super) fn views(&self) -> impl Iterator<Item = (GroupId, View<()>)> {
@@ -163,17 +198,22 @@ impl Order {
         self.beat.sleeping()
     }
 
-    fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>) {
+    fn insert(&mut self, group: GroupId, replica: Box<dyn Replica>, aliases: Aliases, written: IoSeq) {
         let view = replica.view();
         self.retention.on_durable(group, view.applied);
         let slot = Slot {
             role: RoleState { role: view.role, leader: view.leader, epoch: view.epoch, last: view.last.index },
             replica,
+            aliases,
             proposals: Proposals::default(),
             lease: None,
             handover: None,
             table_index_min: Index::ZERO,
-            unsynced: None,
+            written,
+            synced: written,
+            reviewed_commit: None,
+            transfer_at: Nanos::ZERO,
+            snapshot_bytes: 0,
             day_offset_ms: 0,
             deadline: None,
             asleep: false,
@@ -183,7 +223,12 @@ impl Order {
     }
 
     fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
-        let Some(slot) = self.slots.get_mut(&group) else { return };
+        let Some(slot) = self.slots.get_mut(&group) else {
+            if let ToReplica::Persisted(seq) = message {
+                self.on_erased(turn, group, seq);
+            }
+            return;
+        };
         match message {
             ToReplica::Propose { from, commands } => {
                 commands.into_iter().for_each(|c| self.propose(turn, from, c, None))
@@ -204,7 +249,7 @@ impl Order {
             }
             ToReplica::TableIndexMin(index) => slot.table_index_min = slot.table_index_min.max(index),
             ToReplica::Persisted(seq) => {
-                slot.unsynced.take_if(|last| *last <= seq);
+                slot.synced = slot.synced.max(seq);
                 self.space.waiting_since = None;
                 self.input(turn, group, Input::Persisted(seq));
             }
@@ -219,17 +264,33 @@ impl Order {
             ToReplica::Compact { upto, disk_full: true } | ToReplica::Expire { upto } => {
                 self.input(turn, group, Input::Squeeze { upto })
             }
-            ToReplica::Snapshot(event) => self.input(turn, group, Input::Snapshot(event)),
+            ToReplica::Snapshot(event) => {
+                match &event {
+                    SnapshotEvent::Taken(Some(meta)) => slot.snapshot_bytes = meta.bytes,
+                    SnapshotEvent::Chunk { offset, data: Some(data), .. } if is_data_group(group) => {
+                        let sent = Transferred { bytes: offset + data.len() as u64, total_bytes: slot.snapshot_bytes };
+                        turn.queues.edge.push_back(ToEdge::Report(group, Fact::Transferred(Some(sent))));
+                    }
+                    _ => {}
+                }
+                self.input(turn, group, Input::Snapshot(event));
+            }
         }
     }
 
-    fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: Input<Infallible>) {
+    fn input(&mut self, turn: &mut Turn<'_>, group: GroupId, input: Plain) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         slot.replica.step(turn.now, input, &mut self.effects);
         self.execute_effects(turn, group);
     }
 
-    fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, frame: Bytes) {
+    /// Passes an input about a member to the replica, under each name that it may know the member by.
+    fn input_about(&mut self, turn: &mut Turn<'_>, group: GroupId, disk: NodeId, input: impl Fn(NodeId) -> Plain) {
+        let replicas = self.slots.get(&group).map(|slot| slot.aliases.replicas_on(disk)).unwrap_or_default();
+        replicas.into_iter().for_each(|replica| self.input(turn, group, input(replica)));
+    }
+
+    fn on_frame(&mut self, turn: &mut Turn<'_>, from: NodeId, session: LinkSession, mut frame: Bytes) {
         if self.space.ignores_replicas() {
             return;
         }
@@ -241,7 +302,8 @@ impl Order {
             return tracing::warn!(peer = %from, "dropped a frame without a valid header");
         };
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if let Err(error) = slot.replica.receive(turn.now, (from, session), frame, &mut self.effects) {
+        let Some(sender) = slot.aliases.accept(from, &mut frame) else { return };
+        if let Err(error) = slot.replica.receive(turn.now, (sender, session), frame, &mut self.effects) {
             tracing::warn!(peer = %from, %error, "dropped a frame that cannot be decoded");
         }
         self.execute_effects(turn, group);
@@ -256,7 +318,10 @@ impl Order {
             self.clocks.on_link_down(peer);
         }
         let groups: Vec<_> = self.slots.keys().copied().collect();
-        groups.into_iter().for_each(|group| self.input(turn, group, Input::Link { peer, session, up }));
+        groups
+            .into_iter()
+            .for_each(|group| self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up }));
+        self.placement.set_stopping(peer, false);
         if self.slots.len() > 1 {
             self.placement.review_soon(turn.now);
         }
@@ -287,7 +352,12 @@ impl Order {
                         frame: self.heartbeat_frame.clone().into(),
                     });
                 }
-                HeartbeatEffect::Wake(group, wake) => self.input(turn, group, Input::Wake(wake)),
+                HeartbeatEffect::Wake(group, Wake::Silent(disk)) => {
+                    self.input_about(turn, group, disk, |peer| Input::Wake(Wake::Silent(peer)));
+                }
+                HeartbeatEffect::Wake(group, Wake::Heard(disk)) => {
+                    self.input_about(turn, group, disk, |peer| Input::Wake(Wake::Heard(peer)));
+                }
             }
         }
     }
@@ -302,10 +372,12 @@ impl Order {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Persist(batch) => {
-                    self.slots.entry(group).and_modify(|slot| slot.unsynced = Some(batch.seq));
+                    self.slots.entry(group).and_modify(|slot| slot.written = batch.seq);
                     turn.out.push(MachineEffect::Persist(batch));
                 }
-                Effect::Send { to, channel, msg, after: _ } => {
+                Effect::Send { to, channel, mut msg, after: _ } => {
+                    let slot = self.slots.get(&group);
+                    let Some(to) = slot.and_then(|slot| slot.aliases.address(to, &mut msg)) else { continue };
                     self.beat.sent(turn.now, to);
                     turn.out.push(MachineEffect::Send { to, channel, frame: msg });
                 }
@@ -323,12 +395,7 @@ impl Order {
                     self.retention.on_catch_up(group);
                     turn.out.push(MachineEffect::Fetch { group, req, first, last, bytes_max });
                 }
-                Effect::Snapshot(op) => {
-                    if matches!(*op, SnapshotOp::Read { .. }) {
-                        self.retention.on_catch_up(group);
-                    }
-                    turn.push_group(group, ToGroup::SnapshotOp(*op));
-                }
+                Effect::Snapshot(op) => self.on_snapshot_op(turn, group, *op),
                 Effect::Release { upto } => turn.out.push(MachineEffect::Release { group, upto }),
                 Effect::Role(change) => self.on_role(turn, group, change),
                 Effect::Forgot => self.fatal = Some(Fatal::Corrupt(group)),
@@ -339,6 +406,22 @@ impl Order {
         if group != FIRST_GROUP {
             self.follow_sleep(turn, group);
         }
+    }
+
+    fn on_snapshot_op(&mut self, turn: &mut Turn<'_>, group: GroupId, op: SnapshotOp) {
+        match op {
+            SnapshotOp::Read { .. } => {
+                self.retention.on_catch_up(group);
+                if is_data_group(group) {
+                    return self.pacing.hold(group, op);
+                }
+            }
+            SnapshotOp::Drop { .. } if is_data_group(group) => {
+                turn.queues.edge.push_back(ToEdge::Report(group, Fact::Transferred(None)));
+            }
+            _ => {}
+        }
+        turn.push_group(group, ToGroup::SnapshotOp(op));
     }
 
     /// Runs before the step's frames are sent: a leadership transfer ends the lease at once. Small extensions are
@@ -358,6 +441,7 @@ impl Order {
 
     fn on_role(&mut self, turn: &mut Turn<'_>, group: GroupId, RoleChange { role, leader, epoch }: RoleChange) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
+        let leader = leader.and_then(|replica| slot.aliases.disk_of(replica));
         let state = RoleState { role, leader, epoch, last: slot.replica.view().last.index };
         if !state.leads_in(std::mem::replace(&mut slot.role, state).epoch) {
             self.reject_batch(group);
@@ -394,9 +478,10 @@ impl Order {
         slot.asleep = true;
         let watched = match slot.role.leader {
             Some(leader) if leader != self.node => Monitored::Leader(leader),
-            _ => Monitored::Peers(
-                slot.replica.view().config.members().into_iter().filter(|node| *node != self.node).collect(),
-            ),
+            _ => {
+                let disks = slot.replica.view().config.members().into_iter().filter_map(|it| slot.aliases.disk_of(it));
+                Monitored::Peers(disks.filter(|disk| *disk != self.node).collect())
+            }
         };
         self.step_beat(turn, |beat, now, effects| beat.asleep(now, group, watched, effects));
     }

@@ -1,11 +1,10 @@
 //! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
 //!
-//! Each of them has a replica on every member of group 0.
-//!
-//! - **Configuration.** A group's leader moves it, one step at a time, to what the member table requires. Learners are
-//!   added after group 0 has them. Voters change before they change in group 0.
-//! - **Spread.** A member that leads two more groups than another hands some over. Group 0 counts, but is not moved.
-//!   At shutdown it hands over all.
+//! - **Configuration.** A group's leader moves it, one step at a time, to what its row of the placement table requires.
+//!   Without rows it follows the member table. Learners are then added after group 0 has them, and voters change before
+//!   they change in group 0.
+//! - **Spread.** A leader hands over to the first fit member of its row. Without rows, a member that leads two more groups
+//!   than another hands some over. Group 0 counts, but is not moved. At shutdown a member hands over all.
 //! - **Fence.** Before group 0 removes a disk, its leader writes its applied index into every other group's log. A
 //!   leader that has applied less of group 0 does not change the configuration, so an outdated member table cannot make
 //!   that disk a voter again.
@@ -17,18 +16,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, RecoverError, Recovered, SnapshotMark,
+    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, MachineEffect, Position, RecoverError,
+    Recovered, Role, RoleChange, SnapshotMark, View,
 };
+use triune_storage::{Epoch, IoSeq, StreamBatch, StreamId};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Order, Slot};
+use super::{Aliases, Order, Slot};
 use crate::error::Fatal;
-use crate::machine::queues::Turn;
+use crate::ids::is_data_group;
+use crate::machine::queues::{ToState, Turn};
+use crate::placement;
 use crate::protocols::Protocols;
 
 /// What the replicas of the other groups are made from.
 pub(crate) struct Factory {
-    /// Including group 0.
+    /// The global groups, including group 0.
     pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
     pub(crate) leased_groups: u32,
@@ -36,6 +39,7 @@ pub(crate) struct Factory {
     pub(crate) free_bytes_min: u64,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
+    /// The logs of the groups that have no running replica.
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
     /// The founding configuration. `None` on a disk that joined later.
     pub(crate) formed: Option<Configuration>,
@@ -44,13 +48,16 @@ pub(crate) struct Factory {
 #[derive(Debug, Default)]
 pub(super) struct Placement {
     pub(super) review_at: Option<Nanos>,
-    /// The configuration that the groups should have, according to group 0 at `table_index`.
-    pub(super) target: Arc<Configuration>,
+    /// The configuration that the groups without a row should have, according to group 0 at `table_index`.
+    target: Arc<Configuration>,
+    pub(super) table: Arc<placement::Placement>,
     pub(super) table_index: Index,
     /// Each group has at most one request in flight.
     in_flight: BTreeMap<GroupId, AdminId>,
     last_admin: u64,
     pub(super) draining: bool,
+    /// The peers that are shutting down, and so take no leadership.
+    stopping: BTreeSet<NodeId>,
 }
 
 impl Placement {
@@ -58,10 +65,34 @@ impl Placement {
         self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
     }
 
-    pub(super) fn set_target(&mut self, now: Nanos, table_index: Index, target: Arc<Configuration>) {
+    pub(super) fn set_target(
+        &mut self,
+        now: Nanos,
+        table_index: Index,
+        target: Arc<Configuration>,
+        table: Arc<placement::Placement>,
+    ) {
         self.table_index = table_index;
-        if target != self.target {
-            (self.target, self.review_at) = (target, Some(now));
+        if target != self.target || table != self.table {
+            (self.target, self.table, self.review_at) = (target, table, Some(now));
+        }
+    }
+
+    /// The configuration that a group should have.
+    pub(super) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
+        let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.target) };
+        let mut goal = Configuration::of(row.goal());
+        if !is_data_group(group) {
+            goal.learners = &self.target.members() - &goal.voters;
+        }
+        Arc::new(goal)
+    }
+
+    pub(super) fn set_stopping(&mut self, peer: NodeId, is_stopping: bool) {
+        if is_stopping {
+            self.stopping.insert(peer);
+        } else {
+            self.stopping.remove(&peer);
         }
     }
 
@@ -80,13 +111,30 @@ impl Placement {
 }
 
 impl Order {
-    pub(super) fn open_group(&mut self, turn: &mut Turn<'_>, group: GroupId, applied: Option<SnapshotMark>) {
+    /// Starts a replica that votes under the ID `node`.
+    pub(super) fn open_group(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        node: NodeId,
+        applied: Option<SnapshotMark>,
+    ) {
         let Factory { groups, protocols, config, streams, formed, .. } = &mut self.factory;
-        let recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
+        let mut recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
-        let config = Config { group, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
+        let mut config = Config { group, node, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
+        let (mut aliases, written) = (Aliases::default(), recovered.last_seq);
+        if let Some(row) = self.placement.table.rows.get(&group).filter(|_| is_data_group(group)) {
+            recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
+            // `Pacing` limits the snapshots instead.
+            (config.cache_bytes_max, config.snapshot_bytes_per_s) = (cache_bytes_max.min(DATA_CACHE_BYTES), 0);
+            // Its timeouts and the names of its reads must differ from those of the replica that was here before.
+            config.boot = self.rng.draw();
+            aliases = Aliases::new(node, self.node);
+            aliases.learn(row);
+        }
         match protocols.of(group).recover(config, turn.now, recovered) {
-            Ok(replica) => self.insert(group, replica),
+            Ok(replica) => self.insert(group, replica, aliases, written),
             Err(error) => {
                 tracing::error!(%group, %error, "cannot rebuild the replica from the on-disk log");
                 let is_faulty = matches!(error, RecoverError::Faulty { .. });
@@ -94,7 +142,31 @@ impl Order {
             }
         }
         for (peer, session) in self.links.clone() {
-            self.input(turn, group, Input::Link { peer, session, up: true });
+            self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up: true });
+        }
+    }
+
+    /// Replaces the log and the hard state of a data group with a tombstone. The numbers of its writes go on.
+    pub(super) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
+        let slot = self.slots.remove(&group);
+        self.deadlines.retain(|(_, other)| *other != group);
+        self.placement.in_flight.remove(&group);
+        self.beat.awake(group);
+        self.pacing.forget(group);
+        self.retention.forget(group);
+        let log = self.factory.streams.entry(group).or_default();
+        let seq = slot.map_or(log.last_seq, |slot| slot.written).next();
+        *log = Recovered { last_seq: seq, ..Recovered::default() };
+        let (stream, state) = (StreamId(group.0), Some(Bytes::from_static(TOMBSTONE)));
+        let batch = StreamBatch { stream, seq, reset: Some(Position::ZERO), state, ..StreamBatch::default() };
+        turn.out.push(MachineEffect::Persist(batch));
+    }
+
+    /// A write of a group without a replica is durable.
+    pub(super) fn on_erased(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
+        if self.factory.streams.get(&group).is_some_and(|log| log.last_seq == seq) {
+            turn.queues.state.push_back(ToState::Erased(group));
         }
     }
 
@@ -106,11 +178,15 @@ impl Order {
         let mut unfinished = self.placement.draining && !led.is_empty();
         for group in &led {
             let Some(slot) = self.slots.get(group) else { continue };
-            let Some(change) = step_towards(&slot.replica.view().config, &self.placement.target) else { continue };
-            unfinished = true;
-            if self.may_change(slot) {
-                self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
+            let change = step_towards(&slot.replica.view().config, &self.placement.goal_of(*group));
+            let may_change = self.may_change(slot);
+            unfinished |= self.seek_preferred(turn, *group, change.is_some()) || change.is_some();
+            let Some(change) = change.filter(|_| may_change) else { continue };
+            if is_data_group(*group) && matches!(change, ConfigChange::AddLearner(_)) {
+                // A snapshot is paced, and leaves out what retention has removed. The log from its start does neither.
+                self.input(turn, *group, Input::Squeeze { upto: self.retention.durable(*group) });
             }
+            self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
         }
         for (group, to) in self.handovers(&led) {
             unfinished = true;
@@ -119,6 +195,31 @@ impl Order {
         if unfinished {
             self.placement.review_soon(turn.now);
         }
+    }
+
+    /// Hands a group that has a row to the first member that is fit to lead it. Returns whether that may not be this one.
+    fn seek_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
+        let Placement { table, draining, stopping, in_flight, .. } = &self.placement;
+        let (Some(row), Some(slot)) = (table.rows.get(&group), self.slots.get_mut(&group)) else { return false };
+        let View { commit, config, .. } = slot.replica.view();
+        let must_go = *draining || row.target().all(|disk| disk != self.node);
+        let is_able =
+            |disk: &NodeId| self.links.contains_key(disk) && !stopping.contains(disk) && self.space.may_lead(*disk);
+        let before = row.target().take_while(|disk| must_go || *disk != self.node);
+        let any = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
+        let able: Vec<_> = before.chain(any).filter(is_able).filter_map(|disk| row.replica_id(disk)).collect();
+        // A transfer stops the group until its target has caught up, and it would restart the copy of a move.
+        let needed = std::mem::replace(&mut slot.reviewed_commit, (!able.is_empty()).then_some(commit));
+        let is_fit = |replica: &NodeId| {
+            config.voters.contains(replica) && slot.replica.matched(*replica) >= needed.or(Some(commit))
+        };
+        let is_time = *draining || (turn.now >= slot.transfer_at && (must_go || !is_changing));
+        let is_wanted = row.target().next() != Some(self.node);
+        if let Some(to) = able.into_iter().find(is_fit).filter(|_| is_time && !in_flight.contains_key(&group)) {
+            slot.transfer_at = turn.now.after(Nanos(TRANSFER_PAUSE * self.factory.config.election_max.0));
+            self.request(turn, group, AdminOp::Transfer { to: Some(to) });
+        }
+        is_wanted
     }
 
     fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &Slot)> {
@@ -138,7 +239,8 @@ impl Order {
     /// Whether a review would request `change` now.
     pub(super) fn is_due(&self, group: GroupId, change: &ConfigChange) -> bool {
         let slot = self.slots.get(&group).filter(|slot| self.may_change(slot));
-        slot.and_then(|slot| step_towards(&slot.replica.view().config, &self.placement.target)).as_ref() == Some(change)
+        let goal = self.placement.goal_of(group);
+        slot.and_then(|slot| step_towards(&slot.replica.view().config, &goal)).as_ref() == Some(change)
     }
 
     /// Whether this member has passed the group's fence. Entries of earlier leaders can raise the fence, so they must be
@@ -147,9 +249,12 @@ impl Order {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
     }
 
-    /// Returns the groups to hand over now, each with its new leader.
+    /// Returns the groups without a row to hand over now, each with its new leader.
     fn handovers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
-        let Placement { target, in_flight, draining, .. } = &self.placement;
+        let Placement { target, table, in_flight, draining, .. } = &self.placement;
+        if table.is_used() {
+            return Vec::new();
+        }
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
         let peers = target.voters.iter().copied().filter(|node| *node != self.node && self.links.contains_key(node));
         let mut loads: Vec<_> =
@@ -165,6 +270,11 @@ impl Order {
         }
         moves
     }
+}
+
+/// Whether this is what [`Order::erase_group`] has left of a log.
+pub(crate) fn is_erased(log: &Recovered) -> bool {
+    log.state.as_deref() == Some(TOMBSTONE)
 }
 
 /// The next change towards the goal, or `None` if it is reached or a change is in progress.
@@ -198,6 +308,12 @@ const MOVES_MAX: usize = 16;
 const SLEEP_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.
 const CACHE_BYTES_MIN: usize = 64 << 10;
+/// The same for a data group, at most. A member has about eight.
+const DATA_CACHE_BYTES: usize = 8 << 20;
+/// Election timeouts between two transfers to a preferred leader. One that fails stops the group for one timeout.
+const TRANSFER_PAUSE: u64 = 5;
+/// No protocol's hard state begins with this byte.
+const TOMBSTONE: &[u8] = &[0];
 
 #[cfg(test)]
 mod tests {

@@ -35,6 +35,14 @@ impl Retention {
         self.groups.entry(group).or_default().durable[0] = upto;
     }
 
+    pub(super) fn durable(&self, group: GroupId) -> Index {
+        self.groups.get(&group).map_or(Index::ZERO, |history| history.durable[0])
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.groups.remove(&group);
+    }
+
     /// The replica has read a part of a snapshot, or entries that are no longer in memory.
     pub(super) fn on_catch_up(&mut self, group: GroupId) {
         self.groups.entry(group).or_default().held_steps = STEPS;

@@ -2,7 +2,8 @@
 //!
 //! A member that is short of space keeps telling its peers, so the condition ends by itself.
 //!
-//! 1. Writes are refused only if the connected voters that have room are not a quorum.
+//! 1. Writes are refused only if the connected voters that have room are not a quorum. A data group is judged by its
+//!    own voters, and the global groups by those of group 0.
 //! 2. A full member hands its leaderships to members that have room.
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
@@ -10,12 +11,13 @@
 
 use std::collections::BTreeMap;
 
-use triune_consensus::{AdminOp, Configuration};
+use triune_consensus::AdminOp;
 use triune_storage::DiskSpace;
-use triune_transport::{Nanos, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::Order;
+use super::{Order, Slot};
 use crate::api::{DiskLevel, FIRST_GROUP, Output, Room};
+use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::forward::Forward;
 use crate::machine::queues::{ToEdge, Turn};
 
@@ -35,6 +37,7 @@ pub(super) struct Space {
     peers: BTreeMap<NodeId, (DiskLevel, Nanos)>,
     /// As last sent to the edge.
     pub(super) room: Room,
+    short_groups: BTreeMap<GroupId, DiskLevel>,
     /// As last sent to the host.
     stuck: Vec<NodeId>,
     pub(super) review_at: Option<Nanos>,
@@ -47,7 +50,8 @@ impl Space {
         Self { free_bytes_min, ..Self::default() }
     }
 
-    pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) {
+    /// Returns the bytes that can be written before the disk is low.
+    pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) -> u64 {
         let low = self.free_bytes_min.min(total / 4);
         // The margin keeps the level from changing with every segment of the log.
         let is_below = |bytes: u64, level| free < bytes + if self.measured >= level { bytes / 16 } else { 0 };
@@ -61,6 +65,7 @@ impl Space {
         if std::mem::replace(&mut self.measured, level) != level {
             self.review_at = Some(now);
         }
+        free.saturating_sub(low)
     }
 
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
@@ -101,9 +106,14 @@ impl Order {
             return;
         }
         self.space.peers.retain(|_, (_, until)| *until > turn.now);
-        let config = self.views().next().map(|(_, view)| view.config).unwrap_or_default();
         let own = self.own_level(turn.now);
-        let room = Room { own, quorum: self.quorum_level(&config, own) };
+        let room = Room { own, quorum: self.slots.get(&FIRST_GROUP).map_or(own, |slot| self.quorum_level(slot, own)) };
+        let levels = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.quorum_level(slot, own)));
+        let short_groups: BTreeMap<_, _> = levels.filter(|(_, level)| *level > DiskLevel::Ample).collect();
+        if short_groups != self.space.short_groups {
+            self.space.short_groups.clone_from(&short_groups);
+            turn.queues.edge.push_back(ToEdge::ShortGroups(short_groups));
+        }
         let before = std::mem::replace(&mut self.space.room, room);
         if before != room {
             log_change(before, room);
@@ -120,7 +130,7 @@ impl Order {
         }
         let is_full = own == DiskLevel::Full || self.space.snapshot_refused;
         if is_full && room.quorum < DiskLevel::Full && turn.now >= self.space.transfer_at {
-            self.give_up_leaderships(turn, &config);
+            self.give_up_leaderships(turn);
         }
         if own > DiskLevel::Ample || !self.space.peers.is_empty() {
             self.space.review_at = Some(turn.now.after(REVIEW_EVERY));
@@ -129,7 +139,7 @@ impl Order {
 
     fn own_level(&mut self, now: Nanos) -> DiskLevel {
         let space = &mut self.space;
-        let is_waiting = space.is_full && self.slots.values().any(|slot| slot.unsynced.is_some());
+        let is_waiting = space.is_full && self.slots.values().any(|slot| slot.synced < slot.written);
         space.waiting_since = is_waiting.then(|| space.waiting_since.unwrap_or(now));
         match space.waiting_since {
             Some(since) if now >= since.after(STUCK_AFTER) => DiskLevel::Stuck,
@@ -141,9 +151,10 @@ impl Order {
 
     /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
     /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
-    fn quorum_level(&self, config: &Configuration, own: DiskLevel) -> DiskLevel {
-        let level_of = |node| if node == self.node { own } else { self.space.level_of(node) };
-        let is_up = |node| node == self.node || self.links.contains_key(&node);
+    fn quorum_level(&self, slot: &Slot, own: DiskLevel) -> DiskLevel {
+        let (config, disk) = (slot.replica.view().config, |replica| slot.aliases.disk_of(replica).unwrap_or(replica));
+        let level_of = |replica| if disk(replica) == self.node { own } else { self.space.level_of(disk(replica)) };
+        let is_up = |replica| disk(replica) == self.node || self.links.contains_key(&disk(replica));
         let has_quorum_below = |level| config.is_commit_quorum(|node| is_up(node) && level_of(node) < level);
         let worst = config.voters.iter().copied().map(level_of).max().unwrap_or_default();
         if worst >= DiskLevel::Full && !has_quorum_below(DiskLevel::Tight) {
@@ -155,13 +166,15 @@ impl Order {
         }
     }
 
-    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>, config: &Configuration) {
-        let is_fit = |node: &NodeId| self.links.contains_key(node) && self.space.level_of(*node) < DiskLevel::Tight;
-        let peers: Vec<_> = config.voters.iter().copied().filter(is_fit).collect();
+    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
+            let Some(slot) = self.slots.get(&group) else { continue };
+            let is_fit = |disk| self.links.contains_key(&disk) && self.space.level_of(disk) < DiskLevel::Tight;
+            let peers = slot.replica.view().config.voters.into_iter();
+            let peers = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit));
             // At random, so that a peer that lags is not chosen every time.
-            let Some(&to) = peers.iter().min_by_key(|_| self.rng.draw()) else { return };
+            let Some(to) = peers.min_by_key(|_| self.rng.draw()) else { continue };
             self.space.transfer_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
             if group == FIRST_GROUP {
                 turn.queues.edge.push_back(ToEdge::Yield(to));

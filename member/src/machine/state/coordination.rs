@@ -1,4 +1,4 @@
-//! Lets each store work on its replicas in all groups at once. Every member has a replica of every group.
+//! Lets each store work on its replicas in all groups at once. A member has every global group, and some data groups.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -24,7 +24,7 @@ impl State {
     }
 
     fn is_spare_used(&self) -> bool {
-        self.list().is_any_full(&|group| Some(&self.groups.get(group.0 as usize)?.stores))
+        self.list().is_any_full(&self.groups.values().map(|group| &group.stores))
     }
 }
 
@@ -43,12 +43,20 @@ impl AllGroups for Coordination<'_, '_> {
         self.state.system().tables.groups
     }
 
+    fn data_groups(&self) -> u32 {
+        self.state.system().tables.placement.data_groups()
+    }
+
+    fn next_hosted(&self, from: GroupId) -> Option<GroupId> {
+        self.state.groups.range(from..).next().map(|(group, _)| *group)
+    }
+
     fn stores(&self, group: GroupId) -> Option<&Stores> {
-        Some(&self.state.groups.get(group.0 as usize)?.stores)
+        Some(&self.state.groups.get(&group)?.stores)
     }
 
     fn leads(&self, group: GroupId) -> bool {
-        self.state.groups.get(group.0 as usize).is_some_and(|group| group.established)
+        self.state.groups.get(&group).is_some_and(|group| group.established)
     }
 
     fn propose(&mut self, group: GroupId, op: Op) {
@@ -56,6 +64,12 @@ impl AllGroups for Coordination<'_, '_> {
         if self.leads(group) && op.since() <= self.state.first().mark.version.max(self.state.group(group).mark.version)
         {
             self.turn.push_lane(group, ToLane::Propose { epoch: self.state.group(group).role.epoch, op });
+        }
+    }
+
+    fn offer(&mut self, group: GroupId, op: Op) {
+        if op.since() <= self.state.first().mark.version {
+            self.turn.push_lane(group, ToLane::Offer(op));
         }
     }
 

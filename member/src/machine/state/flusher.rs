@@ -1,6 +1,6 @@
 //! Decides when the groups of one store file are flushed. All that changed go out together, with one sync.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{GroupId, Nanos};
 
@@ -60,13 +60,13 @@ impl Flusher {
         self.due.filter(|_| self.in_flight.is_empty()).map(|due| due.max(self.retry_at.unwrap_or(due)))
     }
 
-    /// Returns a flush if one is due. `groups` is indexed by group number.
-    pub(super) fn poll(&mut self, now: Nanos, groups: &mut [Group]) -> Option<Flush> {
+    /// Returns a flush if one is due.
+    pub(super) fn poll(&mut self, now: Nanos, groups: &mut BTreeMap<GroupId, Group>) -> Option<Flush> {
         self.next_deadline().filter(|due| *due <= now)?;
         (self.due, self.bytes) = (None, 0);
         let mut flush = Flush { file: self.file, batches: Vec::new(), large_entries: Vec::new() };
         for id in std::mem::take(&mut self.dirty) {
-            let Some(group) = groups.get_mut(id.0 as usize) else { continue };
+            let Some(group) = groups.get_mut(&id) else { continue };
             flush.batches.extend(group.take_rows().map(|rows| (id, rows)));
             flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
         }

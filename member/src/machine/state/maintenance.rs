@@ -27,11 +27,12 @@ impl State {
         status.applied = first.mark.position.index.0;
         status.caught_up = status.has_leader && status.applied >= status.commit;
         status.digest = first.digest();
-        self.groups.iter().for_each(|group| group.stores.report(&mut status));
+        self.groups.values().for_each(|group| group.stores.report(&mut status));
         turn.reply(id, first.header(), Ok(Reply::Status(status)));
     }
 
     pub(super) fn on_group_list(&self, turn: &mut Turn<'_>, id: RequestId, mut groups: Vec<GroupStatus>) {
+        groups.retain(|status| self.groups.contains_key(&GroupId(status.group)));
         for status in &mut groups {
             let group = self.group(GroupId(status.group));
             status.leader = self.member_id(NodeId(status.leader_disk));

@@ -9,15 +9,18 @@
 mod coordination;
 mod flusher;
 mod group;
+mod hosting;
 mod maintenance;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use triune_consensus::Index;
 use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
-use super::queues::{ToGroup, ToOrder, ToReplica, ToState, Turn};
+use super::queues::{ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
@@ -26,13 +29,17 @@ use crate::version::ClusterVersion;
 use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
+use hosting::{Action, Hosting};
 use maintenance::Maintenance;
 use roster::Roster;
 
 #[derive(Debug)]
 pub(super) struct State {
-    /// Indexed by group number.
-    pub(super) groups: Vec<Group>,
+    /// The global groups, and the data groups that are open here. A message may name one that has been erased since.
+    pub(super) groups: BTreeMap<GroupId, Group>,
+    hosting: Hosting,
+    /// That of group 0 at the start.
+    setup: Setup,
     /// The groups other than 0 that had a message in this turn. Group 0 takes part in every turn.
     touched: BTreeSet<GroupId>,
     /// The deadlines of the groups other than 0, for those that have one.
@@ -59,7 +66,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// `stored` has every group's state, in order.
+    /// `stored` has every global group's state, in order.
     pub(super) fn new(
         stored: Vec<StoredState>,
         local: Local,
@@ -67,10 +74,12 @@ impl State {
         setup: &Setup,
         protocols: String,
     ) -> Self {
-        let group = |(id, stored)| Group::new(stored, local.clone(), &Setup { group: GroupId(id), ..*setup });
+        let group = |(group, stored)| (group, Group::new(stored, local.clone(), &Setup { group, ..*setup }));
         Self {
             touched: (1..setup.groups).map(GroupId).collect(),
-            groups: (0..).zip(stored).map(group).collect(),
+            groups: (0..).map(GroupId).zip(stored).map(group).collect(),
+            hosting: Hosting::default(),
+            setup: *setup,
             deadlines: BTreeMap::new(),
             paused: None,
             stalled_since: None,
@@ -105,10 +114,15 @@ impl State {
                 self.log_full = full;
                 self.follow_space(turn, full);
             }
+            ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
+            // This follows all flushes of the group, because they come from here too.
+            ToState::Erased(id) => turn.output(Output::DeleteGroup(id)),
+            ToState::Deleted(id) => self.hosting.on_deleted(id),
+            ToState::News(id, news) => self.run(turn, FIRST_GROUP, |first, _| first.stores.hear(id, &news)),
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),
             ToState::Status(id, status) => self.on_status(turn, id, status),
-            ToState::Cancel(tickets) => self.groups.iter_mut().for_each(|group| group.cancel(&tickets)),
+            ToState::Cancel(tickets) => self.groups.values_mut().for_each(|group| group.cancel(&tickets)),
             ToState::Timeout => {
                 let due: Vec<_> = self.deadlines.iter().filter(|(_, at)| **at <= turn.now).map(|(id, _)| *id).collect();
                 [FIRST_GROUP].into_iter().chain(due).for_each(|id| self.run(turn, id, Group::on_timeout));
@@ -127,7 +141,8 @@ impl State {
         if self.fatal.is_some() || self.is_mid_entry() {
             return;
         }
-        if self.groups.len() > 1 {
+        self.review_hosting(turn);
+        if self.groups.len() > 1 || self.system().tables.placement.is_used() {
             self.coordinate(turn);
         }
         for id in [FIRST_GROUP].into_iter().chain(std::mem::take(&mut self.touched)) {
@@ -174,7 +189,7 @@ impl State {
 
     /// Ends all streams and refuses all reads, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.run_all(turn, Group::stop);
+        self.run_all(turn, |group, turn| group.stop(turn, &Refusal::Stopped));
     }
 
     /// Handles a message after the member has left its cluster.
@@ -216,8 +231,54 @@ impl State {
         &self.first().local.stores
     }
 
+    /// Notes that the disk has a log of this data group.
+    pub(super) fn found_log(&mut self, group: GroupId, is_erased: bool) {
+        self.hosting.found_log(group, is_erased);
+    }
+
     fn group(&self, id: GroupId) -> &Group {
-        self.groups.get(id.0 as usize).expect("messages name existing groups")
+        self.groups.get(&id).expect("the group is open")
+    }
+
+    fn review_hosting(&mut self, turn: &mut Turn<'_>) {
+        for (id, action) in self.hosting.review(self.first().local.node, self.first().rows.durable) {
+            match action {
+                Action::Open => turn.output(Output::OpenGroup(id)),
+                Action::Erase => self.erase(turn, id),
+            }
+        }
+    }
+
+    fn on_opened(&mut self, turn: &mut Turn<'_>, id: GroupId, mut stored: StoredState) {
+        let table = Arc::clone(&self.system().tables.placement);
+        let (Some(replica), Some(row)) = (self.hosting.on_opened(id), table.rows.get(&id)) else { return };
+        if !self.require(stored.mark.version) {
+            return;
+        }
+        let applied = (stored.mark.position.index > Index::ZERO).then(|| stored.mark.snapshot_mark());
+        if applied.is_none() {
+            stored.mark.config = Arc::new(row.founding_configuration());
+        }
+        turn.queues.order.push_back(ToOrder::Open { group: id, replica, applied });
+        turn.push_replica(id, ToReplica::TableIndexMin(stored.mark.table_index_min));
+        let setup = Setup { group: id, now: turn.now, ..self.setup };
+        let mut group = Group::new(stored, self.first().local.clone(), &setup);
+        group.moving.replica = Some(replica);
+        group.report_size(turn);
+        self.groups.insert(id, group);
+        self.run(turn, id, |group, turn| group.set_row(turn, Some(row)));
+    }
+
+    fn erase(&mut self, turn: &mut Turn<'_>, id: GroupId) {
+        if let Some(mut group) = self.groups.remove(&id) {
+            tracing::info!(group = %id, "erasing a replica that has moved to another member");
+            group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
+            self.touched.remove(&id);
+            self.deadlines.remove(&id);
+            turn.push_lane(id, ToLane::Hosted(false));
+            turn.push_lane(id, ToLane::Session(None));
+        }
+        turn.queues.order.push_back(ToOrder::Erase(id));
     }
 
     /// Whether another thread works on the paused entry. Nothing is due until it has finished.
@@ -234,6 +295,10 @@ impl State {
 
     pub(super) fn step_group(&mut self, turn: &mut Turn<'_>, id: GroupId, message: ToGroup) {
         match message {
+            ToGroup::Read { reads, .. } if !self.groups.contains_key(&id) => {
+                reads.iter().for_each(|read| self.first().answer(turn, read.ticket, Err(Refusal::NotHosted(id))));
+            }
+            _ if !self.groups.contains_key(&id) => {}
             ToGroup::Apply(_) => {
                 self.advance(turn, id, |group, turn| group.step(turn, message));
                 self.report_applied(turn, id);
@@ -247,7 +312,7 @@ impl State {
 
     /// Works on a group, then takes over its request for a flush and its deadline.
     fn run<R>(&mut self, turn: &mut Turn<'_>, id: GroupId, work: impl FnOnce(&mut Group, &mut Turn<'_>) -> R) -> R {
-        let group = self.groups.get_mut(id.0 as usize).expect("messages name existing groups");
+        let group = self.groups.get_mut(&id).expect("the group is open");
         let result = group.run(turn, work);
         if id == FIRST_GROUP {
             self.first_file.schedule(turn.now, group);
@@ -263,7 +328,7 @@ impl State {
     }
 
     fn run_all(&mut self, turn: &mut Turn<'_>, work: impl Fn(&mut Group, &mut Turn<'_>)) {
-        (0..self.groups.len() as u32).for_each(|id| self.run(turn, GroupId(id), &work));
+        Vec::from_iter(self.groups.keys().copied()).into_iter().for_each(|id| self.run(turn, id, &work));
     }
 
     /// Runs work that can change a group's position or role, and reports the change to the edge.
@@ -277,7 +342,10 @@ impl State {
         if let Err(fatal) = self.run(turn, id, work) {
             return self.fail(fatal);
         }
-        self.run(turn, id, Group::report_time);
+        self.run(turn, id, |group, turn| {
+            group.report_time(turn);
+            group.follow_move(turn);
+        });
         self.paused = self.group(id).is_mid_entry().then_some(id);
         if self.is_mid_entry() {
             self.stalled_since.get_or_insert(turn.now);
@@ -311,7 +379,7 @@ impl State {
     }
 
     pub(super) fn check_invariants(&self) {
-        for group in &self.groups {
+        for group in self.groups.values() {
             assert_eq!(group.is_mid_entry(), self.paused == Some(group.id), "a half-applied entry is not resumed");
             group.check_invariants();
         }
@@ -326,9 +394,10 @@ impl State {
 
     fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, durable: bool) -> Vec<GroupId> {
         let was_overloaded = self.flusher(file).is_overloaded();
-        let groups = self.flusher(file).finish(turn.now, durable);
+        let mut groups = self.flusher(file).finish(turn.now, durable);
+        groups.retain(|id| self.groups.contains_key(id));
         if was_overloaded {
-            self.groups.iter().for_each(|group| self.report_applied(turn, group.id));
+            self.groups.values().for_each(|group| self.report_applied(turn, group.id));
         }
         groups
     }
@@ -341,8 +410,8 @@ impl State {
     }
 
     fn on_flush_refused(&mut self, turn: &mut Turn<'_>, flush: Flush) {
-        self.finish_flush(turn, flush.file, false);
-        for (id, batch) in flush.batches {
+        let groups = self.finish_flush(turn, flush.file, false);
+        for (id, batch) in flush.batches.into_iter().filter(|(id, _)| groups.contains(id)) {
             self.run(turn, id, |group, _| group.on_flush_refused(batch));
         }
         self.follow_space(turn, true);
@@ -354,7 +423,7 @@ impl State {
             turn.queues.order.push_back(ToOrder::DiskFull(full));
         }
         if write_refused {
-            self.groups.iter().for_each(|group| group.release_log(turn, true));
+            self.groups.values().for_each(|group| group.release_log(turn, true));
         }
     }
 }

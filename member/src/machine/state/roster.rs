@@ -7,9 +7,11 @@ use triune_consensus::{Configuration, Index};
 use triune_transport::NodeId;
 
 use super::State;
-use crate::api::{AlarmKind, Fatal, Output};
+use super::group::Urgency;
+use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Output};
 use crate::machine::forward::Forward;
 use crate::machine::queues::{Progress, ToEdge, ToOrder, ToReplica, Turn};
+use crate::placement::Placement;
 use crate::system::MemberRecord;
 use crate::system::reconcile::goal_of_groups;
 
@@ -21,6 +23,8 @@ pub(super) struct Roster {
     /// The host has not received `members` yet.
     unpublished: bool,
     groups_open: bool,
+    /// As the host has received it.
+    placement: Arc<Placement>,
     members: Arc<Vec<MemberRecord>>,
     /// Disks that were replaced.
     former: BTreeSet<NodeId>,
@@ -49,21 +53,29 @@ impl State {
         if tables.groups == 0 {
             return Ok(());
         }
-        let (node, config) = (self.first().local.node, Arc::clone(&tables.config));
+        let (node, config, table) =
+            (self.first().local.node, Arc::clone(&tables.config), Arc::clone(&tables.placement));
+        let index = self.first().mark.position.index;
         if let Some(member_id) = tables.by_disk(node).map(|record| record.member_id) {
-            self.groups.iter_mut().for_each(|group| group.local.member_id = member_id);
+            self.groups.values_mut().for_each(|group| group.local.member_id = member_id);
+            if self.hosting.on_table(index, &table) {
+                self.run(turn, FIRST_GROUP, |first, _| first.rows.request(Urgency::Soon));
+            }
         } else if let Some((message, _)) = self.farewell(node) {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
         }
-        let (index, goal) = (self.first().mark.position.index, goal_of_groups(&self.roster.members, &config));
-        turn.queues.order.push_back(ToOrder::Placement { index, config: Arc::new(goal) });
+        if table.is_used() {
+            self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
+        }
+        let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
+        turn.queues.order.push_back(ToOrder::Placement { index, config: goal, table });
         // A disk that joined later learns the founding configuration only from the first member table.
-        self.groups.first_mut().expect("group 0 exists").mark.config = config;
+        self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").mark.config = config;
         if std::mem::replace(&mut self.roster.groups_open, true) { Ok(()) } else { self.open_groups(turn) }
     }
 
     pub(super) fn gather_configs(&mut self) {
-        let distinct: BTreeSet<_> = self.groups.iter().skip(1).map(|group| &*group.mark.config).collect();
+        let distinct: BTreeSet<_> = self.groups.values().skip(1).map(|group| &*group.mark.config).collect();
         self.roster.others = Arc::new(distinct.into_iter().cloned().collect());
     }
 
@@ -72,6 +84,10 @@ impl State {
             self.report_progress(turn);
             if !self.roster.members.is_empty() {
                 turn.output(Output::Members((*self.roster.members).clone()));
+            }
+            if self.roster.placement != self.system().tables.placement {
+                self.roster.placement = Arc::clone(&self.system().tables.placement);
+                turn.output(Output::Placement(Arc::clone(&self.roster.placement)));
             }
         }
     }
@@ -94,6 +110,7 @@ impl State {
             config_index: first.mark.config_index,
             settled: first.mark.is_settled(),
             others: Arc::clone(&self.roster.others),
+            placement: Arc::clone(&tables.placement),
             established: first.established,
         }));
     }
@@ -116,7 +133,7 @@ impl State {
         if self.protocols != tables.protocols {
             return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
         }
-        let marks = self.groups.iter().skip(1).map(|group| (group.id, &group.mark));
+        let marks = self.groups.values().skip(1).map(|group| (group.id, &group.mark));
         let applied =
             marks.clone().map(|(id, mark)| (id, (mark.position.index > Index::ZERO).then(|| mark.snapshot_mark())));
         turn.queues.order.push_back(ToOrder::Groups(applied.collect()));

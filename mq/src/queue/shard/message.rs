@@ -9,7 +9,7 @@ use super::subtransaction::Subtransaction;
 use crate::branch::Branch;
 use crate::queue::rows;
 use crate::queue::topics::Topic;
-use crate::sizes::SHARDS_MAX;
+use crate::sizes::{DATA_SHARDS_MAX, SHARDS_MAX};
 use crate::wire::{DecodeError, Reader, Wire, Writer, from_stored, messages};
 use crate::{Append, Batch, Marker, Queue, TOPIC_PARTITIONS_MAX, TopicDescription};
 
@@ -63,7 +63,7 @@ impl Delivery {
     /// Whether it has steps of a transaction across stores.
     #[cfg(feature = "replicated")]
     pub(crate) fn has_subtransaction(&self) -> bool {
-        self.messages.iter().any(|bytes| bytes.first() == Some(&SUBTRANSACTION.cast_unsigned()))
+        self.messages.iter().any(|bytes| kind_of(bytes).0 == SUBTRANSACTION)
     }
 
     /// Lists the messages with their positions.
@@ -146,13 +146,15 @@ impl Wire for Message {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(match reader.read::<i8>()? {
             1 => Self::Open {
-                shard: read_row(reader, |shard: &Shard| (2..=SHARDS_MAX).contains(&shard.count))?,
+                shard: read_row(reader, |shard: &Shard| {
+                    (1..=SHARDS_MAX).contains(&shard.count) && shard.data_count <= DATA_SHARDS_MAX
+                })?,
                 next_producer_id: reader.read()?,
             },
             2 => Self::PutTopic(read_row(reader, |it: &Topic| (1..=TOPIC_PARTITIONS_MAX).contains(&it.partitions))?),
             3 => Self::DeleteTopic(reader.read()?),
-            4 => Self::Join(reader.read()?, reader.read()?),
-            5 => Self::End(
+            JOIN => Self::Join(reader.read()?, reader.read()?),
+            END => Self::End(
                 reader.read()?,
                 Marker { producer_id: reader.read()?, epoch: reader.read()?, commit: reader.read()? },
             ),
@@ -188,11 +190,11 @@ impl Wire for Message {
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => 8_i8.encode(writer),
             Self::Join(id, branch) => {
-                writer.variant(4, id);
+                writer.variant(JOIN, id);
                 branch.encode(writer);
             }
             Self::End(id, Marker { producer_id, epoch, commit }) => {
-                writer.variant(5, id);
+                writer.variant(END, id);
                 producer_id.encode(writer);
                 epoch.encode(writer);
                 commit.encode(writer);
@@ -204,6 +206,20 @@ impl Wire for Message {
                 batch.bytes().encode(writer);
             }
         }
+    }
+}
+
+/// Returns a test for the encoded messages about the transactions of this id.
+pub(super) fn is_about_transaction(id: &str) -> impl Fn(&[u8]) -> bool {
+    let id = crate::wire::to_stored(&id.to_owned()).split_off(VERSION_BYTES);
+    move |message| matches!(kind_of(message), (JOIN | END, fields) if fields.starts_with(&id))
+}
+
+/// Splits an encoded message into its kind and its fields.
+fn kind_of(message: &[u8]) -> (i8, &[u8]) {
+    match message.get(VERSION_BYTES..) {
+        Some([kind, fields @ ..]) => (kind.cast_signed(), fields),
+        _ => (0, &[]),
     }
 }
 
@@ -223,4 +239,8 @@ messages! {
     }
 }
 
+const JOIN: i8 = 4;
+const END: i8 = 5;
 const SUBTRANSACTION: i8 = 10;
+/// What [`to_stored`](crate::wire::to_stored) puts first.
+const VERSION_BYTES: usize = 2;

@@ -9,6 +9,7 @@
 //! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
 //! 3. A shard applies each message of a stream once and in order, however often it is delivered.
 //! 4. A shard gets a message only after all changes of topics that its sender knew.
+//! 5. A *data shard* has no coordinators. Its first message is `Open`, although it may be added long after the others.
 //!
 //! The embedder moves the messages. It logs [`Queue::delivery_for`] in the receiver, and later [`Queue::receipts`] in
 //! the sender. Both may be computed from replicas that lag, and may be lost or repeated.
@@ -25,7 +26,7 @@ use self::message::Message;
 use super::Queue;
 use super::placement::Placement;
 use super::topics::{NewTopic, Topic};
-use crate::sizes::SHARDS_MAX;
+use crate::sizes::{DATA_SHARDS_MAX, FIRST_DATA_SHARD, SHARDS_MAX};
 use crate::{Append, Batch, QueueError, Setting, partition_for_key};
 
 /// One queue's place among all shards.
@@ -34,15 +35,32 @@ pub struct Shard {
     /// Counted from 0.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// From 1 to [`SHARDS_MAX`].
+    /// The shards that have coordinators. From 1 to [`SHARDS_MAX`].
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
     /// Shard 0 keeps all names, because it had some before there were other shards.
     #[prost(bool, tag = "3")]
     pub keeps_names: bool,
+    /// The data shards, which are numbered from [`FIRST_DATA_SHARD`] on. If there are any, they get the new topics.
+    #[prost(uint32, tag = "4")]
+    pub data_count: u32,
 }
 
 impl Shard {
+    /// Lists the numbers of all shards.
+    pub fn all(self) -> impl Iterator<Item = u32> {
+        (0..self.count).chain(FIRST_DATA_SHARD..FIRST_DATA_SHARD + self.data_count)
+    }
+
+    pub(crate) fn others(self) -> impl Iterator<Item = u32> {
+        self.all().filter(move |other| *other != self.index)
+    }
+
+    /// How many copies of the topic table there are.
+    pub(crate) const fn total(self) -> usize {
+        (self.count + self.data_count) as usize
+    }
+
     /// Returns the shard that coordinates a consumer group or a transactional id.
     pub fn of_name(self, name: &str) -> u32 {
         if self.keeps_names || self.count <= 1 {
@@ -63,13 +81,34 @@ impl Queue {
     /// The random `seed` selects where producer ids continue. The shard that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
     pub fn spread(&mut self, count: u32, keeps_names: bool, seed: u64) {
-        if self.totals.shard.is_some() || !(2..=SHARDS_MAX).contains(&count) {
-            return;
+        if !self.is_spread() && (2..=SHARDS_MAX).contains(&count) {
+            self.become_first(Shard { index: 0, count, keeps_names, data_count: 0 }, seed);
         }
-        self.totals.shard = Some(Shard { index: 0, count, keeps_names });
-        // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
-        let first_id = (1 << 40) + (seed >> 12).cast_signed();
-        self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
+    }
+
+    /// Raises the number of data shards, if [`Queue::can_grow_to`] it. Call it in shard 0, after any [`Queue::spread`].
+    pub fn grow_to(&mut self, data_count: u32, seed: u64) {
+        if self.can_grow_to(data_count) {
+            self.become_first(Shard { data_count, ..self.shard() }, seed);
+        }
+    }
+
+    /// A new shard begins with the oldest change of topics that is kept, so the others must have applied them all.
+    pub fn can_grow_to(&self, data_count: u32) -> bool {
+        (self.shard().data_count + 1..=DATA_SHARDS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
+    }
+
+    /// Whether it knows of other shards.
+    pub const fn is_spread(&self) -> bool {
+        self.totals.shard.is_some()
+    }
+
+    fn become_first(&mut self, shard: Shard, seed: u64) {
+        if self.totals.shard.replace(shard).is_none() {
+            // Far above the ids of a queue that counts from 0, and exact in a client's floating-point numbers.
+            let first_id = (1 << 40) + (seed >> 12).cast_signed();
+            self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
+        }
         self.announce_all();
     }
 
@@ -122,18 +161,19 @@ impl Queue {
 
     /// Each topic continues where the last one ended, so that small topics are spread too.
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
-        let count = self.shard().count;
+        let shard = self.shard();
+        let (base, cycle) = if shard.data_count > 0 { (FIRST_DATA_SHARD, shard.data_count) } else { (0, shard.count) };
         match u32::try_from(topic.settings.get(Setting::Group)) {
-            Ok(first) if first < count => Ok(Placement { first, cycle: 0 }),
+            Ok(first) if shard.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),
             Ok(_) => Err(QueueError::NoSuchShard),
-            Err(_) if count == 1 => Ok(Placement::default()),
-            Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % count, cycle: count }),
+            Err(_) if shard.total() == 1 => Ok(Placement::default()),
+            Err(_) => Ok(Placement { first: self.topics.partitions() as u32 % cycle, cycle, base }),
         }
     }
 
     /// Checks that all shards have room for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
-        let topics_max = self.topics.limits.topic_copies / self.shard().count as usize;
+        let topics_max = self.topics.limits.topic_copies / self.shard().total();
         let fits = self.topics.limits.admit_topics(&self.topics.count, name, new, topics_max);
         if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, Bytes};
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
-use super::message::{Delivery, Message};
+use super::message::{Delivery, Message, is_about_transaction};
 use crate::queue::rows;
 use crate::wire::{from_stored, to_stored};
 use crate::{NewTopic, Queue, tables};
@@ -41,11 +41,26 @@ struct Row {
     message: Bytes,
 }
 
-/// A position in each stream of one shard that still keeps messages.
+/// A position in some streams of one shard.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Positions(#[prost(btree_map = "uint32, uint64", tag = "1")] BTreeMap<u32, u64>);
 
 impl Positions {
+    /// Those after one message.
+    pub fn after(stream: u32, position: u64) -> Self {
+        Self([(stream, position.saturating_add(1))].into())
+    }
+
+    /// Returns 0 for a stream that it lacks.
+    pub fn get(&self, stream: u32) -> u64 {
+        self.0.get(&stream).copied().unwrap_or(0)
+    }
+
+    /// Whether it has no stream.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether these [receipts](Queue::receipts) include all that was [sent](Queue::sent) earlier.
     pub fn cover(&self, sent: &Self) -> bool {
         sent.0.iter().all(|(stream, end)| self.0.get(stream).is_none_or(|received| received >= end))
@@ -77,16 +92,36 @@ impl Queue {
         Positions(self.outbox.active().map(|(number, stream)| (number, stream.end)).collect())
     }
 
-    /// Returns a number that grows with each message from a shard.
-    pub fn received_from(&self, shard: u32) -> u64 {
-        self.outbox.received(shard) + if shard == 0 { self.outbox.received(TOPICS) } else { 0 }
+    /// Like [`Queue::sent`], for the streams that have grown since `before` or keep messages about this transactional id.
+    pub fn sent_for_transaction(&self, id: &str, before: &Positions) -> Positions {
+        let is_about = is_about_transaction(id);
+        let concerned = self.outbox.active().filter(|(number, stream)| {
+            stream.end > before.get(*number) || stream.kept.values().rev().any(|message| is_about(message))
+        });
+        Positions(concerned.map(|(number, stream)| (number, stream.end)).collect())
     }
 
-    /// Returns the next messages for `target`, which is another shard with the number `to`.
-    pub fn delivery_for(&self, to: u32, target: &Self) -> Option<Delivery> {
-        let lacks_topics = target.outbox.topics_version() < self.outbox.topics_version();
+    /// Returns how many messages of a stream this shard has, as another's [`Queue::delivery_for`] needs it.
+    pub fn received(&self, stream: u32) -> u64 {
+        if stream == TOPICS { self.outbox.topics_version() } else { self.outbox.received(stream) }
+    }
+
+    /// Returns [`Queue::received`] for all streams, for the senders that have no replica of this shard at hand.
+    pub fn all_received(&self) -> Positions {
+        let all = self.outbox.streams.keys().map(|stream| (*stream, self.received(*stream)));
+        Positions(all.filter(|(_, count)| *count > 0).collect())
+    }
+
+    /// Whether messages for this shard wait for [`Queue::trim`].
+    pub fn has_messages_for(&self, to: u32) -> bool {
+        self.outbox.keeps(to) || self.outbox.keeps(TOPICS)
+    }
+
+    /// Returns the next messages for another shard. `received` is its [`Queue::received`], and may be out of date.
+    pub fn delivery_for(&self, to: u32, received: impl Fn(u32) -> u64) -> Option<Delivery> {
+        let lacks_topics = received(TOPICS) < self.outbox.topics_version();
         let (outgoing, stream) = if lacks_topics { (TOPICS, TOPICS) } else { (to, self.shard().index) };
-        let (source, received) = (self.outbox.streams.get(&outgoing)?, target.outbox.received(stream));
+        let (source, received) = (self.outbox.streams.get(&outgoing)?, received(stream));
         let mut bytes = 0;
         // If this replica of the target is behind the kept messages, its log has the trimmed ones.
         let first = *source.kept.range(received..).next()?.0;
@@ -98,14 +133,14 @@ impl Queue {
         Some(Delivery { stream, to, first, messages: fitting.cloned().collect(), may_drop_offsets: false })
     }
 
-    /// Returns how far the streams have arrived. `shards` holds a replica of every shard, in order.
-    pub fn receipts(&self, shards: &[&Self]) -> Positions {
+    /// Returns how far the streams have arrived. `received` takes a shard and the argument for its [`Queue::received`].
+    pub fn receipts(&self, received: impl Fn(u32, u32) -> u64) -> Positions {
         let receipts = self.outbox.active().map(|(number, stream)| {
             let received = match number {
-                TOPICS => shards.iter().skip(1).map(|other| other.outbox.received(TOPICS)).min(),
-                to => shards.get(to as usize).map(|other| other.outbox.received(self.shard().index)),
+                TOPICS => self.shard().others().map(|other| received(other, TOPICS)).min().unwrap_or(0),
+                to => received(to, self.shard().index),
             };
-            (number, received.unwrap_or(0).clamp(stream.first(), stream.end))
+            (number, received.clamp(stream.first(), stream.end))
         });
         Positions(receipts.collect())
     }
@@ -146,7 +181,7 @@ impl Queue {
             self.outbox.skip_ahead(TOPICS);
             self.announce_all();
         }
-        for other in (0..shard.count).filter(|other| *other != shard.index) {
+        for other in shard.others() {
             self.outbox.skip_ahead(other);
             self.send(other, &Message::AbortAll);
         }
@@ -220,6 +255,10 @@ impl Outbox {
         self.streams.entry(number).or_default().kept.insert(position, message);
     }
 
+    pub(super) fn keeps(&self, number: u32) -> bool {
+        self.streams.get(&number).is_some_and(|stream| !stream.kept.is_empty())
+    }
+
     fn active(&self) -> impl Iterator<Item = (u32, &Stream)> {
         self.streams.iter().filter(|(_, stream)| !stream.kept.is_empty()).map(|(number, stream)| (*number, stream))
     }
@@ -250,7 +289,7 @@ fn message_key(stream: u32, position: u64) -> Bytes {
 }
 
 /// The stream from shard 0 to all others.
-pub(super) const TOPICS: u32 = u32::MAX;
+pub(crate) const TOPICS: u32 = u32::MAX;
 /// More messages and topics than lost entries can have made.
 const SKIP: u64 = 1 << 32;
 const OUTBOX_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 16 << 20 };

@@ -65,11 +65,13 @@ impl Cluster {
     }
 
     fn deliver(&mut self, from: usize, to: usize) {
-        while let Some(delivery) = self.shards[from].queue.delivery_for(to as u32, &self.shards[to].queue) {
+        while let Some(delivery) =
+            self.shards[from].queue.delivery_for(to as u32, |it| self.shards[to].queue.received(it))
+        {
             self.shards[to].receive(&delivery);
             self.delivered.push(delivery);
         }
-        let receipts = self.shards[from].queue.receipts(&self.shards.each_ref().map(|shard| &shard.queue));
+        let receipts = self.shards[from].queue.receipts(|to, it| self.shards[to as usize].queue.received(it));
         self.shards[from].step(|all, _| all.queue.trim(&receipts));
     }
 

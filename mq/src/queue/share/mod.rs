@@ -156,8 +156,7 @@ impl Queue {
     }
 
     fn send_to_others(&mut self, message: &Message) {
-        let shard = self.shard();
-        (0..shard.count).filter(|other| *other != shard.index).for_each(|other| _ = self.send(other, message));
+        self.shard().others().for_each(|other| _ = self.send(other, message));
     }
 
     fn share_offsets(&self, group_id: &str) -> Vec<ShareOffsetsTopic> {

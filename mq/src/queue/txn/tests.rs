@@ -36,7 +36,7 @@ impl Cluster {
     }
 
     fn delivery(&self, to: usize) -> Option<Delivery> {
-        self.queues[0].delivery_for(to as u32, &self.queues[to])
+        self.queues[0].delivery_for(to as u32, |it| self.queues[to].received(it))
     }
 
     fn receive(&mut self, to: usize, delivery: &Delivery) {
@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     fn trim(&mut self) {
-        let receipts = self.queues[0].receipts(&self.queues.each_ref());
+        let receipts = self.queues[0].receipts(|to, it| self.queues[to as usize].received(it));
         self.queues[0].trim(&receipts);
     }
 

@@ -35,7 +35,11 @@ pub(crate) async fn applied_indexes(bridge: &Bridge) -> Result<Vec<u64>, Status>
 /// Waits until the flushes have reached these indexes of the first groups.
 pub(crate) async fn flushed(bridge: &Bridge, indexes: &[u64]) -> Result<View, Status> {
     loop {
-        let view = bridge.view(indexes.len()).await.map_err(|_| status_of(&Refusal::Stopped))?.map_err(failed)?;
+        let view = bridge
+            .view((0..indexes.len() as u32).map(GroupId).collect())
+            .await
+            .map_err(|_| status_of(&Refusal::Stopped))?
+            .map_err(failed)?;
         let marks: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_mark(&**rows)).collect();
         let reached = marks.map_err(failed)?.into_iter().map(|mark| mark.map_or(0, |mark| mark.position.index.0));
         if reached.zip(indexes).all(|(reached, index)| reached >= *index) {

@@ -57,10 +57,14 @@ impl Group {
         let limits = (*self.local.limits).clone();
         if self.established && self.mark.limits != limits {
             self.limits_at = Some(turn.now.after(LIMITS_RETRY));
-            let envelope = Envelope { group: self.id, ..Envelope::default() };
-            let command = Command::new(envelope, ControlOp::SetLimits(limits).encode());
-            turn.push_replica(self.id, ToReplica::Prepared { from: None, command, epoch: self.role.epoch });
+            self.propose_control(turn, ControlOp::SetLimits(limits));
         }
+    }
+
+    /// Proposes without a session, in this term or not at all.
+    pub(super) fn propose_control(&self, turn: &mut Turn<'_>, op: ControlOp) {
+        let command = Command::new(Envelope { group: self.id, ..Envelope::default() }, op.encode());
+        turn.push_replica(self.id, ToReplica::Prepared { from: None, command, epoch: self.role.epoch });
     }
 
     pub(super) fn end_term(&mut self, turn: &mut Turn<'_>) {

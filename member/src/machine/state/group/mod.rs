@@ -1,9 +1,11 @@
 //! The state of one group: its mark, its sessions and its stores. Every group is the same type.
 //!
-//! `apply` handles entries, `reads` what waits for an answer, `leader` the term of office, and `rows` the way to disk.
+//! `apply` handles entries, `reads` what waits for an answer, `leader` the term of office, `rows` the way to disk,
+//! and `moving` the way to other members.
 
 mod apply;
 mod leader;
+mod moving;
 mod reads;
 mod rows;
 mod time;
@@ -20,12 +22,13 @@ use crate::format::mark::Mark;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
-use crate::machine::queues::{Read, RoleState, ToGroup, ToLane, Turn};
+use crate::machine::queues::{Fact, Read, RoleState, ToEdge, ToGroup, ToLane, Turn};
 use crate::rng::mix;
 use crate::store::{Effect, Notice, Setup};
 use crate::version::ClusterVersion;
 use apply::RunningEntry;
 use leader::Preparation;
+use moving::Moving;
 use rows::Rows;
 pub(super) use rows::Urgency;
 
@@ -79,6 +82,7 @@ pub(crate) struct Group {
     limits_at: Option<Nanos>,
     preparations: BTreeMap<CommandId, Preparation>,
     pub(super) rows: Rows,
+    pub(super) moving: Moving,
     outbox: Outbox,
 }
 
@@ -104,6 +108,7 @@ impl Group {
             sweep_at: None,
             limits_at: None,
             preparations: BTreeMap::new(),
+            moving: Moving::default(),
             outbox: Outbox::default(),
         };
         group.pass_day_offset();
@@ -145,6 +150,7 @@ impl Group {
         if self.sweep_at.take_if(|at| *at <= turn.now).is_some() {
             self.expire_reads(turn);
         }
+        self.follow_move(turn);
     }
 
     pub(super) fn end_turn(&mut self) -> Result<(), Fatal> {
@@ -160,17 +166,18 @@ impl Group {
     }
 
     /// Ends all streams and refuses all reads. The edge answers the commands.
-    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>, refusal: &Refusal) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
         for ticket in waiting.chain(std::mem::take(&mut self.deferred)) {
-            self.answer(turn, ticket, Err(Refusal::Stopped));
+            self.answer(turn, ticket, Err(refusal.clone()));
         }
         self.notice(Notice::Stopping);
     }
 
     /// [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        [self.stores.next_deadline(self.established), self.sweep_at, self.limits_at].into_iter().flatten().min()
+        let own = [self.sweep_at, self.limits_at, self.moving.next_deadline()];
+        own.into_iter().flatten().chain(self.stores.next_deadline(self.established)).min()
     }
 
     pub(super) const fn is_mid_entry(&self) -> bool {
@@ -217,6 +224,10 @@ impl Group {
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
                 Effect::Flush { urgent } => self.rows.request(if urgent { Urgency::Soon } else { Urgency::Early }),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
+                Effect::Publish(news) if self.established && self.moving.replica.is_some() => {
+                    turn.queues.edge.push_back(ToEdge::Report(self.id, Fact::Published(news)));
+                }
+                Effect::Publish(_) => {}
                 Effect::Chain(result) => self.mark.extend_chain(result),
             }
         }

@@ -23,7 +23,7 @@ pub(crate) struct Rows {
     pub(crate) applied_bytes: usize,
     /// For the next flush, whose chunks may be in them.
     pub(crate) large_entries: Vec<Entry>,
-    durable: Index,
+    pub(crate) durable: Index,
     in_flight: Option<Index>,
     refused: Option<StoreBatch>,
     /// The replica waits for a snapshot at or above this index.
@@ -87,6 +87,7 @@ impl Group {
         self.rows.durable = index;
         self.stores.rows_done(&mut self.outbox, true);
         self.release_log(turn, disk_full);
+        self.report_size(turn);
         self.take_snapshot_if_durable(turn);
     }
 

@@ -71,12 +71,14 @@ impl Shards {
 
     /// Each delivery arrives twice.
     fn deliver(&mut self, from: usize, to: usize) {
-        while let Some(delivery) = self.queues[from].delivery_for(to as u32, &self.queues[to]).filter(|_| from != to) {
+        while let Some(delivery) =
+            self.queues[from].delivery_for(to as u32, |it| self.queues[to].received(it)).filter(|_| from != to)
+        {
             let groups = &mut group::Coordinator::default();
             let all = &mut Participants { queue: &mut self.queues[to], groups, stamp_ms: self.now_ms };
             (0..2).for_each(|_| drop(delivery.apply(all, &mut Coordinator::default())));
         }
-        let receipts = self.queues[from].receipts(&self.queues.iter().collect::<Vec<_>>());
+        let receipts = self.queues[from].receipts(|to, it| self.queues[to as usize].received(it));
         self.queues[from].trim(&receipts);
     }
 

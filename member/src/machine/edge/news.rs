@@ -1,0 +1,99 @@
+//! What members tell each other outside the logs, in a cluster with data groups. None of it is stored.
+//!
+//! | frame | from | says | sent |
+//! |---|---|---|---|
+//! | news | a data group's leader | that it leads, the size, the copy in progress, what its store published | each second, and when the store publishes |
+//! | vitals | every member | its spare disk space, and whether it is shutting down | each second |
+//!
+//! The highest term wins, and news that is not repeated expires. An outdated leader costs a client one hop.
+
+use std::collections::BTreeMap;
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::machine::forward::{Forward, News, Vitals};
+use crate::machine::queues::{Fact, ToState, Turn};
+
+#[derive(Debug, Default)]
+pub(super) struct Bulletin {
+    /// What this member says about its own replicas when it leads them, and whether that cannot wait.
+    own: BTreeMap<GroupId, (News, bool)>,
+    heard: BTreeMap<GroupId, Heard>,
+    /// By disk, including this one. A disk that was never measured has no limit.
+    spare_bytes: BTreeMap<NodeId, u64>,
+    pub(super) repeat_at: Option<Nanos>,
+    pub(super) is_urgent: bool,
+}
+
+#[derive(Debug)]
+struct Heard {
+    /// `None` once it has fallen silent.
+    leader: Option<NodeId>,
+    news: News,
+    at: Nanos,
+}
+
+impl Bulletin {
+    pub(super) fn on_fact(&mut self, group: GroupId, fact: Fact) {
+        let (news, is_urgent) = self.own.entry(group).or_default();
+        match fact {
+            Fact::StoredBytes(bytes) => news.stored_bytes = bytes,
+            Fact::Transferred(transferred) => news.transferred = transferred,
+            Fact::Published(published) => (news.published, *is_urgent, self.is_urgent) = (published, true, true),
+        }
+    }
+
+    /// Returns whether the group has another leader now.
+    pub(super) fn on_news(&mut self, turn: &mut Turn<'_>, group: GroupId, from: NodeId, news: News) -> bool {
+        let last = self.heard.get(&group);
+        if last.is_some_and(|last| last.leader.is_some() && (last.news.epoch, last.news.seq) >= (news.epoch, news.seq))
+        {
+            return false;
+        }
+        if !news.published.is_empty() && last.is_none_or(|last| last.news.published != news.published) {
+            turn.queues.state.push_back(ToState::News(group, news.published.clone()));
+        }
+        let last = self.heard.insert(group, Heard { leader: Some(from), news, at: turn.now });
+        last.is_none_or(|last| last.leader != Some(from))
+    }
+
+    /// Forgets the leaders that `is_gone` selects by their disk and the time of their last news. Returns their groups.
+    pub(super) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
+        let gone = |(group, heard): (&GroupId, &mut Heard)| {
+            heard.leader.take_if(|it| is_gone(*it, heard.at)).and(Some(*group))
+        };
+        self.heard.iter_mut().filter_map(gone).collect()
+    }
+
+    /// Returns the frames for the groups in `led`, each with its term. Unless `all` are due, only the urgent ones.
+    pub(super) fn take(&mut self, led: impl Iterator<Item = (GroupId, u64)>, all: bool) -> Vec<(GroupId, Forward)> {
+        self.is_urgent = false;
+        let frame = |(group, epoch)| {
+            let (news, is_urgent) = self.own.get_mut(&group)?;
+            (news.epoch, news.seq) = (epoch, news.seq + 1);
+            (std::mem::take(is_urgent) || all).then(|| (group, Forward::News(news.clone())))
+        };
+        led.filter_map(frame).collect()
+    }
+
+    /// The newest news of a group. `leads` tells whether this member makes them.
+    pub(super) fn of(&self, group: GroupId, leads: bool) -> Option<&News> {
+        let own = || self.own.get(&group).map(|(news, _)| news);
+        self.heard.get(&group).filter(|_| !leads).map(|heard| &heard.news).or_else(own)
+    }
+
+    pub(super) fn set_spare_bytes(&mut self, disk: NodeId, bytes: u64) {
+        self.spare_bytes.insert(disk, bytes);
+    }
+
+    pub(super) fn spare_bytes(&self, disk: NodeId) -> u64 {
+        self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX)
+    }
+
+    pub(super) fn vitals(&self, own: NodeId, is_stopping: bool) -> Forward {
+        Forward::Vitals(Vitals { spare_bytes: self.spare_bytes(own), is_stopping })
+    }
+}
+
+pub(super) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
+pub(super) const NEWS_LIFE: Nanos = Nanos::from_millis(3_500);

@@ -1,0 +1,126 @@
+//! The edge's part in placement: it sends the news, and at the leader of group 0 proposes the planner's moves.
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::Edge;
+use super::news::{NEWS_LIFE, REPEAT_EVERY};
+use super::overview::Overview;
+use super::timing::WAIT_MAX;
+use super::window::{Duty, Pending, Waiter};
+use crate::api::{FIRST_GROUP, Output};
+use crate::machine::queues::Turn;
+use crate::placement::op::{Change, Target};
+use crate::placement::planner::{Group, Host, HostState};
+use crate::placement::{FIRST_DATA_GROUP, GroupPlacement, PlacementStatus, Row, is_data_group};
+use crate::store::Ops;
+use crate::system::{MemberRecord, Op};
+
+impl Edge {
+    /// Runs at the end of each turn, and does nothing in a cluster without data groups.
+    pub(super) fn follow_placement(&mut self, turn: &mut Turn<'_>) {
+        let is_due = self.state.placement.is_used() && self.bulletin.repeat_at.is_none_or(|at| at <= turn.now);
+        if is_due || self.bulletin.is_urgent {
+            self.send_news(turn, is_due);
+        }
+        if is_due {
+            self.bulletin.repeat_at = Some(turn.now.after(REPEAT_EVERY));
+            let now = turn.now;
+            self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(NEWS_LIFE));
+        }
+        // The table changes when a move ends, and the next one should begin at once.
+        if (std::mem::take(&mut self.table_changed) || is_due) && self.state.established {
+            let overview = self.overview(turn.now);
+            let (moves, vote) = (overview.next_moves(), overview.next_vote());
+            moves.into_iter().for_each(|change| self.propose_system(turn.now, Duty::Move, change.into()));
+            vote.into_iter().for_each(|change| self.propose_system(turn.now, Duty::Vote, Op::MemberChange(change)));
+        }
+    }
+
+    pub(super) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
+        self.bulletin.forget(is_gone).into_iter().for_each(|group| self.set_heard_leader(turn, group, None));
+    }
+
+    pub(super) fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
+        self.lane(group).set_heard_leader(leader);
+        turn.output(Output::Leader { group, leader });
+    }
+
+    pub(super) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
+        let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
+        self.lane(FIRST_GROUP).push(Pending::of(Waiter::Nobody, Ops::One(op.into()), None, now.after(WAIT_MAX)));
+    }
+
+    pub(super) fn overview(&self, now: Nanos) -> Overview<'_> {
+        let host = |record: &MemberRecord| {
+            let disk = record.node();
+            let state = match self.down_since.get(&disk).or(self.started_at.as_ref()) {
+                _ if record.is_leaving() => HostState::Leaving,
+                // Its zone is known only once it has announced itself.
+                _ if self.is_reachable(disk) && record.addrs.is_some() => HostState::Up,
+                Some(since) if now >= since.after(LOST_AFTER) => HostState::Lost,
+                _ => HostState::Down,
+            };
+            Host { disk, zone: record.zone().map(str::to_owned), state, spare_bytes: self.bulletin.spare_bytes(disk) }
+        };
+        let group = |(id, row): (&GroupId, &Row)| Group {
+            id: *id,
+            target: row.target().collect(),
+            incoming: row.incoming().collect(),
+            is_moving: row.is_moving(),
+            bytes: self.bulletin.of(*id, self.leads(*id)).map_or(0, |news| news.stored_bytes),
+        };
+        let (members, table) = (&self.state.members[..], &*self.state.placement);
+        Overview {
+            members,
+            table,
+            hosts: members.iter().filter(|record| record.is_started()).map(host).collect(),
+            global: table.rows.range(..FIRST_DATA_GROUP).map(group).collect(),
+            data: table.rows.range(FIRST_DATA_GROUP..).map(group).collect(),
+            leader: self.first().role.leader,
+        }
+    }
+
+    pub(super) fn placement_status(&self, now: Nanos) -> PlacementStatus {
+        let (overview, table) = (self.overview(now), &self.state.placement);
+        let (planned, leader_of) = (overview.planned(), |group| self.lanes.get(&group).and_then(|lane| lane.leader()));
+        let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
+        let voters = Vec::from_iter(self.state.config.voters.iter().copied());
+        let plain =
+            |group| GroupPlacement { group, leader: leader_of(group), voters: voters.clone(), ..<_>::default() };
+        let placed = |(planned_as, row): (&Group, &Row)| {
+            let (group, leader) = (planned_as.id, leader_of(planned_as.id));
+            let news = self.bulletin.of(group, self.leads(group)).filter(|_| is_data_group(group));
+            GroupPlacement {
+                group,
+                leader,
+                voters: if row.is_moving() { row.voters().collect() } else { row.target().collect() },
+                target: row.is_moving().then(|| row.target().collect()),
+                bytes: news.map(|news| news.stored_bytes),
+                transferred: news.and_then(|news| news.transferred).filter(|_| leader.is_some()),
+                wait: overview.wait_of(planned_as, leader.is_some(), &planned),
+            }
+        };
+        let rows = overview.global.iter().chain(&overview.data).zip(table.rows.values());
+        let groups: Vec<_> = without_row.map(plain).chain(rows.map(placed)).collect();
+        let is_voting = self.state.members.iter().any(MemberRecord::is_changing)
+            || (table.is_used() && overview.next_vote().is_some());
+        let is_balanced = !is_voting && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
+        PlacementStatus { groups, pace: table.pace, is_balanced }
+    }
+
+    fn leads(&self, group: GroupId) -> bool {
+        self.lanes.get(&group).is_some_and(|lane| lane.role.leads())
+    }
+
+    fn send_news(&mut self, turn: &mut Turn<'_>, all: bool) {
+        let led = self.lanes.range(FIRST_DATA_GROUP..).filter(|(_, lane)| lane.role.leads());
+        let mut frames = self.bulletin.take(led.map(|(group, lane)| (*group, lane.role.epoch.0)), all);
+        frames.extend(all.then(|| (FIRST_GROUP, self.bulletin.vitals(self.config.node, self.duties.is_stopping()))));
+        for (group, frame) in &frames {
+            self.links.keys().for_each(|peer| turn.send(*peer, *group, frame));
+        }
+    }
+}
+
+/// Longer than a restart takes. The groups on their way to a member that is down for longer go elsewhere.
+const LOST_AFTER: Nanos = Nanos::from_secs(30);

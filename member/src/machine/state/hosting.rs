@@ -1,0 +1,95 @@
+//! Decides which data groups have a replica on this member. See [`crate::placement`].
+//!
+//! ```text
+//! absent ─ the row names this disk ─▶ opening ─ rows read ─▶ open
+//!   ▲                                                          │ the row no longer names this replica
+//!   └────── rows deleted ── erasing: first the log ◀───────────┘
+//! ```
+//! 1. Only a durable table counts. After a crash, an older one could revive a replica that was erased, or erase a new one.
+//! 2. A start that finds an erased log deletes the rows again, so a replica never begins with half of an earlier one.
+//! 3. Nothing is erased by a table that does not know this disk, as after a forced recovery.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use triune_consensus::Index;
+use triune_transport::{GroupId, NodeId};
+
+use crate::placement::Placement;
+
+#[derive(Debug, Default)]
+pub(super) struct Hosting {
+    durable: Option<Arc<Placement>>,
+    /// Later tables, each with the index of group 0 at which it appeared.
+    applied: VecDeque<(Index, Arc<Placement>)>,
+    phases: BTreeMap<GroupId, Phase>,
+    needs_review: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// Its log was on disk at the start.
+    Found {
+        is_erased: bool,
+    },
+    /// With the ID of the replica.
+    Open(NodeId),
+    Opening(NodeId),
+    Erasing,
+}
+
+/// What the state machine must do for a group.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action {
+    Open,
+    Erase,
+}
+
+impl Hosting {
+    pub(super) fn found_log(&mut self, group: GroupId, is_erased: bool) {
+        self.phases.insert(group, Phase::Found { is_erased });
+    }
+
+    /// Returns whether the table is new, and so needs a flush.
+    pub(super) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
+        let last = self.applied.back().map(|(_, last)| last).or(self.durable.as_ref());
+        let is_new = table.is_used() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
+        self.applied.extend(is_new.then(|| (index, Arc::clone(table))));
+        is_new
+    }
+
+    /// Returns the ID of the replica.
+    pub(super) fn on_opened(&mut self, group: GroupId) -> Option<NodeId> {
+        let Some(&Phase::Opening(replica)) = self.phases.get(&group) else { return None };
+        self.phases.insert(group, Phase::Open(replica));
+        self.needs_review = true;
+        Some(replica)
+    }
+
+    pub(super) fn on_deleted(&mut self, group: GroupId) {
+        self.phases.remove(&group);
+        self.needs_review = true;
+    }
+
+    /// Returns what is due on `disk`, whose rows of group 0 are durable up to `flushed`.
+    pub(super) fn review(&mut self, disk: NodeId, flushed: Index) -> Vec<(GroupId, Action)> {
+        while let Some((_, table)) = self.applied.pop_front_if(|(index, _)| *index <= flushed) {
+            (self.durable, self.needs_review) = (Some(table), true);
+        }
+        let Some(table) = self.durable.as_ref().filter(|_| std::mem::take(&mut self.needs_review)) else {
+            return Vec::new();
+        };
+        let mut actions = Vec::new();
+        for (group, row) in table.data_rows() {
+            let (phase, action) = match (self.phases.get(&group), row.replica_id(disk)) {
+                (None | Some(Phase::Found { is_erased: false }), Some(id)) => (Phase::Opening(id), Action::Open),
+                (Some(Phase::Open(id)), wanted) if wanted != Some(*id) => (Phase::Erasing, Action::Erase),
+                (Some(Phase::Found { .. }), _) => (Phase::Erasing, Action::Erase),
+                _ => continue,
+            };
+            self.phases.insert(group, phase);
+            actions.push((group, action));
+        }
+        actions
+    }
+}

@@ -1,0 +1,182 @@
+//! Which member has which group. The table is replicated in group 0, and is empty until the first data group is added.
+//!
+//! | kind | stores | replicas |
+//! |---|---|---|
+//! | global | all | up to five voters; every other member is a learner |
+//! | data | those with [`IN_DATA_GROUPS`](crate::store::Engine::IN_DATA_GROUPS) | three voters, and nobody else |
+//!
+//! Every group but 0 has a [`Row`]. A *move* changes its voters:
+//!
+//! ```text
+//! group 0's leader:    plan ─▶ new target ─────────────────────────────────────▶ placed
+//! the group's leader:             └▶ fence ─ learner ─ copy ─ swap voters ─ settle ┘ │
+//! the old member:                                                                    └▶ erases its replica
+//! ```
+//! 1. A disk stays in a row until the group has confirmed a configuration without it. The *fence* keeps a leader with an
+//!    older table from reverting that, and once it is *settled* a quorum of the new voters has it on disk.
+//! 2. A replica of a data group votes under an ID of its own, which is new whenever its disk enters the row. So an erased
+//!    replica never returns without its promises. This is CockroachDB's `ReplicaID`.
+//! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never takes it back.
+//! 4. A member is removed only when no row names it.
+
+pub(crate) mod op;
+pub mod planner;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_consensus::Configuration;
+use triune_transport::{GroupId, NodeId};
+
+pub use self::status::{GroupPlacement, PlacementStatus, Transferred, Wait};
+pub use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
+use crate::rng::mix;
+
+/// The placement table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// Every group but 0, or none.
+    pub rows: BTreeMap<GroupId, Row>,
+    /// As an operator has set it.
+    pub pace: Pace,
+}
+
+impl Placement {
+    /// Whether the cluster has data groups. Without them, every group has the voters of group 0.
+    pub fn is_used(&self) -> bool {
+        !self.rows.is_empty()
+    }
+
+    /// Lists the rows of the data groups.
+    pub fn data_rows(&self) -> impl Iterator<Item = (GroupId, &Row)> {
+        self.rows.range(FIRST_DATA_GROUP..).map(|(group, row)| (*group, row))
+    }
+
+    /// Returns the number of data groups.
+    pub fn data_groups(&self) -> u32 {
+        self.rows.last_key_value().map_or(0, |(last, _)| (last.0 + 1).saturating_sub(FIRST_DATA_GROUP.0))
+    }
+
+    /// Whether any group may still need this disk.
+    pub fn names(&self, disk: NodeId) -> bool {
+        self.rows.values().any(|row| row.names(disk))
+    }
+}
+
+/// Where one group is, and where it is going.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Row {
+    /// The index in group 0's log at which the last move began.
+    #[prost(uint64, tag = "1")]
+    pub(crate) version: u64,
+    #[prost(fixed64, repeated, tag = "2")]
+    voters: Vec<u64>,
+    #[prost(fixed64, repeated, tag = "3")]
+    target: Vec<u64>,
+    #[prost(bool, tag = "4")]
+    is_moving: bool,
+    /// The disks that must keep their replicas, each with the `version` at which it came. That is 0 for a founder, and
+    /// in a global group.
+    #[prost(btree_map = "fixed64, uint64", tag = "5")]
+    since: BTreeMap<u64, u64>,
+    /// The first configuration, which no log entry records.
+    #[prost(fixed64, repeated, tag = "6")]
+    founders: Vec<u64>,
+}
+
+impl Row {
+    /// The row of a group that begins on these disks. They vote under their disk IDs.
+    pub(crate) fn founded_by(disks: Vec<u64>) -> Self {
+        let since = disks.iter().map(|disk| (*disk, 0)).collect();
+        Self { version: 0, voters: disks.clone(), target: disks.clone(), is_moving: false, since, founders: disks }
+    }
+
+    /// Lists the disks that voted when the last move ended.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().copied().map(NodeId)
+    }
+
+    /// Lists the disks that are to vote. The first one that runs should lead.
+    pub fn target(&self) -> impl Iterator<Item = NodeId> {
+        self.target.iter().copied().map(NodeId)
+    }
+
+    /// Lists the disks of the target that have no confirmed replica yet.
+    pub fn incoming(&self) -> impl Iterator<Item = NodeId> {
+        self.target().filter(|disk| !self.voters.contains(&disk.0))
+    }
+
+    /// Whether the group has yet to confirm its target.
+    pub const fn is_moving(&self) -> bool {
+        self.is_moving
+    }
+
+    /// Whether the disk is, or may be, one of the voters.
+    pub fn names(&self, disk: NodeId) -> bool {
+        self.since.contains_key(&disk.0)
+    }
+
+    /// Returns the ID under which this disk's replica votes.
+    pub fn replica_id(&self, disk: NodeId) -> Option<NodeId> {
+        let since = *self.since.get(&disk.0)?;
+        Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
+    }
+
+    /// Lists each replica's ID with its disk.
+    pub(crate) fn replicas(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.since.keys().filter_map(|disk| Some((self.replica_id(NodeId(*disk))?, NodeId(*disk))))
+    }
+
+    /// The target, as the group's configuration names it.
+    pub(crate) fn goal(&self) -> BTreeSet<NodeId> {
+        self.target().filter_map(|disk| self.replica_id(disk)).collect()
+    }
+
+    pub(crate) fn founding_configuration(&self) -> Configuration {
+        Configuration::of(self.founders.iter().copied().map(NodeId))
+    }
+
+    /// Begins a move at `index` of group 0's log, unless only the order of the target changes.
+    pub(crate) fn retarget(&mut self, group: GroupId, target: Vec<u64>, index: u64) {
+        if BTreeSet::from_iter(&target) != BTreeSet::from_iter(&self.target) {
+            (self.version, self.is_moving) = (index, true);
+            for disk in &target {
+                self.since.entry(*disk).or_insert(if is_data_group(group) { index } else { 0 });
+            }
+        }
+        self.target = target;
+    }
+
+    /// Asks the group to confirm the voters that it is believed to have.
+    pub(crate) fn unconfirmed(self, index: u64) -> Self {
+        Self { version: index, is_moving: true, ..self }
+    }
+
+    pub(crate) fn end_move(&mut self) {
+        self.since.retain(|disk, _| self.target.contains(disk));
+        (self.voters, self.is_moving) = (self.target.clone(), false);
+    }
+}
+
+/// How fast groups move.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Pace {
+    /// The rate of each copy of a data group, at least [`Self::BYTES_PER_S_MIN`]. Default 64 MiB.
+    #[prost(uint64, optional, tag = "1", default = "67108864")]
+    pub bytes_per_s: Option<u64>,
+    /// Groups move only away from members that are being removed, and from lost disks.
+    #[prost(bool, tag = "2")]
+    pub is_paused: bool,
+}
+
+impl Pace {
+    /// Below this rate, a leader would take the pause between two pieces of a copy for a stall.
+    pub const BYTES_PER_S_MIN: u64 = 1 << 20;
+}
+
+/// The voters of a data group. A smaller cluster gives it all its members.
+pub const DATA_VOTERS: usize = 3;
+/// The most members of a cluster with data groups. Each gets every write of the global groups.
+pub const MEMBERS_MAX: usize = 128;

@@ -1,0 +1,59 @@
+//! What a member reports about the places of the groups.
+
+use triune_transport::{GroupId, NodeId};
+
+use super::Pace;
+
+/// All groups of the cluster, as one member sees them. It is at most a second old unless that member is cut off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementStatus {
+    /// In the order of their numbers.
+    pub groups: Vec<GroupPlacement>,
+    /// That of the table.
+    pub pace: Pace,
+    /// Whether the planner wants no further move or change of a preferred leader, and none is in progress.
+    pub is_balanced: bool,
+}
+
+/// Where one group is. Members appear as their disk IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupPlacement {
+    /// See [`is_data_group`](super::is_data_group).
+    pub group: GroupId,
+    /// `None` if this member knows of none.
+    pub leader: Option<NodeId>,
+    /// As of the end of the last move.
+    pub voters: Vec<NodeId>,
+    /// The voters after the move that is in progress.
+    pub target: Option<Vec<NodeId>>,
+    /// The size of one replica of a data group, if its leader has reported it.
+    pub bytes: Option<u64>,
+    /// Set while its leader sends a snapshot.
+    pub transferred: Option<Transferred>,
+    /// Why a necessary move has not begun or cannot go on.
+    pub wait: Option<Wait>,
+}
+
+/// How far the copy of a data group is.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Transferred {
+    /// Sent so far, or skipped because the receiver has them.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The size of the snapshot.
+    #[prost(uint64, tag = "2")]
+    pub total_bytes: u64,
+}
+
+/// What holds up a move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// Its new member takes other groups first.
+    Turn,
+    /// The group has no leader. Start its voters.
+    Leader,
+    /// This incoming member does not answer.
+    Unreachable(NodeId),
+    /// No running member without a replica has room for one. Add a member, or free some space.
+    Room,
+}

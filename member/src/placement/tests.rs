@@ -1,0 +1,128 @@
+//! The planner's results and their cost in copies, and the IDs of replicas.
+
+use super::planner::{Group, Host, HostState, Plan, count_zones};
+use super::*;
+
+fn hosts(count: u64, zones: u64) -> Vec<Host> {
+    let zone = |n: u64| n.checked_rem(zones).map(|zone| format!("z{zone}"));
+    (1..=count).map(|n| Host { disk: NodeId(n), zone: zone(n), state: HostState::Up, spare_bytes: u64::MAX }).collect()
+}
+
+fn founded(hosts: &[Host], count: u32) -> Vec<Group> {
+    let mut groups: Vec<_> = (0..count).map(|n| Group { id: GroupId(n), bytes: 10, ..Group::default() }).collect();
+    let blank = groups.clone();
+    Plan::new(hosts, &blank, 3)
+        .balanced(None)
+        .changes()
+        .for_each(|(id, new)| groups[id.0 as usize].target = new.into());
+    groups
+}
+
+/// Runs the planner as a leader does, with one move ending at a time. Returns the number of copies made.
+fn settle(hosts: &[Host], groups: &mut [Group], voters: usize) -> usize {
+    let mut copies = 0;
+    for _ in 0..10_000 {
+        let before = groups.to_vec();
+        let plan = Plan::new(hosts, &before, voters).balanced(None);
+        for (id, target) in plan.next_changes(2) {
+            let group = &mut groups[id.0 as usize];
+            group.incoming = target.iter().copied().filter(|disk| !group.target.contains(disk)).collect();
+            copies += group.incoming.len();
+            (group.target, group.is_moving) = (target.into(), !group.incoming.is_empty());
+        }
+        let incoming = |host: &Host| groups.iter().filter(|group| group.incoming.contains(&host.disk)).count();
+        assert!(hosts.iter().all(|host| incoming(host) <= 2));
+        match groups.iter_mut().find(|group| group.is_moving) {
+            Some(group) => (group.is_moving, group.incoming) = (false, Vec::new()),
+            None if plan.changes().next().is_none() => return copies,
+            None => {}
+        }
+    }
+    panic!("the planner never rests")
+}
+
+fn spread(hosts: &[Host], count: impl Fn(NodeId) -> usize) -> usize {
+    let counts: Vec<_> = hosts.iter().map(|host| count(host.disk)).collect();
+    counts.iter().max().unwrap() - counts.iter().min().unwrap()
+}
+
+fn assert_even(hosts: &[Host], groups: &[Group]) {
+    assert!(spread(hosts, |disk| groups.iter().filter(|group| group.target.contains(&disk)).count()) <= 1);
+    assert!(spread(hosts, |disk| groups.iter().filter(|group| group.target[0] == disk).count()) <= 1);
+    assert!(groups.iter().all(|group| count_zones(hosts, &group.target) == 3), "{groups:?}");
+}
+
+#[test]
+fn growing_and_shrinking_one_member_at_a_time_copies_little_more_than_necessary() {
+    for zones in [0, 3] {
+        let mut groups = founded(&hosts(6, zones), 24);
+        assert_even(&hosts(6, zones), &groups);
+        let grown: usize = (7..=9).map(|count| settle(&hosts(count, zones), &mut groups, 3)).sum();
+        assert_even(&hosts(9, zones), &groups);
+        let shrunk: usize = (6..=8).rev().map(|count| settle(&hosts(count, zones), &mut groups, 3)).sum();
+        assert_even(&hosts(6, zones), &groups);
+        assert!(grown.max(shrunk) * 10 <= 24 * 12, "{zones} zones: {grown} and {shrunk} copies instead of 24");
+    }
+}
+
+#[test]
+fn among_a_thousand_members_a_new_one_causes_only_its_own_share_of_moves() {
+    let mut groups = founded(&hosts(1_000, 5), 1_000);
+    assert_even(&hosts(1_000, 5), &groups);
+    assert!((2..=3).contains(&settle(&hosts(1_001, 5), &mut groups, 3)));
+    assert_even(&hosts(1_001, 5), &groups);
+}
+
+#[test]
+fn zones_are_separated_as_soon_as_they_exist() {
+    let mut groups = founded(&hosts(6, 1), 8);
+    settle(&hosts(6, 3), &mut groups, 3);
+    assert_even(&hosts(6, 3), &groups);
+}
+
+#[test]
+fn the_groups_of_one_member_gain_voters_as_it_gets_company() {
+    let mut groups = founded(&hosts(1, 0), 4);
+    assert_eq!(settle(&hosts(3, 0), &mut groups, 3), 8);
+    assert_even(&hosts(3, 0), &groups);
+}
+
+#[test]
+fn a_member_that_is_down_keeps_its_groups_and_gets_no_more() {
+    let (mut hosts, mut groups) = (hosts(5, 0), founded(&hosts(4, 0), 8));
+    (hosts[0].state, hosts[4].state) = (HostState::Lost, HostState::Down);
+    assert_eq!(settle(&hosts, &mut groups, 3), 0);
+}
+
+#[test]
+fn a_group_stays_on_a_leaving_member_until_another_has_room() {
+    let (mut hosts, mut groups) = (hosts(4, 0), founded(&hosts(3, 0), 2));
+    (hosts[0].state, hosts[3].spare_bytes) = (HostState::Leaving, 9);
+    assert_eq!(settle(&hosts, &mut groups, 3), 0);
+    hosts[3].spare_bytes = 20;
+    assert_eq!(settle(&hosts, &mut groups, 3), 2);
+}
+
+#[test]
+fn a_move_to_a_lost_member_goes_elsewhere() {
+    let mut hosts = hosts(4, 0);
+    let target = [1, 2, 3].map(NodeId).into();
+    let groups = [Group { target, incoming: vec![NodeId(3)], is_moving: true, ..Group::default() }];
+    hosts[2].state = HostState::Down;
+    assert_eq!(Plan::new(&hosts, &groups, 3).changes().count(), 0);
+    hosts[2].state = HostState::Lost;
+    assert_eq!(Plan::new(&hosts, &groups, 3).changes().next().unwrap().1, [1, 2, 4].map(NodeId));
+}
+
+#[test]
+fn a_replica_that_returns_has_a_new_id_only_if_it_may_have_been_erased() {
+    let (mut row, disk) = (Row::founded_by(vec![1, 2, 3]), NodeId(3));
+    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 4], 10);
+    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 3], 11);
+    assert_eq!(row.replica_id(disk), Some(disk));
+    assert!(row.names(NodeId(4)), "it may have become a voter");
+    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 4], 12);
+    row.end_move();
+    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 3], 13);
+    assert!(row.replica_id(disk).is_some_and(|id| id != disk));
+}

@@ -1,0 +1,80 @@
+//! The rules for changing the placement table.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use triune_storage::Index;
+use triune_transport::{GroupId, NodeId};
+
+use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System, VOTERS_MAX};
+use crate::error::Refusal;
+use crate::placement::op::{Change, Target, Targets};
+use crate::placement::{FIRST_DATA_GROUP, Row, is_data_group};
+
+impl System {
+    /// Returns how many rows have changed.
+    pub(super) fn place(&mut self, change: Change, Index(index): Index) -> Result<u64, Refusal> {
+        let mut rows = Vec::new();
+        match change {
+            Change::Add(Targets(targets)) => rows = self.new_rows(targets, index)?,
+            Change::Move(Targets(targets)) => {
+                for Target { group, version, disks } in targets {
+                    let row = self.placement.rows.get(&GroupId(group)).filter(|row| row.version == version);
+                    if let Some(mut row) = row.filter(|row| self.is_valid_target(&disks, row)).cloned() {
+                        row.retarget(GroupId(group), disks, index);
+                        rows.push((GroupId(group), row));
+                    }
+                }
+            }
+            Change::Placed(Target { group, version, .. }) => {
+                let row = self.placement.rows.get(&GroupId(group));
+                if let Some(mut row) = row.filter(|row| row.is_moving() && row.version == version).cloned() {
+                    row.end_move();
+                    rows.push((GroupId(group), row));
+                }
+            }
+            Change::Pace(pace) => {
+                self.dirty.insert(Bytes::from_static(PACE_KEY), Some(pace.encode_to_vec().into()));
+                Arc::make_mut(&mut self.placement).pace = pace;
+                return Ok(1);
+            }
+        }
+        Ok(rows.into_iter().map(|(group, row)| self.put_row(group, row)).count() as u64)
+    }
+
+    pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
+        self.dirty.insert([PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()));
+        Arc::make_mut(&mut self.placement).rows.insert(group, row);
+    }
+
+    /// The first data groups also give the global groups their rows.
+    fn new_rows(&self, targets: Vec<Target>, index: u64) -> Result<Vec<(GroupId, Row)>, Refusal> {
+        let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
+        let mut rows = Vec::new();
+        for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {
+            if group != number || !is_data_group(GroupId(group)) || !self.is_valid_target(&disks, &Row::default()) {
+                return Err(Refusal::Invalid("the members have changed meanwhile; try again".into()));
+            }
+            rows.push((GroupId(group), Row::founded_by(disks)));
+        }
+        if !rows.is_empty() && !self.placement.is_used() {
+            // Until now, the other groups change their voters before group 0 does.
+            if self.members.values().any(|record| record.is_changing()) {
+                return Err(Refusal::Invalid("a member is joining or leaving; try again when that has ended".into()));
+            }
+            let row = Row::founded_by(self.config.voters.iter().map(|node| node.0).collect()).unconfirmed(index);
+            rows.extend((1..self.groups).map(|group| (GroupId(group), row.clone())));
+        }
+        Ok(rows)
+    }
+
+    /// The planner may not have known of a removal. No group may go to such a member, or it would never be drained.
+    fn is_valid_target(&self, disks: &[u64], row: &Row) -> bool {
+        let may_host = |disk| self.by_disk(disk).is_some_and(|record| !record.is_leaving());
+        (1..=VOTERS_MAX).contains(&disks.len())
+            && BTreeSet::from_iter(disks).len() == disks.len()
+            && disks.iter().map(|disk| NodeId(*disk)).all(|disk| may_host(disk) || row.target().any(|it| it == disk))
+    }
+}

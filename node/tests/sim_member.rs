@@ -2,7 +2,8 @@
 //! processes with faults; operators who add, promote, remove, move and restart members meanwhile; clients at the APIs
 //! of random members, judged by WGL per key and by the order that the watches gave. `TRIUNE_SIM_SEED` names the first
 //! seed, `TRIUNE_SIM_SEEDS` how many, `TRIUNE_SIM_PROTOCOL` what replicates the logs, `TRIUNE_SIM_STEPS` the steps of each; a
-//! failure prints the one command that replays it.
+//! failure prints the one command that replays it. Every fourth seed has data groups that move; with
+//! `TRIUNE_SIM_PLACED=1` all have.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -71,10 +72,10 @@ fn env(name: &str, default: u64) -> u64 {
 }
 
 fn plan(first_seed: u64, seeds: u64) -> Plan {
-    let protocols = node::protocols();
+    let (protocols, placed) = (node::protocols(), env("TRIUNE_SIM_PLACED", 0));
     let replay = format!(
-        "TRIUNE_SIM_PROTOCOL={protocols} TRIUNE_SIM_SEEDS=1 TRIUNE_SIM_SEED={{seed}} cargo test -p triune-node --test \
-         sim_member any_seed_keeps_every_promise -- --nocapture"
+        "TRIUNE_SIM_PROTOCOL={protocols} TRIUNE_SIM_PLACED={placed} TRIUNE_SIM_SEEDS=1 TRIUNE_SIM_SEED={{seed}} cargo test \
+         -p triune-node --test sim_member any_seed_keeps_every_promise -- --nocapture"
     );
     Plan { first_seed, seeds, steps_max: 0, replay }
 }
@@ -90,6 +91,7 @@ fn any_seed_keeps_every_promise() {
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if seeds >= 40 {
         summary.counters.require(&world::SOMETIMES).unwrap();
+        summary.counters.require(&world::OF_MOVES).unwrap();
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&damage::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();

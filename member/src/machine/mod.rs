@@ -302,6 +302,12 @@ impl Member {
         self.state.groups.values().skip(1).map(|group| (group.id, group.mark.position, group.digest()))
     }
 
+    /// Returns the position and the applied configuration of every data group that has a replica here.
+    pub fn data_configurations(&self) -> impl Iterator<Item = (GroupId, Position, &Configuration)> {
+        let groups = self.state.groups.values().filter(|group| is_data_group(group.id));
+        groups.map(|group| (group.id, group.mark.position, &*group.mark.config))
+    }
+
     /// Returns the replica's view.
     pub fn view(&self) -> Option<View<()>> {
         self.views().next().map(|(_, view)| view)

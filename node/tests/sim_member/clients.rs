@@ -258,6 +258,7 @@ impl Clients {
                 self.orders.fetched_remotely(order, (at, now), reply);
                 return Ok(());
             }
+            (Kind::RemoteEvent(_), Err(Refusal::NotHosted(_))) => return Ok(()),
             (_, result) => result,
         };
         match result {

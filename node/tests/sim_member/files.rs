@@ -128,6 +128,11 @@ impl Files {
         Request::GroupDeleted(group)
     }
 
+    #[allow(dead_code, reason = "two test programs share this file")]
+    pub(crate) fn data_groups(&self) -> Vec<GroupId> {
+        self.stores.borrow().range(triune_member::placement::FIRST_DATA_GROUP..).map(|(group, _)| *group).collect()
+    }
+
     /// The stores of the groups from 1 to `groups`, exclusive.
     pub(crate) fn others(&self, groups: u32) -> Vec<Arc<dyn OrderedStore>> {
         (1..groups).map(|group| self.rows(GroupId(group))).collect()

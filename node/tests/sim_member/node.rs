@@ -13,10 +13,11 @@ use triune_member::format::mark::applied_mark;
 use triune_member::system::FormedMember;
 use triune_member::{FirstGroup, Member, MemberConfig, MemberLimits, OtherGroups, Protocols};
 use triune_sim::{Clock, Rng, SimDisk};
-use triune_storage::{StreamBatch, StreamId as Stream, Wal, WalConfig};
+use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use crate::files::Files;
+use crate::pipeline::Shards;
 use crate::typed::{StoreLimits, WithKv as _};
 
 pub const GROUP: GroupId = GroupId(0);
@@ -27,10 +28,17 @@ pub fn protocols() -> Protocols {
     chosen.map_or_else(|_| Protocols::default(), |text| text.parse().expect("protocols as in the settings"))
 }
 
+/// Whether this hard state is what a member leaves of a replica that it has erased.
+pub fn is_tombstone(state: Option<&[u8]>) -> bool {
+    state == Some(&[0])
+}
+
 /// What the store's thread has to do, in order.
 pub enum Job {
     Flush(Flush),
     Snapshot(GroupId, SnapshotOp),
+    Open(GroupId),
+    Delete(GroupId),
 }
 
 pub struct Node {
@@ -62,6 +70,8 @@ pub struct Node {
     pub disk: SimDisk,
     pub files: Files,
     pub groups: u32,
+    /// The data groups that had only a tombstone in the log at the last start.
+    pub erased_logs: Vec<GroupId>,
     /// Groups that slept when it was last looked at.
     pub asleep: usize,
     /// Counts starts: what belongs to an earlier life is void.
@@ -115,6 +125,7 @@ impl Node {
             disk: SimDisk::new(&rng.fork("disk").fork(&id.to_string())),
             files: Files::default(),
             groups,
+            erased_logs: Vec::new(),
             asleep: 0,
             life: 0,
             member: None,
@@ -150,6 +161,8 @@ impl Node {
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
         let streams = found.streams.iter().filter(|(id, _)| id.0 != GROUP.0);
         let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
+        let erased = found.streams.iter().filter(|(_, stream)| is_tombstone(stream.state.as_deref()));
+        self.erased_logs = erased.map(|(id, _)| GroupId(id.0)).collect();
         let stores = self.files.others(self.groups);
         let view = self.files.first.view().unwrap();
         let recovered = Recovered {
@@ -232,8 +245,10 @@ impl Node {
     pub fn end(&mut self, commits: bool) {
         (self.member, self.asleep, self.cluster_clock) = (None, 0, None);
         self.wal = None;
-        if let Some(Job::Flush(flush)) = self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
-            self.files.commit(flush);
+        match self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
+            Some(Job::Flush(flush)) => _ = self.files.commit(flush),
+            Some(Job::Delete(group)) => _ = self.files.delete_group(group),
+            _ => {}
         }
         self.paused = false;
         self.held.clear();
@@ -259,7 +274,7 @@ impl Node {
             )
         }).collect();
         format!(
-            "{} {}: gone {} blank {} paused {} full {} answered {:?} at {at:?} {view:?}\n  {}",
+            "{} {}: gone {} blank {} paused {} full {} answered {:?} at {at:?} {view:?}\n  {}\n  {:?}",
             self.name,
             self.id,
             self.gone,
@@ -267,7 +282,8 @@ impl Node {
             self.paused,
             self.full,
             self.answered_at,
-            others.join("\n  ")
+            others.join("\n  "),
+            self.member.as_ref().map(Member::placement).filter(|table| table.is_used())
         )
     }
 
@@ -276,16 +292,16 @@ impl Node {
         applied_mark(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
     }
 
-    /// The stores of all groups.
-    pub fn stores(&self) -> Vec<Arc<dyn triune_storage::OrderedStore>> {
-        [vec![self.files.first.clone()], self.files.others(self.groups)].concat()
+    /// The stores of all its groups.
+    pub fn stores(&self) -> Shards {
+        let groups = (0..self.groups).map(GroupId).chain(self.files.data_groups());
+        groups.map(|group| (group.0, self.files.store(group).0 as _)).collect()
     }
 
-    /// Whether this disk holds all that `member` has applied in the groups other than 0.
-    pub fn has_flushed_others(&self, member: &Member) -> bool {
-        let marks =
-            self.files.others(self.groups).into_iter().map(|rows| applied_mark(&*rows.view().unwrap()).unwrap());
-        marks.map(|mark| mark.unwrap_or_default().position).eq(member.groups().map(|(_, position, _)| position))
+    /// Whether this disk holds all that its member has applied in the groups other than 0.
+    pub fn has_flushed_others(&self) -> bool {
+        let flushed = |group| applied_mark(&*self.files.store(group).0.view().unwrap()).unwrap().unwrap_or_default();
+        self.member.iter().flat_map(Member::groups).all(|(group, position, _)| flushed(group).position == position)
     }
 
     pub fn time(&self, now: Nanos) -> Option<Time> {
@@ -302,6 +318,8 @@ impl Node {
         match self.jobs.pop_front()? {
             Job::Flush(flush) if has_room => Some(self.files.commit(flush)),
             Job::Flush(flush) => Some(Request::FlushRefused(flush)),
+            Job::Open(group) => Some(self.files.open_group(group)),
+            Job::Delete(group) => Some(self.files.delete_group(group)),
             Job::Snapshot(group, op) => {
                 let disk = self.files.store(group).1;
                 disk.set_capacity((!has_room).then(|| disk.used()));

@@ -101,7 +101,9 @@ impl Task {
             }
             (Self::Promote { .. }, Err(Refusal::LearnerNotReady)) => TaskResult::Again,
             (Self::Promote { .. }, Err(Refusal::MemberNotFound | Refusal::TooManyVoters { .. })) => TaskResult::GivenUp,
-            (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted)) => TaskResult::GivenUp,
+            (Self::Remove { .. }, Err(Refusal::Unhealthy | Refusal::NotEnoughStarted | Refusal::Invalid(_))) => {
+                TaskResult::GivenUp
+            }
             (Self::Update { .. }, Err(Refusal::MemberNotFound)) => TaskResult::GivenUp,
             (Self::Move { .. }, Err(Refusal::BadTransferee | Refusal::TransferTimedOut)) => TaskResult::GivenUp,
             (_, Err(_)) => TaskResult::Wrong,

@@ -26,6 +26,7 @@ use triune_transport::{GroupId, Nanos};
 
 use crate::atomic::{Found, History};
 use crate::clients::{Asked, Kind};
+use crate::node::Node;
 use crate::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
@@ -39,8 +40,9 @@ pub struct Orders {
     /// The group of each topic that is known to be outside group 0.
     groups: BTreeMap<String, GroupId>,
     /// Committed orders that wait for other groups: between two calls, and in one. These calls have no time limit.
-    undelivered: Vec<(u64, Decided)>,
-    open: BTreeMap<RequestId, (u64, Decided)>,
+    /// Each has the next of the calls for a group that is not hosted, if it has come to those.
+    undelivered: Vec<(u64, Decided, Option<usize>)>,
+    open: BTreeMap<RequestId, (u64, Decided, Option<usize>)>,
     offsets: BTreeMap<u64, i64>,
 }
 
@@ -104,10 +106,11 @@ impl Orders {
 
     /// Returns the next call of `triune_mq::store::delivered`. Any member can answer it.
     pub fn ask_arrival(&mut self, id: RequestId) -> Option<Call> {
-        let (order, decided) = self.undelivered.pop()?;
+        let (order, decided, remote) = self.undelivered.pop()?;
         let (shard, position) = decided.awaited()?;
-        self.open.insert(id, (order, decided));
-        Some(Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(shard)))
+        self.open.insert(id, (order, decided, remote));
+        let local = || Call::read::<mq::MqStore>(mq::Query::Arrival(position), false).in_group(GroupId(shard));
+        Some(remote.map_or_else(local, |step| mq::remote_arrival(shard, position)[step].clone()))
     }
 
     pub fn waits_for(&self, id: RequestId) -> bool {
@@ -115,8 +118,12 @@ impl Orders {
     }
 
     pub fn arrived(&mut self, id: RequestId, now: Nanos, result: Result<Reply, Refusal>, counters: &mut Counters) {
-        let (order, mut decided) = self.open.remove(&id).expect("the caller checked");
+        let (order, mut decided, remote) = self.open.remove(&id).expect("the caller checked");
+        if let Err(Refusal::NotHosted(_)) | Ok(Reply::Mq(mq::QueueReply::Flushed)) = result {
+            return self.undelivered.push((order, decided, Some(result.is_ok().into())));
+        }
         if let Ok(Reply::Mq(mq::QueueReply::Arrival(offsets))) = result {
+            counters.add(crate::world::OF_MOVES[6], remote.is_some().into());
             counters.hit(SOMETIMES[0]);
             let shard = decided.awaited().filter(|_| !offsets.is_empty());
             self.groups.extend(shard.map(|(shard, _)| (topic(order), GroupId(shard))));
@@ -127,16 +134,16 @@ impl Orders {
 
     fn await_rest(&mut self, order: u64, decided: Decided, now: Nanos) {
         if decided.awaited().is_some() {
-            self.undelivered.push((order, decided));
+            self.undelivered.push((order, decided, None));
         } else if let [record] = decided.records[..] {
             self.events.read(order, "its arrival", (now, now), true);
             self.offsets.extend(record.offset.map(|offset| (order, offset)));
         }
     }
 
-    /// Checks the history against a member that has applied everything.
-    pub fn judge(&self, member: &mut Member, now: Nanos, counters: &mut Counters) -> Result<(), String> {
-        let (mut found, mut read) = (BTreeMap::new(), |group, query| read(member, now, group, query));
+    /// Checks the history against members that have applied everything.
+    pub fn judge(&self, nodes: &mut [Node], now: Nanos, counters: &mut Counters) -> Result<(), String> {
+        let (mut found, mut read) = (BTreeMap::new(), |group, query| read(nodes, now, group, query));
         for orders in Vec::from_iter(0..=self.newest).chunk_by(|a, b| topic(*a) == topic(*b)) {
             let (events, mut committed) = (all_events(&mut read, orders[0]), BTreeMap::new());
             for &order in orders {
@@ -261,8 +268,11 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     }
 }
 
-/// Reads the member's local state. Its other effects are dropped, so the world must not run afterwards.
-fn read(member: &mut Member, now: Nanos, group: GroupId, query: Query) -> Reply {
+/// Reads the local state of a member that has the group. Its other effects are dropped, so the world must not run afterwards.
+fn read(nodes: &mut [Node], now: Nanos, group: GroupId, query: Query) -> Reply {
+    let hosts = |node: &&mut Node| node.member.iter().flat_map(Member::views).any(|(other, _)| other == group);
+    let node = nodes.iter_mut().find(hosts).expect("the cluster serves");
+    let (now, member) = (node.local(now), node.member.as_mut().expect("it runs"));
     let (call, mut out) = (Call::Read { group, query, linearizable: false }, Vec::new());
     let request = Request::Call { id: RequestId(0), within: None, needs_leader: false, call };
     member.step(now, MachineInput::Request(request), &mut out);

@@ -21,8 +21,8 @@ pub const SOURCE_PARTITIONS: i32 = 2;
 /// A partition and an offset.
 pub type Place = (i32, i64);
 
-/// The stores of one member's groups.
-pub type Shards = Vec<Arc<dyn OrderedStore>>;
+/// One store for each group.
+pub type Shards = BTreeMap<u32, Arc<dyn OrderedStore>>;
 
 pub struct Pipeline {
     /// The unanswered call and its member.
@@ -158,7 +158,7 @@ pub fn agreed<T: PartialEq>(members: &[Shards], read: impl FnMut(&Shards) -> T) 
 
 /// Loads the queue that holds this partition.
 pub fn load(shards: &Shards, topic: &TopicDescription, partition: i32) -> Queue {
-    Queue::load(shards[group_of(topic, partition).0 as usize].clone()).unwrap()
+    Queue::load(shards[&group_of(topic, partition).0].clone()).unwrap()
 }
 
 /// Asks for all records from this place on, without waiting.

@@ -40,6 +40,8 @@ pub struct QueueClients {
     /// Each call's member and client.
     open: BTreeMap<RequestId, (usize, Client)>,
     shard: Option<Shard>,
+    /// The topics are created only once the queue has data groups.
+    awaits_data: bool,
     has_topic: bool,
     placement: Option<Placement>,
     next_value: u64,
@@ -69,7 +71,7 @@ enum Role {
 }
 
 impl QueueClients {
-    pub fn new(rng: &Rng) -> Self {
+    pub fn new(rng: &Rng, awaits_data: bool) -> Self {
         let clients = (0..PARTITIONS).flat_map(|partition| {
             let roles = [Role::Idempotent(None), Role::Plain, Role::Consumer { offset: 0 }];
             roles.map(|role| Client { role, partition, values: Vec::new(), end_min: None })
@@ -81,6 +83,7 @@ impl QueueClients {
             idle,
             open: BTreeMap::new(),
             shard: None,
+            awaits_data,
             has_topic: false,
             placement: None,
             next_value: 0,
@@ -158,15 +161,14 @@ impl QueueClients {
     }
 
     /// Checks the members' stores after their last flush.
-    pub fn judge(&self, stores: impl Iterator<Item = Vec<Arc<dyn OrderedStore>>>) -> Result<(), String> {
-        let stores: Vec<_> = stores.collect();
+    pub fn judge(&self, stores: Vec<crate::pipeline::Shards>) -> Result<(), String> {
         stores.iter().try_for_each(|shards| self.transactional.judge(shards))?;
-        let quotas: Vec<_> = stores.iter().map(|shards| Queue::load(shards[0].clone()).unwrap().quotas()).collect();
+        let quotas: Vec<_> = stores.iter().map(|shards| Queue::load(shards[&0].clone()).unwrap().quotas()).collect();
         if quotas.iter().any(|own| *own != quotas[0]) {
             return Err("queue: the members' quotas differ".into());
         }
         let all: BTreeSet<Records> =
-            stores.into_iter().map(|shards| shards.into_iter().flat_map(read_all).collect()).collect();
+            stores.into_iter().map(|shards| shards.into_values().flat_map(read_all).collect()).collect();
         let (1, Some(stored)) = (all.len(), all.first()) else { return Err("queue: the members differ".into()) };
         if let Some(lost) = self.seen.iter().find(|(at, value)| stored.get(at) != Some(value)) {
             return Err(format!("queue: {lost:?} is lost"));
@@ -222,7 +224,9 @@ impl QueueClients {
     fn check_answer(&mut self, client: &mut Client, answer: QueueReply, counters: &mut Counters) -> Result<(), String> {
         match answer {
             QueueReply::Quotas(_) | QueueReply::BrokerSettings(_) => {}
-            QueueReply::Shard(shard) => self.shard = self.shard.or(shard),
+            QueueReply::Shard(shard) => {
+                self.shard = self.shard.or(shard.filter(|shard| shard.data_count > 0 || !self.awaits_data));
+            }
             QueueReply::Topics(topics) => {
                 self.has_topic = true;
                 self.placement = topics[0].as_ref().ok().map(|topic| topic.placement).or(self.placement);

@@ -254,10 +254,10 @@ impl TransactionalClient {
         Ok(())
     }
 
-    pub fn judge(&self, shards: &[Arc<dyn OrderedStore>]) -> Result<(), String> {
-        let queue = |partition| Queue::load(shards[self.placement.shard_of(partition) as usize].clone()).unwrap();
+    pub fn judge(&self, shards: &crate::pipeline::Shards) -> Result<(), String> {
+        let queue = |partition| Queue::load(shards[&self.placement.shard_of(partition)].clone()).unwrap();
         let [first, second] = [0, 1].map(|partition| read_committed(&queue(partition), partition));
-        let offset = shards.iter().find_map(|rows| committed_offset(&**rows));
+        let offset = shards.values().find_map(|rows| committed_offset(&**rows));
         if offset.as_ref() != first.last() {
             return Err(format!("Kafka transactions: the offset is {offset:?} after {first:?}"));
         }

@@ -13,7 +13,7 @@ use triune_sim::{Delivery, NetEvent};
 use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
 use triune_transport::{GroupId, Nanos};
 
-use super::{Ev, World};
+use super::{Ev, OF_MOVES, World};
 use crate::clients::{Kind, event_of};
 use crate::clocks::Clocks;
 use crate::node::{Job, Node};
@@ -28,6 +28,7 @@ impl World {
             match effect {
                 MachineEffect::Persist(batch) => {
                     self.trace.event(self.now, self.nodes[n].id, "persist", &batch.seq);
+                    self.check_erasure(n, &batch)?;
                     self.nodes[n].writes.push(batch);
                     if self.nodes[n].syncing.is_empty() {
                         let at = self.now.after(Nanos::from_micros(self.rng.range(1, 50)));
@@ -41,7 +42,9 @@ impl World {
                     let mut out = Vec::new();
                     let from = self.nodes[n].id;
                     self.trace.event(self.now, from, "send", &(to, channel, frame.len()));
-                    if self.net.send(self.now, from, to, channel, frame.into_bytes(), &mut out).is_err() {
+                    let frame = frame.into_bytes();
+                    self.check_sender(n, &frame)?;
+                    if self.net.send(self.now, from, to, channel, frame, &mut out).is_err() {
                         self.counters.hit("frame refused");
                         self.trace.event(self.now, from, "refused", &to);
                     }
@@ -69,7 +72,9 @@ impl World {
     }
 
     fn reply(&mut self, n: usize, id: RequestId, header: Header, result: Result<Reply, Refusal>) -> Result<(), String> {
+        self.counters.add(OF_MOVES[5], matches!(result, Err(Refusal::NotHosted(_))).into());
         match result {
+            result if self.moves.waits_for(id) => self.move_answered(id, &result),
             result if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
                 let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
@@ -190,6 +195,15 @@ impl World {
                 self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
                 self.plan_job(n);
             }
+            Output::OpenGroup(group) => {
+                self.nodes[n].jobs.push_back(Job::Open(group));
+                self.plan_job(n);
+            }
+            Output::DeleteGroup(group) => {
+                self.nodes[n].jobs.push_back(Job::Delete(group));
+                self.plan_job(n);
+            }
+            Output::Placement(_) | Output::Hosting { .. } | Output::Leader { .. } => {}
             Output::Role { group, role, epoch, .. } => {
                 self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
                 let leased = |node: &Node| {

@@ -256,6 +256,7 @@ impl World {
         let whole = |node: &Node| !node.blank || node.added;
         let formed = |half: &BTreeSet<NodeId>| half.is_empty() || half.len() >= 3;
         !self.allowed_tasks.removes
+            && self.groups_are_whole()
             && !self.nodes[n].added
             && self.nodes.iter().all(whole)
             && self

@@ -97,6 +97,7 @@ impl World {
                 return Err(format!("{} differs in group {group} at {position:?}", node.name));
             }
         }
+        self.moves.observe(member);
         let (was, now) = (node.asleep, member.sleeping());
         node.asleep = now;
         if was != now {

@@ -14,6 +14,7 @@ mod coordinators;
 mod effects;
 mod faults;
 mod machines;
+mod moves;
 mod operators;
 mod servers;
 mod verdict;
@@ -23,11 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use triune_consensus::{MachineInput, Position, SnapshotEvent};
 use triune_member::api::{Request, RequestId, StoreFile};
+use triune_member::placement::is_data_group;
 use triune_member::system::FormedMember;
 use triune_sim::checker::order::Revision;
 use triune_sim::{Chaos, Counters, Delivery, EventQueue, FaultClass, Net, Rng, SeedRun, Swarm, Trace};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::moves::Moves;
+pub use self::moves::OF_MOVES;
 use self::servers::{CacheThread, ServerCall};
 use crate::cache::CacheClients;
 use crate::cleanup::CleanupClients;
@@ -140,6 +144,7 @@ enum Ev {
     QueueClient,
     PipelineClient,
     Operator(usize),
+    Mover,
     Restart(usize),
     Resume(usize),
     Rejoin(usize),
@@ -176,6 +181,7 @@ struct World {
     joins: BTreeMap<RequestId, (usize, NodeId)>,
     operators: Vec<Operator>,
     allowed_tasks: AllowedTasks,
+    moves: Moves,
     /// Pending operator calls, with their operator and member.
     tasks: BTreeMap<RequestId, (usize, usize)>,
     next_request: u64,
@@ -206,8 +212,10 @@ struct World {
 
 pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
+    let is_placed = seed % 4 == 3 || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
     let count = match seed % 10 {
         0 => 1,
+        2..8 if is_placed => 4 + seed % 2,
         5 => 5,
         _ => 3,
     };
@@ -218,15 +226,18 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     let groups = u32::try_from(rng.range(1, 4)).unwrap_or(1);
     let swarm = Swarm::draw(&mut rng, &FAULTS, Nanos::from_millis(500));
     let mut care = rng.fork("care");
-    let changes = care.below(3) > 0;
+    let changes = care.below(3) > 0 || is_placed;
     let allowed_tasks = AllowedTasks { changes, removes: changes && care.below(3) > 0 };
     let groups = std::env::var("TRIUNE_SIM_GROUPS").map_or(groups, |text| text.parse().expect("a number"));
-    let about = format!("{count} members, {groups} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
+    let moves = Moves::new(if is_placed { care.range(1, 3) as u32 } else { 0 });
+    let (data, awaits_data) = (moves.total, is_placed && care.below(4) > 0);
+    let about = format!("{count} members, {groups} + {data} groups, {}, {swarm}, {allowed_tasks:?}", protocols());
     let spanning = SpanningClients::new(&rng, groups);
     let mut world = World {
         now: Nanos::ZERO,
         operators: (0..OPERATORS).map(|_| Operator::default()).collect(),
         allowed_tasks,
+        moves,
         tasks: BTreeMap::new(),
         net: Net::new(swarm.net_config(true), &rng),
         nodes: formed.iter().map(|member| Node::new(member.disk, member.name.clone(), groups, &mut rng)).collect(),
@@ -241,7 +252,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         servers: BTreeMap::new(),
         server_calls: BTreeMap::new(),
         redis: RedisClients::default(),
-        queue: QueueClients::new(&rng),
+        queue: QueueClients::new(&rng, awaits_data),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
         shares: ShareClients::new(&rng),
         delays: DelayClients::new(&rng),
@@ -270,7 +281,8 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         phase_at: Nanos::ZERO,
     };
     world.queue.transactional.is_unfenced = workload == Workload::Unfenced;
-    let result = world.live(steps_max);
+    // Five members take more steps for the same time, and a move takes seconds.
+    let result = world.live(if is_placed { 3 * steps_max } else { steps_max });
     result.map_err(|message| {
         let lines: Vec<&str> = world.trace.lines().collect();
         format!("{message}\n{about}\n{}", lines.join("\n"))
@@ -293,6 +305,9 @@ impl World {
             for o in 0..OPERATORS {
                 self.events.push(Nanos::from_millis(1_500 + o as u64), Ev::Operator(o));
             }
+        }
+        if self.moves.total > 0 {
+            self.events.push(Nanos::ZERO, Ev::Mover);
         }
         self.events.push(Nanos::ZERO, Ev::CacheClient);
         self.events.push(Nanos::ZERO, Ev::QueueClient);
@@ -346,7 +361,8 @@ impl World {
                     self.nodes[n].files.seen.drain(..).for_each(|event| self.counters.hit(event));
                     if let Some(request) = request {
                         match &request {
-                            Request::Snapshot { group: GroupId(1..), state: Some(_), .. } => {
+                            Request::Snapshot { group: group @ GroupId(1..), state: Some(_), .. } => {
+                                self.counters.add(OF_MOVES[2], is_data_group(*group).into());
                                 self.nodes[n].inputs.0 = Some(self.nodes[n].inputs.1);
                                 self.counters.hit("snapshot of another group")
                             }
@@ -357,7 +373,8 @@ impl World {
                             Request::FlushRefused(_) => self.counters.hit("flush of the other groups refused"),
                             _ => {}
                         }
-                        let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, .. });
+                        let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, group, .. }
+                            if !is_data_group(group));
                         self.input(n, MachineInput::Request(request))?;
                         if failed && self.nodes[n].stores_full {
                             self.input(n, MachineInput::Request(Request::SnapshotRefused(true)))?;
@@ -380,6 +397,7 @@ impl World {
             Ev::QueueClient => self.ask_queue()?,
             Ev::PipelineClient => self.ask_pipeline()?,
             Ev::Operator(o) => self.operate(o)?,
+            Ev::Mover => self.move_groups()?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,
             Ev::Rejoin(n) => self.rejoin(n)?,

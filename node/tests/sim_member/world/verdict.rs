@@ -1,5 +1,7 @@
 //! The end of a seed: stops the faults, waits for progress, and runs the checkers on the histories and the stores.
 
+use std::collections::BTreeMap;
+
 use triune_consensus::MachineInput;
 use triune_member::Member;
 use triune_member::api::Request;
@@ -34,6 +36,7 @@ impl World {
             self.expect("every errand ends", Nanos::from_secs(60), |w| {
                 Ok(w.operators.iter().all(|operator| operator.task.is_none()))
             })?;
+            self.await_balance()?;
             self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
             self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
             self.set_members();
@@ -90,14 +93,17 @@ impl World {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
             Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle)
         })?;
+        self.await_balance()?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
             let at = |n: usize| w.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
             let told = |n: usize| w.orders[n].last().map_or(1, |r| r.revision);
             let first = all[0];
             let revision = w.nodes[first].member.as_ref().map_or(0, |m| m.kv().revision());
-            let groups = |n: usize| w.nodes[n].member.iter().flat_map(Member::groups).collect::<Vec<_>>();
-            let same = all.iter().all(|n| at(*n) == at(first) && groups(*n) == groups(first) && told(*n) == revision);
+            let mut groups = BTreeMap::new();
+            let mut replicas = all.iter().flat_map(|n| &w.nodes[*n].member).flat_map(Member::groups);
+            let same = all.iter().all(|n| at(*n) == at(first) && told(*n) == revision)
+                && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica);
             Ok(same && at(first).is_some_and(|(_, l)| l == 0))
         })
     }
@@ -199,24 +205,24 @@ impl World {
             let (Some(newest), mut nodes) = (w.newest(), w.nodes.iter().filter(|node| !node.gone)) else {
                 return Ok(false);
             };
-            Ok(nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others(newest))
+            let mut positions = BTreeMap::new();
+            let mut replicas = nodes.clone().flat_map(|node| &node.member).flat_map(Member::groups);
+            Ok(replicas.all(|(group, position, _)| *positions.entry(group).or_insert(position) == position)
+                && nodes.clone().all(|node| node.flushed() == Some(newest.position()) && node.has_flushed_others())
                 && nodes.all(|node| {
-                    let stores = node.stores();
+                    let stores = Vec::from_iter(node.stores().into_values());
                     crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores)
                 }))
         })?;
-        let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
-        self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;
-        let members: Vec<_> = stores.clone().collect();
+        let members = self.shards();
+        self.cleanup.judge(members.iter().map(|all| all[&(self.groups - 1)].clone()))?;
         self.shares.judge(&members, &mut self.counters)?;
         self.delays.judge(&members, &mut self.counters)?;
-        self.queue.judge(stores)
+        self.queue.judge(members)
     }
 
     pub(super) fn judge(&mut self) -> Result<(), String> {
-        let node = self.nodes.iter_mut().find(|node| node.member.is_some()).expect("the cluster serves");
-        let (now, member) = (node.local(self.now), node.member.as_mut().expect("it runs"));
-        self.clients.orders.judge(member, now, &mut self.counters)?;
+        self.clients.orders.judge(&mut self.nodes, self.now, &mut self.counters)?;
         let orders = self.nodes.iter().zip(&self.orders);
         let longest = self.orders.iter().max_by_key(|order| order.len()).expect("at least one member");
         // A removed member must have seen a prefix of the same order.

@@ -115,7 +115,8 @@ pub enum Call {
     /// the old voter when it has caught up.
     Replace { name: String, disk: NodeId, peer_addr: String },
     /// Adds a member that has not started. It is promoted when it has caught up, unless it is to stay a `learner`. If
-    /// `name` is empty, the process that joins supplies it.
+    /// `name` is empty, the process that joins supplies it. With data groups, the planner chooses the voters among all
+    /// members, and `learner` is refused.
     MemberAdd { peer_addr: String, name: String, learner: bool },
     /// Answered when the configuration without the member is applied. Its groups move away first, and that goes on after
     /// the call has timed out. Refused with [`Refusal::Invalid`] if the other members cannot take them.
@@ -205,6 +206,8 @@ pub enum Output {
     Hosting { group: GroupId, is_hosted: bool },
     /// Another member has said that it leads this data group, or no longer says so.
     Leader { group: GroupId, leader: Option<NodeId> },
+    /// The data groups whose leaders refuse the writes that need [`Space::Spare`](crate::store::Space::Spare).
+    ShortOfSpace(std::collections::BTreeSet<GroupId>),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].

@@ -113,8 +113,12 @@ pub struct Topology {
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The placement table.
     pub placement: Arc<Placement>,
-    pub(crate) hosted: BTreeSet<GroupId>,
-    pub(crate) heard_leaders: HashMap<GroupId, Option<NodeId>>,
+    /// See [`Output::ShortOfSpace`].
+    pub short: BTreeSet<GroupId>,
+    /// The data groups that this member serves.
+    pub hosted: BTreeSet<GroupId>,
+    /// See [`Output::Leader`].
+    pub heard_leaders: HashMap<GroupId, Option<NodeId>>,
 }
 
 impl Topology {

@@ -5,9 +5,12 @@
 //!
 //! Each group is checked once, because a check wakes a sleeping group. A member that falls behind later is not noticed.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use triune_transport::{GroupId, NodeId};
 
@@ -15,13 +18,18 @@ use super::{Bridge, Topology};
 use crate::api::Call;
 use crate::ids::is_data_group;
 
-/// The lowest group that is not known to have caught up. Logins and health checks test group 0 themselves.
+/// Logins and health checks test group 0 themselves.
 #[derive(Debug)]
-pub(crate) struct CatchUp(AtomicU32);
+pub(crate) struct CatchUp {
+    /// The lowest global group that is not known to have caught up, or `u32::MAX`.
+    next: AtomicU32,
+    /// The data groups that were behind at the last attempt. One without a quorum does not hold up the others.
+    behind: watch::Sender<BTreeSet<GroupId>>,
+}
 
 impl Default for CatchUp {
     fn default() -> Self {
-        Self(1.into())
+        Self { next: 1.into(), behind: watch::Sender::default() }
     }
 }
 
@@ -32,14 +40,23 @@ impl Bridge {
         while self.ask(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
-        let placed = Vec::from_iter(self.topology().borrow().placement.data_rows().map(|(group, _)| group));
-        for group in (1..groups).map(GroupId).chain(placed) {
-            self.catch_up.0.store(group.0, Ordering::Relaxed);
+        let CatchUp { next, behind } = &self.catch_up;
+        behind.send_replace(self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect());
+        for group in (1..groups).map(GroupId) {
+            next.store(group.0, Ordering::Relaxed);
             while !self.has_caught_up(group).await {
                 sleep(RETRY_INTERVAL).await;
             }
         }
-        self.catch_up.0.store(u32::MAX, Ordering::Relaxed);
+        next.store(u32::MAX, Ordering::Relaxed);
+        let follow = async |group| {
+            while !self.has_caught_up(group).await {
+                sleep(RETRY_INTERVAL).await;
+            }
+            behind.send_modify(|behind| _ = behind.remove(&group));
+        };
+        let placed = behind.borrow().clone();
+        join_all(placed.into_iter().map(follow)).await;
     }
 
     /// A member that has replaced its disk waits until the group has a voter in place of the lost one.
@@ -57,9 +74,15 @@ impl Bridge {
         !needs_repair && (!needs_read || self.ask(Call::CatchUp(group)).await.is_ok())
     }
 
-    /// Returns the first group that may be behind. The later ones may be too.
+    /// Returns the first group that may be behind.
     pub fn lagging_group(&self) -> Option<GroupId> {
-        Some(self.catch_up.0.load(Ordering::Relaxed)).filter(|group| *group != u32::MAX).map(GroupId)
+        let global = Some(self.catch_up.next.load(Ordering::Relaxed)).filter(|group| *group != u32::MAX);
+        global.map(GroupId).or_else(|| self.catch_up.behind.borrow().first().copied())
+    }
+
+    /// Whether this member is not known to have caught up in the group.
+    pub fn may_lag_in(&self, group: GroupId) -> bool {
+        group.0 >= self.catch_up.next.load(Ordering::Relaxed) || self.catch_up.behind.borrow().contains(&group)
     }
 }
 

@@ -84,6 +84,7 @@ impl OutputSink<Output> for Outputs {
             Some(Output::Defragment { id, header }) => {
                 self.jobs.push(Job::Defragment(Caller { bridge: Arc::clone(&self.bridge), id, header }));
             }
+            Some(Output::ShortOfSpace(groups)) => self.bridge.update_topology(|topology| topology.short = groups),
             Some(Output::Stuck(nodes)) => self.bridge.update_topology(|topology| topology.stuck = nodes),
             Some(Output::Farewell { node, addr }) => self.peers.keep_removed(node, &addr),
             Some(Output::Fatal(fatal)) => {

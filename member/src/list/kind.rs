@@ -15,7 +15,7 @@ use super::instance::{Loaded, Outbox, Rows};
 use super::instances::Stores;
 use crate::error::{Refusal, StateError};
 use crate::format::command::{CommandError, Payload};
-use crate::ids::FIRST_GROUP;
+use crate::ids::FIRST_DATA_GROUP;
 use crate::rng::Rng;
 use crate::store::{Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
 
@@ -161,8 +161,10 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
         self.0.data_groups()
     }
 
-    fn hosted(&self) -> impl Iterator<Item = GroupId> {
-        std::iter::successors(Some(FIRST_GROUP), |last| self.0.next_hosted(GroupId(last.0 + 1)))
+    fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId> {
+        std::iter::successors(self.0.next_hosted(FIRST_DATA_GROUP), |last| {
+            self.0.next_hosted(GroupId(last.0 + 1))
+        })
     }
 
     fn other<O: Engine>(&self, group: GroupId) -> Option<&O> {

@@ -73,6 +73,9 @@ pub(crate) struct News {
     /// See `Context::publish`.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) published: Bytes,
+    /// Whether it refuses the writes that need `Space::Spare`.
+    #[prost(bool, tag = "6")]
+    pub(crate) is_short: bool,
 }
 
 /// Whether a member can take groups and leaderships.

@@ -435,7 +435,11 @@ fn route_frame(turn: &mut Turn<'_>, state: &mut State, link: (NodeId, LinkSessio
             turn.queues.order.push_back(ToOrder::PeerStopping(from, vitals.is_stopping));
             turn.queues.edge.push_back(ToEdge::Vitals(from, vitals));
         }
-        Forward::Offer(command) => turn.push_lane(group, ToLane::Offered(command)),
+        Forward::Offer(command) => {
+            if state.require(command.envelope.version) {
+                turn.push_lane(group, ToLane::Offered(command));
+            }
+        }
         Forward::Leaderless => {}
         Forward::Disk(level) => turn.queues.order.push_back(ToOrder::PeerDisk(from, level)),
         // Any peer can be believed: a disk id never returns.

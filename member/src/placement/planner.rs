@@ -92,7 +92,11 @@ impl<'a> Plan<'a> {
         let mut plan = Self { hosts, position_of, before: groups, targets, changed: Vec::new() };
         for group in 0..groups.len() {
             for host in plan.members_of(group) {
-                plan.hosts[host].groups.insert(group);
+                let load = &mut plan.hosts[host];
+                load.groups.insert(group);
+                if groups[group].incoming.contains(&load.host.disk) {
+                    load.spare_bytes = load.spare_bytes.saturating_sub(groups[group].bytes);
+                }
             }
         }
         (0..groups.len()).for_each(|group| plan.repair(group, voters.min(plan.hosts.len())));
@@ -181,6 +185,8 @@ impl<'a> Plan<'a> {
         let fits = |group: usize, taker| {
             !self.before[group].is_moving
                 && self.may_take(group, taker)
+                // Groups grow, and this move is not necessary.
+                && self.hosts[taker].spare_bytes / 2 >= self.before[group].bytes
                 && self.crowding(group, taker, disk) <= self.crowding(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));

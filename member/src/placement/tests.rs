@@ -104,6 +104,14 @@ fn a_group_stays_on_a_leaving_member_until_another_has_room() {
 }
 
 #[test]
+fn a_copy_in_progress_has_a_claim_on_its_disk() {
+    let (mut hosts, mut groups) = (hosts(4, 0), founded(&hosts(3, 0), 2));
+    (hosts[0].state, hosts[3].spare_bytes) = (HostState::Leaving, 15);
+    (groups[0].target, groups[0].incoming) = ([2, 3, 4].map(NodeId).into(), vec![NodeId(4)]);
+    assert_eq!(Plan::new(&hosts, &groups, 3).changes().count(), 0);
+}
+
+#[test]
 fn a_move_to_a_lost_member_goes_elsewhere() {
     let mut hosts = hosts(4, 0);
     let target = [1, 2, 3].map(NodeId).into();

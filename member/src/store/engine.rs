@@ -188,7 +188,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn is_removing_rows(&self) -> bool {
         false
     }
-    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`].
+    /// Whether the stores of all groups on this member together have used up their [`Space::Spare`]. It runs in every
+    /// turn. The data groups come first, and then the others in order.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         false
     }
@@ -204,8 +205,8 @@ pub trait Groups<E: Engine> {
     fn count(&self) -> u32;
     /// How many data groups the cluster has.
     fn data_groups(&self) -> u32;
-    /// Lists the groups that have a replica here. That of a data group may be far behind.
-    fn hosted(&self) -> impl Iterator<Item = GroupId>;
+    /// Lists the data groups that have a replica here. It may be far behind.
+    fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId>;
     /// Returns `None` if the member has no such group, or the group does not have the store.
     fn get(&self, group: GroupId) -> Option<&E> {
         self.other(group)

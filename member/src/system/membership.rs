@@ -76,6 +76,10 @@ impl System {
             return Err(Refusal::MemberExists);
         }
         if self.placement.is_used() {
+            if add.learner {
+                let text = "a cluster with data groups chooses its voters itself; do not add the member as a learner";
+                return Err(Refusal::Invalid(text.into()));
+            }
             if self.members.len() >= MEMBERS_MAX {
                 return Err(Refusal::Invalid(format!("a cluster has at most {MEMBERS_MAX} members").into()));
             }

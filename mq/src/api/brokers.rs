@@ -208,7 +208,7 @@ impl KafkaApi {
 
     /// There a read fails even if the leader answers, and this member is a poor substitute.
     fn may_lag_in(&self, group: GroupId) -> bool {
-        self.bridge.lagging_group().is_some_and(|first| group >= first)
+        self.bridge.may_lag_in(group)
     }
 
     fn reaches(&self, topology: &Topology, node: NodeId) -> bool {

@@ -188,11 +188,6 @@ impl Coordinator {
         self.has_offset(id, topic, partition) || !self.rows.are_full(id, Budget::Offsets)
     }
 
-    /// Like [`Self::has_room`], for twice the limit. Only old log entries use it.
-    pub(crate) fn has_reserve(&self, id: &str, topic: &str, partition: i32) -> bool {
-        self.has_offset(id, topic, partition) || self.rows.offsets.total() / 2 < self.rows.limits.offset_bytes
-    }
-
     fn has_offset(&self, id: &str, topic: &str, partition: i32) -> bool {
         self.groups.get(id).is_some_and(|group| group.offsets.get(topic, partition).is_some())
     }

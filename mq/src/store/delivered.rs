@@ -1,26 +1,29 @@
 //! The other groups' steps of a transaction across stores: the check before its decision, and the wait after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::Bridge;
 use triune_member::api::{Call, Refusal, Reply};
+use triune_member::placement::is_data_group;
 use triune_member::store::Engine;
+use triune_member::{Bridge, Topology};
 use triune_transport::GroupId;
 
 use super::remote::Question;
 use super::{MqStore, Query, QueueReply};
-use crate::{Decided, Published, Step, Txn};
+use crate::{DATA_SHARDS_MAX, Decided, Published, Step, Txn, partition_for_key};
 
-/// Asks this member's replicas whether the other groups have room for the new offsets of both branches.
+/// Checks that the other groups can take the records and new offsets of both branches.
 ///
 /// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. The
 /// transactions that these replicas have not applied yet can therefore exceed a limit.
 ///
 /// # Errors
-/// [`Refusal::Exhausted`] if a group has no room, or the refusal of a read. Nothing has changed.
+/// [`Refusal::Exhausted`] if a group has no room for offsets, [`Refusal::NoSpace`] if a data group has none for
+/// records, [`Refusal::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
 pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
+    check_data_groups(bridge, txn).await?;
     let steps = txn.success.iter().chain(&txn.failure);
     let offsets = Vec::from_iter(steps.filter_map(|step| if let Step::Commit(it) = step { Some(it) } else { None }));
     if offsets.is_empty() {
@@ -37,6 +40,31 @@ pub async fn check_room(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
         bridge.ask(Call::read::<MqStore>(Query::Room(offsets), false).in_group(GroupId(index))).await?;
     }
     Ok(())
+}
+
+/// Records for a group without a leader would fill the outbox of group 0, which all transactions share.
+async fn check_data_groups(bridge: &Bridge, txn: &Txn) -> Result<(), Refusal> {
+    let mut topology = bridge.topology();
+    let is_led = |topology: &Topology, group| !is_data_group(group) || topology.leader_of(group).is_some();
+    let is_well = |it: &Topology| it.short.is_empty() && it.placement.data_rows().all(|(group, _)| is_led(it, group));
+    if is_well(&topology.borrow()) {
+        return Ok(());
+    }
+    let steps = txn.success.iter().chain(&txn.failure);
+    let records = Vec::from_iter(steps.filter_map(|step| if let Step::Publish(it) = step { Some(it) } else { None }));
+    let names = Query::Topics(Some(records.iter().map(|record| record.topic.clone()).collect()));
+    let reply = bridge.ask(Call::read::<MqStore>(names, false)).await?;
+    let Some(QueueReply::Topics(topics)) = reply.answer() else { return Ok(()) };
+    let mut groups = BTreeSet::new();
+    for (record, topic) in records.into_iter().zip(topics).filter_map(|(record, topic)| Some((record, topic.ok()?))) {
+        let by_key = || record.key.as_ref().map(|key| partition_for_key(key, topic.partitions));
+        let partitions = record.partition.or_else(by_key).map_or(0..=topic.partitions - 1, |one| one..=one);
+        let partitions = partitions.filter(|index| *index >= 0).take(DATA_SHARDS_MAX as usize);
+        groups.extend(partitions.map(|index| GroupId(topic.placement.shard_of(index))));
+    }
+    let led = topology.wait_for(|topology| groups.iter().all(|group| is_led(topology, *group)));
+    let led = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), led).await.or(Err(Refusal::NoLeader))?;
+    if led.or(Err(Refusal::Stopped))?.short.is_disjoint(&groups) { Ok(()) } else { Err(Refusal::NoSpace) }
 }
 
 /// Waits until every client can read the records and offsets of a committed transaction. Returns one result for each

@@ -413,7 +413,8 @@ impl Engine for MqStore {
 
     fn rows_done(&mut self, cx: &mut Context<Self>, durable: bool) {
         if durable {
-            self.queue.rows_done(self.limits.recent_bytes_max);
+            self.queue
+                .rows_done(self.limits.recent_bytes_max / self.shards.hosted.div_ceil(DATA_GROUPS_EXPECTED).max(1));
         }
         // On a full disk the NOSPACE alarm stops the producers. They must still learn what was stored.
         if !durable || !self.is_backlogged() {
@@ -459,7 +460,7 @@ impl Engine for MqStore {
     }
 
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        let mut shards = groups.peekable();
+        let mut shards = groups.take_while(|store| store.shards.is_shard).peekable();
         let quota_bytes = shards.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         shards.map(|shard| shard.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }

@@ -149,9 +149,7 @@ impl Operation for Op {
             Self::Spread(count) => body.put_field(SPREAD, &count),
             Self::Grow(count) => body.put_field(GROW, &count),
             Self::Deliver(delivery) => {
-                // Older members stop at the new number, so only the deliveries that it changes get it.
-                let is_new = delivery.has_subtransaction() && !delivery.may_drop_offsets;
-                body.put_field(if is_new { DELIVER_WHOLE } else { DELIVER }, &());
+                body.put_field(DELIVER, &());
                 body.sections.push(delivery.to_bytes());
             }
             Self::Trim(receipts) => body.put_field(TRIM, &receipts),
@@ -207,9 +205,7 @@ impl Operation for Op {
             SPREAD => Self::Spread(u32::decode(field)?),
             DELIVER | DELIVER_WHOLE => {
                 let delivery = payload.next().and_then(|bytes| Delivery::from_bytes(bytes).ok());
-                let mut delivery = delivery.ok_or(CommandError::Malformed)?;
-                delivery.may_drop_offsets = number == DELIVER && delivery.has_subtransaction();
-                Self::Deliver(delivery)
+                Self::Deliver(delivery.ok_or(CommandError::Malformed)?)
             }
             TRIM => Self::Trim(Positions::decode(field)?),
             HOLD => Hold::decode(field).map(|Hold(id, ms)| Self::Hold { id, ms })?,
@@ -315,6 +311,7 @@ const TRANSACTION: u32 = 113;
 const PRODUCE_AS: u32 = 114;
 const SHARE: u32 = 115;
 const FENCED: u32 = 116;
+/// Only in old logs, where it means the same as `DELIVER`.
 const DELIVER_WHOLE: u32 = 117;
 const ALTER_BROKERS: u32 = 118;
 const GROW: u32 = 119;

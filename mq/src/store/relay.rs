@@ -65,7 +65,8 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
             propose(FIRST_GROUP, FIRST_GROUP, &|| Some(Op::Grow(data_count)));
         }
     }
-    let shards = groups.hosted().filter_map(|id| Some((id, groups.get(id)?)));
+    let hosted = Vec::from_iter(groups.hosted_data_groups());
+    let shards = (0..count).map(GroupId).chain(hosted.iter().copied()).filter_map(|id| Some((id, groups.get(id)?)));
     for (from, store) in shards.filter(|(_, store)| store.queue.has_messages() || store.awaits_receipts()) {
         let sender = &store.queue;
         for to in sender.shard().others().map(GroupId).filter(|to| sender.has_messages_for(to.0)) {
@@ -84,6 +85,11 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
             first.relay.proposed.retain(|_, (again_at, _)| *again_at > now);
             first.relay.proposed.extend(sent);
         });
+    }
+    for &group in &hosted {
+        if groups.get(group).is_some_and(|store| store.shards.hosted != hosted.len()) {
+            groups.update(group, |store, _| store.shards.hosted = hosted.len());
+        }
     }
     for (group, op) in proposals {
         if groups.leads(group) { groups.propose(group, op) } else { groups.offer(group, op) }

@@ -15,6 +15,10 @@ use crate::{Delivery, Positions, SHARDS_MAX, Shard, group};
 pub(super) struct Shards {
     pub(super) is_first: bool,
     pub(super) is_data: bool,
+    /// Not in the global groups beyond [`SHARDS_MAX`].
+    pub(super) is_shard: bool,
+    /// How many data groups share this member's memory with this one, including itself.
+    pub(super) hosted: usize,
     /// What the cluster's number of groups asks for. The queue learns it through the log.
     pub(super) count: u32,
     /// Each answer with what had been sent when its operation was applied.
@@ -28,6 +32,8 @@ impl Shards {
         Self {
             is_first: setup.group == FIRST_GROUP,
             is_data: is_data_group(setup.group),
+            is_shard: is_data_group(setup.group) || setup.group.0 < SHARDS_MAX,
+            hosted: 0,
             count: setup.groups.min(SHARDS_MAX),
             undelivered: BTreeMap::new(),
             arrivals: BTreeMap::new(),

@@ -17,10 +17,7 @@ impl Delivery {
             match self.receive(all.queue, message, &mut deleted) {
                 Some(Message::ResetShare(reset)) => all.queue.reset_windows(&reset),
                 Some(Message::DeleteShare(id)) => all.queue.shares.forget(&id, |_| true),
-                Some(Message::Subtransaction(mut subtransaction)) => {
-                    if self.may_drop_offsets {
-                        subtransaction.drop_excess_offsets(all.queue, all.groups);
-                    }
+                Some(Message::Subtransaction(subtransaction)) => {
                     subtransaction.arrive(all.queue, all.groups, position, all.stamp_ms)
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),

@@ -412,6 +412,7 @@ impl Cluster {
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }
+            | Output::ShortOfSpace(_)
             | Output::Stuck(_)
             | Output::Farewell { .. }
             | Output::Defragment { .. } => {}

@@ -41,9 +41,9 @@ impl Edge {
         self.check_multiplexed_room(&call)?;
         match self.to_store_call(now, call)? {
             Call::Write { group, ops } => {
-                self.check_space(group, &ops)?;
+                let space = self.check_space(group, &ops);
                 let command = self.admit(now, caller, ops, principal.as_ref())?;
-                self.enqueue(group, command)?;
+                space.and_then(|()| self.enqueue(group, command))?;
             }
             Call::Read { group, query, linearizable } => {
                 self.config.stores.admit_query(&query, self.state.corrupt)?;
@@ -210,11 +210,17 @@ impl Edge {
 
     /// This raises no alarm: the other stores and groups continue, and retention may make room.
     fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), Refusal> {
-        let own = || self.short_groups.get(&group).copied().unwrap_or_default();
-        let quorum = if is_data_group(group) { own() } else { self.room.quorum };
-        let lacks_spare = (self.state.spare_is_used || quorum >= DiskLevel::Low) && ops.needs(Space::Spare);
-        let is_full = quorum >= DiskLevel::Full && ops.weight() == Weight::Growing;
+        let lacks_spare = self.lacks_spare(group) && ops.needs(Space::Spare);
+        let is_full = self.quorum_level(group) >= DiskLevel::Full && ops.weight() == Weight::Growing;
         if lacks_spare || is_full { Err(Refusal::NoSpace) } else { Ok(()) }
+    }
+
+    pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
+        self.state.spare_is_used || self.quorum_level(group) >= DiskLevel::Low
+    }
+
+    fn quorum_level(&self, group: GroupId) -> DiskLevel {
+        if is_data_group(group) { self.short_groups.get(&group).copied().unwrap_or_default() } else { self.room.quorum }
     }
 
     fn admit(&mut self, now: Nanos, caller: Caller, mut ops: Ops, by: Option<&Principal>) -> Result<Pending, Refusal> {

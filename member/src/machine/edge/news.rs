@@ -2,16 +2,16 @@
 //!
 //! | frame | from | says | sent |
 //! |---|---|---|---|
-//! | news | a data group's leader | that it leads, the size, the copy in progress, what its store published | each second, and when the store publishes |
+//! | news | a data group's leader | that it leads, the size, a lack of space, the copy in progress, what its store published | each second, and when the store publishes |
 //! | vitals | every member | its spare disk space, and whether it is shutting down | each second |
 //!
 //! The highest term wins, and news that is not repeated expires. An outdated leader costs a client one hop.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use crate::machine::forward::{Forward, News, Vitals};
+use crate::machine::forward::{Forward, News};
 use crate::machine::queues::{Fact, ToState, Turn};
 
 #[derive(Debug, Default)]
@@ -21,6 +21,8 @@ pub(super) struct Bulletin {
     heard: BTreeMap<GroupId, Heard>,
     /// By disk, including this one. A disk that was never measured has no limit.
     spare_bytes: BTreeMap<NodeId, u64>,
+    /// As last told to the host.
+    short: BTreeSet<GroupId>,
     pub(super) repeat_at: Option<Nanos>,
     pub(super) is_urgent: bool,
 }
@@ -65,15 +67,16 @@ impl Bulletin {
         self.heard.iter_mut().filter_map(gone).collect()
     }
 
-    /// Returns the frames for the groups in `led`, each with its term. Unless `all` are due, only the urgent ones.
-    pub(super) fn take(&mut self, led: impl Iterator<Item = (GroupId, u64)>, all: bool) -> Vec<(GroupId, Forward)> {
+    /// Returns the frames for the groups in `led`, each with its term and whether it is short of space. Unless `all`
+    /// are due, only the urgent ones.
+    pub(super) fn take(&mut self, led: Vec<(GroupId, u64, bool)>, all: bool) -> Vec<(GroupId, Forward)> {
         self.is_urgent = false;
-        let frame = |(group, epoch)| {
+        let frame = |(group, epoch, is_short)| {
             let (news, is_urgent) = self.own.get_mut(&group)?;
-            (news.epoch, news.seq) = (epoch, news.seq + 1);
+            (news.epoch, news.seq, news.is_short) = (epoch, news.seq + 1, is_short);
             (std::mem::take(is_urgent) || all).then(|| (group, Forward::News(news.clone())))
         };
-        led.filter_map(frame).collect()
+        led.into_iter().filter_map(frame).collect()
     }
 
     /// The newest news of a group. `leads` tells whether this member makes them.
@@ -90,8 +93,14 @@ impl Bulletin {
         self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX)
     }
 
-    pub(super) fn vitals(&self, own: NodeId, is_stopping: bool) -> Forward {
-        Forward::Vitals(Vitals { spare_bytes: self.spare_bytes(own), is_stopping })
+    /// Returns the groups that are short of space, if they have changed.
+    pub(super) fn take_short(&mut self, leads: impl Fn(GroupId) -> bool) -> Option<BTreeSet<GroupId>> {
+        let known = self.heard.keys().chain(self.own.keys()).copied();
+        let short = known.filter(|group| self.of(*group, leads(*group)).is_some_and(|news| news.is_short)).collect();
+        (self.short != short).then(|| {
+            self.short = short;
+            self.short.clone()
+        })
     }
 }
 

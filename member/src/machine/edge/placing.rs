@@ -7,7 +7,8 @@ use super::news::{NEWS_LIFE, REPEAT_EVERY};
 use super::overview::Overview;
 use super::timing::WAIT_MAX;
 use super::window::{Duty, Pending, Waiter};
-use crate::api::{FIRST_GROUP, Output};
+use crate::api::{DiskLevel, FIRST_GROUP, Output};
+use crate::machine::forward::{Forward, Vitals};
 use crate::machine::queues::Turn;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
@@ -26,6 +27,8 @@ impl Edge {
             self.bulletin.repeat_at = Some(turn.now.after(REPEAT_EVERY));
             let now = turn.now;
             self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(NEWS_LIFE));
+            let leads = |group| self.lanes.get(&group).is_some_and(|lane| lane.role.leads());
+            self.bulletin.take_short(leads).into_iter().for_each(|groups| turn.output(Output::ShortOfSpace(groups)));
         }
         // The table changes when a move ends, and the next one should begin at once.
         if (std::mem::take(&mut self.table_changed) || is_due) && self.state.established {
@@ -60,7 +63,7 @@ impl Edge {
                 Some(since) if now >= since.after(LOST_AFTER) => HostState::Lost,
                 _ => HostState::Down,
             };
-            Host { disk, zone: record.zone().map(str::to_owned), state, spare_bytes: self.bulletin.spare_bytes(disk) }
+            Host { disk, zone: record.zone().map(str::to_owned), state, spare_bytes: self.spare_bytes(disk) }
         };
         let group = |(id, row): (&GroupId, &Row)| Group {
             id: *id,
@@ -108,14 +111,22 @@ impl Edge {
         PlacementStatus { groups, pace: table.pace, is_balanced }
     }
 
+    /// A member that has refused a copy has none, even if a smaller one would fit.
+    fn spare_bytes(&self, disk: NodeId) -> u64 {
+        let is_full = disk == self.config.node && self.room.own >= DiskLevel::Full;
+        if is_full { 0 } else { self.bulletin.spare_bytes(disk) }
+    }
+
     fn leads(&self, group: GroupId) -> bool {
         self.lanes.get(&group).is_some_and(|lane| lane.role.leads())
     }
 
     fn send_news(&mut self, turn: &mut Turn<'_>, all: bool) {
         let led = self.lanes.range(FIRST_DATA_GROUP..).filter(|(_, lane)| lane.role.leads());
-        let mut frames = self.bulletin.take(led.map(|(group, lane)| (*group, lane.role.epoch.0)), all);
-        frames.extend(all.then(|| (FIRST_GROUP, self.bulletin.vitals(self.config.node, self.duties.is_stopping()))));
+        let led = led.map(|(group, lane)| (*group, lane.role.epoch.0, self.lacks_spare(*group))).collect();
+        let mut frames = self.bulletin.take(led, all);
+        let vitals = Vitals { spare_bytes: self.spare_bytes(self.config.node), is_stopping: self.duties.is_stopping() };
+        frames.extend(all.then_some((FIRST_GROUP, Forward::Vitals(vitals))));
         for (group, frame) in &frames {
             self.links.keys().for_each(|peer| turn.send(*peer, *group, frame));
         }

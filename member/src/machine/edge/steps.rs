@@ -100,7 +100,8 @@ impl Edge {
         let seems_done =
             |step: &Step| if is_placed { !self.awaits_drain(step) } else { step.is_done_in(self.state.others.iter()) };
         let (mut steps, waiting): (Vec<_>, Vec<_>) = self.missing_steps().into_iter().partition(seems_done);
-        self.withdraw_refused(now, &steps, &waiting);
+        // A drain may take hours, and its client does not wait for it.
+        self.withdraw_refused(now, &steps, if is_placed { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
         let withdraws = self.first().is_pending(Duty::Withdraw);
         steps.retain(|step| !(withdraws && step.intent.is_some()));

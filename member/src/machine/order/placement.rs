@@ -126,8 +126,10 @@ impl Order {
         let (mut aliases, written) = (Aliases::default(), recovered.last_seq);
         if let Some(row) = self.placement.table.rows.get(&group).filter(|_| is_data_group(group)) {
             recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
+            let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
+            config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
             // `Pacing` limits the snapshots instead.
-            (config.cache_bytes_max, config.snapshot_bytes_per_s) = (cache_bytes_max.min(DATA_CACHE_BYTES), 0);
+            config.snapshot_bytes_per_s = 0;
             // Its timeouts and the names of its reads must differ from those of the replica that was here before.
             config.boot = self.rng.draw();
             aliases = Aliases::new(node, self.node);
@@ -308,8 +310,8 @@ const MOVES_MAX: usize = 16;
 const SLEEP_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.
 const CACHE_BYTES_MIN: usize = 64 << 10;
-/// The same for a data group, at most. A member has about eight.
-const DATA_CACHE_BYTES: usize = 8 << 20;
+/// For the data groups of a member together.
+const DATA_CACHE_BYTES: usize = 64 << 20;
 /// Election timeouts between two transfers to a preferred leader. One that fails stops the group for one timeout.
 const TRANSFER_PAUSE: u64 = 5;
 /// No protocol's hard state begins with this byte.

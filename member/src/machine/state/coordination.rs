@@ -3,6 +3,7 @@
 use triune_transport::{GroupId, Nanos};
 
 use super::State;
+use crate::ids::FIRST_DATA_GROUP;
 use crate::list::{AllGroups, Outbox, Stores};
 use crate::machine::queues::{ToLane, Turn};
 use crate::store::Op;
@@ -24,7 +25,8 @@ impl State {
     }
 
     fn is_spare_used(&self) -> bool {
-        self.list().is_any_full(&self.groups.values().map(|group| &group.stores))
+        let groups = self.groups.range(FIRST_DATA_GROUP..).chain(self.groups.range(..FIRST_DATA_GROUP));
+        self.list().is_any_full(&groups.map(|(_, group)| &group.stores))
     }
 }
 

@@ -71,6 +71,8 @@ impl Flusher {
             flush.large_entries.extend(group.rows.large_entries.drain(..).map(|entry| (id, entry)));
         }
         self.in_flight = flush.batches.iter().map(|(id, _)| *id).collect();
+        // The groups whose flush was refused may have been erased since.
+        self.retry_at.take_if(|_| flush.batches.is_empty());
         (!flush.batches.is_empty()).then_some(flush)
     }
 

@@ -160,6 +160,7 @@ impl State {
                 turn.output(Output::Flush(flush));
             }
         }
+        self.follow_space(turn, false);
         self.maintain(turn);
         self.publish_members(turn);
     }

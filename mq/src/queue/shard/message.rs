@@ -50,20 +50,12 @@ pub struct Delivery {
     pub(super) first: u64,
     /// Each is a valid [`Message`].
     pub(super) messages: Vec<Bytes>,
-    /// Set only for old log entries. They drop the new offsets of a transaction at twice the limit on offsets.
-    pub(crate) may_drop_offsets: bool,
 }
 
 impl Delivery {
     /// The shard that has sent it, unless it is about topics.
     pub(crate) const fn sender(&self) -> u32 {
         self.stream
-    }
-
-    /// Whether it has steps of a transaction across stores.
-    #[cfg(feature = "replicated")]
-    pub(crate) fn has_subtransaction(&self) -> bool {
-        self.messages.iter().any(|bytes| kind_of(bytes).0 == SUBTRANSACTION)
     }
 
     /// Lists the messages with their positions.
@@ -129,7 +121,7 @@ impl Delivery {
 impl Wire for Delivery {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (stream, to) = (reader.read::<i32>()?.cast_unsigned(), reader.read::<i32>()?.cast_unsigned());
-        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()?, may_drop_offsets: false };
+        let delivery = Self { stream, to, first: reader.read()?, messages: reader.read()? };
         delivery.messages.iter().try_for_each(|bytes| from_stored::<Message>(bytes.clone()).map(drop))?;
         Ok(delivery)
     }

@@ -130,7 +130,7 @@ impl Queue {
             bytes += message.len();
             bytes == message.len() || bytes <= DELIVERY_BYTES_MAX
         });
-        Some(Delivery { stream, to, first, messages: fitting.cloned().collect(), may_drop_offsets: false })
+        Some(Delivery { stream, to, first, messages: fitting.cloned().collect() })
     }
 
     /// Returns how far the streams have arrived. `received` takes a shard and the argument for its [`Queue::received`].

@@ -54,17 +54,6 @@ impl Subtransaction {
         let offsets = self.apply(queue, groups, now_ms);
         queue.arrivals.remember(position, offsets);
     }
-
-    /// Only for old log entries. It tears the transaction, so the limit is now checked before the decision.
-    pub(crate) fn drop_excess_offsets(&mut self, queue: &Queue, groups: &Coordinator) {
-        self.commits.retain(|Commit { group, topic, partition, .. }| {
-            let fits = queue.topics.by_number(*topic).is_none_or(|it| groups.has_reserve(group, &it.name, *partition));
-            if !fits {
-                tracing::warn!(group, "dropped a new offset of a transaction; raise --mq-offsets-bytes-max");
-            }
-            fits
-        });
-    }
 }
 
 /// Builds a subtransaction. Consecutive records for one partition share a batch.

@@ -224,26 +224,20 @@ fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
 }
 
 #[test]
-fn a_decided_offset_is_stored_above_the_limit_except_by_an_old_entry() {
-    for (may_drop_offsets, stored) in [(false, vec![2, 1, 1]), (true, vec![2, 1])] {
-        let mut c = Cluster::new();
-        let (own, other) = (c.group_in(0), c.group_in(1));
-        c.commit([offset(&own, 0, 1), offset(&other, 0, 1)]).unwrap();
-        c.settle();
-        for groups in &mut c.groups {
-            groups.rows.limits = SharedLimits { offset_bytes: groups.rows.offsets.total(), ..Default::default() };
-        }
-        assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { group: own.clone() }));
-        for step in [offset(&other, 1, 1), offset(&other, 2, 1), offset(&other, 0, 2), offset(&own, 0, 2)] {
-            c.commit([step]).unwrap();
-        }
-        while let Some(mut delivery) = c.delivery(1) {
-            delivery.may_drop_offsets = may_drop_offsets;
-            let all = &mut Participants { queue: &mut c.queues[1], groups: &mut c.groups[1], stamp_ms: 2 };
-            delivery.apply(all, &mut Default::default());
-        }
-        assert_eq!(Vec::from_iter(c.committed(&other).into_values()), stored);
+fn a_decided_offset_is_stored_above_the_limit() {
+    let mut c = Cluster::new();
+    let (own, other) = (c.group_in(0), c.group_in(1));
+    c.commit([offset(&own, 0, 1), offset(&other, 0, 1)]).unwrap();
+    c.settle();
+    for groups in &mut c.groups {
+        groups.rows.limits = SharedLimits { offset_bytes: groups.rows.offsets.total(), ..Default::default() };
     }
+    assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { group: own.clone() }));
+    for step in [offset(&other, 1, 1), offset(&other, 2, 1), offset(&other, 0, 2), offset(&own, 0, 2)] {
+        c.commit([step]).unwrap();
+    }
+    c.settle();
+    assert_eq!(Vec::from_iter(c.committed(&other).into_values()), [2, 1, 1]);
 }
 
 #[test]

@@ -203,7 +203,7 @@ impl World {
                 self.nodes[n].jobs.push_back(Job::Delete(group));
                 self.plan_job(n);
             }
-            Output::Placement(_) | Output::Hosting { .. } | Output::Leader { .. } => {}
+            Output::Placement(_) | Output::Hosting { .. } | Output::Leader { .. } | Output::ShortOfSpace(_) => {}
             Output::Role { group, role, epoch, .. } => {
                 self.trace.event(self.now, self.nodes[n].id, "role", &(group, role, epoch));
                 let leased = |node: &Node| {

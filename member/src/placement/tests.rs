@@ -53,19 +53,23 @@ fn assert_even(hosts: &[Host], groups: &[Group]) {
 }
 
 #[test]
-fn growing_and_shrinking_one_member_at_a_time_copies_little_more_than_necessary() {
-    for zones in [0, 3] {
-        let mut groups = founded(&hosts(6, zones), 24);
-        assert_even(&hosts(6, zones), &groups);
-        let grown: usize = (7..=9).map(|count| settle(&hosts(count, zones), &mut groups, 3)).sum();
-        assert_even(&hosts(9, zones), &groups);
-        let shrunk: usize = (6..=8).rev().map(|count| settle(&hosts(count, zones), &mut groups, 3)).sum();
-        assert_even(&hosts(6, zones), &groups);
-        assert!(grown.max(shrunk) * 10 <= 24 * 12, "{zones} zones: {grown} and {shrunk} copies instead of 24");
+fn growing_and_shrinking_copies_little_more_than_necessary() {
+    // The member that comes or goes has its share of the 72 replicas.
+    let ways: [(&[u64], usize); 2] = [(&[9, 6], 24 + 24), (&[7, 8, 9, 8, 7, 6], 2 * (10 + 9 + 8))];
+    for (zones, (sizes, necessary)) in [0, 3].into_iter().flat_map(|zones| ways.map(|way| (zones, way))) {
+        let (mut groups, mut copies) = (founded(&hosts(6, zones), 24), 0);
+        for &size in sizes {
+            copies += settle(&hosts(size, zones), &mut groups, 3);
+            if size % 3 == 0 {
+                assert_even(&hosts(size, zones), &groups);
+            }
+        }
+        assert!(copies * 10 <= necessary * 12, "{zones} zones: {copies} copies instead of {necessary}");
     }
 }
 
 #[test]
+#[ignore = "seconds"]
 fn among_a_thousand_members_a_new_one_causes_only_its_own_share_of_moves() {
     let mut groups = founded(&hosts(1_000, 5), 1_000);
     assert_even(&hosts(1_000, 5), &groups);

@@ -148,6 +148,12 @@ impl World {
             let has_ended = table.data_groups() == w.moves.total && table.rows.values().all(|row| !row.is_moving());
             Ok(w.moves.is_balanced && has_ended && (w.moves.total == 0 || w.nodes.iter().all(has_its_share)))
         })
+        .map_err(|error| {
+            let stored = Vec::from_iter(self.nodes.iter().map(|node| (&node.name, node.files.data_groups())));
+            let members = self.newest().map(|member| Vec::from_iter(member.members()));
+            let Moves { total, is_balanced, .. } = &self.moves;
+            format!("{error}\n{total} data groups wanted, balanced: {is_balanced}, stored: {stored:?}\n{members:?}")
+        })
     }
 
     /// Whether every group would keep a quorum without any one disk.

@@ -70,7 +70,7 @@ fn entry(refusal: &Refusal) -> (Code, &'static str) {
         // etcd has no such error, because it does not limit the number of voters.
         Refusal::TooManyVoters { .. } => (
             Code::FailedPrecondition,
-            "etcdserver: too many voting members in cluster: remove one first, or add this one as a learner",
+            "etcdserver: too many voting members in cluster: run `triune group add` to grow beyond five, or add a learner",
         ),
         Refusal::NotLearner => (Code::FailedPrecondition, "etcdserver: can only promote a learner member"),
         Refusal::LearnerNotReady => {

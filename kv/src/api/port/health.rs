@@ -14,8 +14,8 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
 use triune_consensus::Role;
-use triune_member::Bridge;
 use triune_member::api::{AlarmKind, Call, DiskLevel, Refusal, Reply, Status};
+use triune_member::{Bridge, Topology};
 
 use crate::api::status_of;
 use crate::mvcc::RangeOp;
@@ -67,9 +67,18 @@ impl Check {
                 read(bridge, false).await?;
                 bridge.lagging_group().map_or(Ok(()), |group| Err(format!("catching up in group {}", group.0)))
             }
-            Self::NonLearner => fail_if(status(bridge).await?.role == Role::Learner, "not supported for learner"),
+            Self::NonLearner => {
+                let is_learner = status(bridge).await?.role == Role::Learner;
+                fail_if(is_learner && !is_full_member(&bridge.topology().borrow()), "not supported for learner")
+            }
         }
     }
+}
+
+/// With data groups, most members stay learners of group 0. Such a member is complete unless it is about to vote there,
+/// or its disk has yet to replace a lost one.
+fn is_full_member(Topology { node, members, placement, .. }: &Topology) -> bool {
+    placement.is_used() && members.iter().any(|record| record.node() == *node && record.learner && !record.promote)
 }
 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use bytes::Bytes;
 use maud::{Markup, html};
-use triune_kv::mvcc::RangeOp;
+use triune_kv::mvcc::{RangeOp, prefix_end};
 use triune_kv::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, Refusal};
 use triune_member::users::Permission;
@@ -69,16 +69,4 @@ fn denied(visit: &Visit) -> Result<Markup, Failure> {
         p { "You may not read all keys. Choose a prefix that your roles allow." }
         ul { @for Permission { key, .. } in readable { li { a href=(link("", [("prefix", &key[..])])) { code { (preview(key)) } } } } }
     })
-}
-
-/// As in etcd, one zero byte stands for no end.
-fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if let Some(next) = last.checked_add(1) {
-            end.push(next);
-            return end;
-        }
-    }
-    vec![0]
 }

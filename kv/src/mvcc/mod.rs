@@ -71,7 +71,7 @@ pub use lease::{
 pub use op::{
     CompactOp, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, LeaseCheckpoint,
     LeaseCheckpointOp, LeaseGrantOp, LeaseId, LeaseRevokeOp, PutOp, RangeOp, Request, RequestOp, Revision, SortOrder,
-    SortTarget, TxnOp,
+    SortTarget, TxnOp, prefix_end,
 };
 pub use outcome::{
     Applied, CompactResult, DeleteRangeResult, Event, EventKind, Events, HashKv, LeaseCheckpointResult,

@@ -325,3 +325,16 @@ impl TxnOp {
         })
     }
 }
+
+/// Returns the end of the range of all keys with this prefix. As in etcd, one zero byte stands for no end.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            return end;
+        }
+    }
+    vec![0]
+}

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use triune_kv::mvcc::prefix_end;
 use triune_kv::pb::etcdserverpb::Permission;
 use triune_member::users::Permission as Kind;
 use triune_mq::check_topic_name;
@@ -73,7 +74,7 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
         Kind::WRITE => "write",
         _ => "readwrite",
     };
-    let is_prefix = *range_end == end_of_prefix(key);
+    let is_prefix = *range_end == prefix_end(key);
     let (key, end) = (String::from_utf8_lossy(key), String::from_utf8_lossy(range_end));
     let named = SPACES.iter().find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
@@ -112,16 +113,11 @@ impl Space {
         let (key, range_end) = match prefix {
             // This is how etcd writes "all keys".
             Some(_) if key.is_empty() => (vec![0], vec![0]),
-            Some(_) => (key.clone(), end_of_prefix(&key)),
+            Some(_) => (key.clone(), prefix_end(&key)),
             None => (key, Vec::new()),
         };
         Permission { perm_type, key: key.into(), range_end: range_end.into() }
     }
-}
-
-/// The last byte of UTF-8 text is never 255.
-fn end_of_prefix(key: &[u8]) -> Vec<u8> {
-    key.split_last().map_or_else(Vec::new, |(last, rest)| [rest, &[last.saturating_add(1)]].concat())
 }
 
 /// The last one matches every key.

@@ -47,7 +47,7 @@ pub struct Member {
     pub role: Role,
     /// How many groups it leads.
     pub groups_led: Option<u64>,
-    /// The committed entries of all groups that it has not applied. Under load, a few always show.
+    /// The committed entries of its groups that it has not applied. Under load, a few always show.
     pub lag: Option<u64>,
     /// How long it took to answer the member that asked.
     pub answer_ms: Option<u64>,
@@ -108,9 +108,9 @@ impl Member {
         let report = answer.took.map(|_| &answer.report);
         // A later answer has later indexes, and would make a prompt member look behind.
         let peers = all.iter().filter(|it| it.took.zip(answer.took).is_some_and(|(it, own)| it <= own + SAME_MOMENT));
-        let commit = |group: usize| peers.clone().filter_map(|it| Some(it.report.positions.get(group)?.0)).max();
+        let commit = |group| peers.clone().filter_map(|it| it.report.commit(group)).max();
         let lag = |report: &Report| {
-            let groups = report.positions.iter().enumerate();
+            let groups = report.all_positions();
             groups
                 .map(|(group, (_, applied))| commit(group).unwrap_or(0).saturating_sub(*applied))
                 .reduce(u64::saturating_add)
@@ -223,6 +223,16 @@ mod tests {
             cluster(&[answer([(5, 5); 2], Some(0)), answer([(9, 9); 2], Some(600)), answer([(5, 5); 2], Some(1))]);
         assert!(found.members.iter().all(|member| member.lag == Some(0)), "a late answer makes nobody lag");
         assert_eq!(found.problems, [problems::slow("m1", "m2")]);
+    }
+
+    #[test]
+    fn lag_compares_a_data_group_only_with_its_other_replicas() {
+        let answer = |group, index| Answer {
+            report: Report { data_positions: [(group, (index, index))].into(), ..Report::default() },
+            took: Some(Duration::ZERO),
+        };
+        let found = cluster(&[answer(2000, 5), answer(2001, 90), answer(2000, 7)]);
+        assert_eq!(Vec::from_iter(found.members.iter().map(|member| member.lag)), [Some(2), Some(0), Some(0)]);
     }
 
     #[test]

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use axum::Router;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
+use triune_member::api::Refusal;
 use triune_member::host::Host;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
 use crate::cluster::Cluster;
+use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
 use crate::survey::Survey;
@@ -35,6 +37,14 @@ impl Console {
     /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.
     pub async fn cluster(&self) -> Arc<Cluster> {
         self.0.survey.cluster().await
+    }
+
+    /// Returns where the groups are. This member answers alone, so it needs no leader. The caller checks the rights.
+    ///
+    /// # Errors
+    /// If the member has not joined a cluster, is stopping, or does not answer within two seconds.
+    pub async fn groups(&self) -> Result<Groups, Refusal> {
+        self.0.survey.recorder.groups().await
     }
 
     /// Returns the pages, for [`triune_listener::http::serve`]. They ask for a login while authentication is enabled.

@@ -3,7 +3,7 @@
 //! ```text
 //! each member:       its status, every 2 s ─▶ Recorder: five minutes of rates, and recent events ─▶ Report
 //! the member asked:  the Report of each member, over the peer network ─▶ Cluster ─▶ overview, `triune status`
-//!                    its own replicas ─▶ topics, consumer groups, keys
+//!                    its own replicas ─▶ Groups, topics, consumer groups, keys
 //! ```
 //! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.
 //! 2. While nobody looks, the members send each other nothing for the console.
@@ -15,6 +15,7 @@
 
 mod cluster;
 mod console;
+mod groups;
 mod overview;
 mod pages;
 mod plot;
@@ -26,5 +27,7 @@ mod text;
 
 pub use cluster::{Cluster, Member};
 pub use console::Console;
+pub use groups::{Group, Groups, Share};
 pub use overview::overview_html;
 pub use report::{Event, Point, Problem, Role};
+pub use text::size;

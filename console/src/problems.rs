@@ -3,11 +3,13 @@
 use triune_member::api::{AlarmKind, DiskLevel, Status};
 use triune_member::limits::Usage;
 
+use crate::groups::{Group, Groups};
 use crate::report::Problem;
 use crate::text::{count, size};
 
-/// Lists the problems of the member `name`. `status` is `None` if the member does not answer.
-pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> Vec<Problem> {
+/// Lists the problems of the member `name`. `status` is `None` if the member does not answer, and `groups` in
+/// a cluster without data groups.
+pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Groups>, usage: &Usage) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add = |text: &str, advice: &str| problems.push(problem(name, text, advice));
     let Some(status) = status else {
@@ -16,8 +18,10 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> V
     };
     if !status.has_leader {
         add("There is no leader", "Writes fail until a majority of the voters run and reach each other.");
+    } else if let Some(groups) = groups {
+        of_placement(groups, &mut add);
     } else if status.groups_leaderless > 0 {
-        add("A group has no leader", "Its partitions and slots wait. /groups on this port lists the groups.");
+        add("A group has no leader", "Its partitions and slots wait. To see which, run: triune group list");
     }
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
     alarms.sort();
@@ -62,6 +66,23 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, usage: &Usage) -> V
         add(&format!("The limit {limit} is near"), &advice);
     }
     problems
+}
+
+fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
+    let list = |which: fn(&Group) -> bool| {
+        let numbers = groups.groups.iter().filter(|group| which(group)).map(|group| group.group.to_string());
+        numbers.reduce(|list, number| format!("{list}, {number}"))
+    };
+    if let Some(list) = list(|group| group.leader.is_none()) {
+        add("A group has no leader", &format!("Its partitions wait until most of its voters run. Groups: {list}."));
+    }
+    if let Some(list) = list(|group| group.has_lost_disk) {
+        let advice = "Restart no other voter of it until its new replica is complete.";
+        add("A group has lost a disk", &format!("{advice} Groups: {list}."));
+    }
+    if let Some(obstacle) = groups.obstacle() {
+        add("A move cannot go on", &format!("The move of {obstacle}. Start the stopped members, or add space."));
+    }
 }
 
 pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {

@@ -5,14 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join;
+use futures_util::future::{join, join3};
 use parking_lot::Mutex;
 use triune_listener::Listeners;
 use triune_listener::metrics::Collectors;
-use triune_member::api::{self, Call, Reply, Status};
+use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
 use triune_member::host::{Host, Metrics, Totals};
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{Bridge, Topology};
+use triune_mq::store::{MqStore, Query, QueueReply};
 
+use crate::groups::Groups;
 use crate::problems;
 use crate::report::{Event, HISTORY_MS, INTERVAL_MS, LOG, Point, Problem, Report, Role, Series};
 
@@ -58,7 +61,8 @@ impl Recorder {
             for (name, now) in &totals {
                 self.add_point(name, point(self.now_ms(), before.get(name).copied().unwrap_or(*now), *now, elapsed));
             }
-            let problems = self.problems(self.bridge.status().await.as_ref().map(|(_, status)| &**status));
+            let (status, groups) = join(self.bridge.status(), self.placed_groups()).await;
+            let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
             let now = Facts::new(&self.bridge.topology().borrow(), problems);
             now.changes_since(&facts).into_iter().for_each(|text| self.note(text));
             facts = now;
@@ -67,13 +71,13 @@ impl Recorder {
 
     pub(crate) async fn report(&self) -> Report {
         // A stalled member enforces no deadline. Its report must still arrive before the survey gives up.
-        let calls = join(self.bridge.status(), self.bridge.ask(Call::Groups));
-        let (status, positions) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
-            Ok((Some((_, status)), Ok(Reply::Groups(groups)))) => {
-                (Some(status), groups.iter().map(|group| (group.commit, group.applied)).collect())
-            }
-            _ => (None, Vec::new()),
+        let calls = join3(self.bridge.status(), self.bridge.ask(Call::Groups), self.placed_groups());
+        let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
+            Ok((Some((_, status)), Ok(Reply::Groups(hosted)), groups)) => (Some(status), hosted, groups),
+            _ => (None, Vec::new(), None),
         };
+        let (global, data) = hosted.split_at(hosted.partition_point(|it| it.group < FIRST_DATA_GROUP.0));
+        let position = |group: &GroupStatus| (group.commit, group.applied);
         let role = status.as_ref().map_or(Role::Unknown, |status| match status.role {
             api::Role::Leader => Role::Leader,
             api::Role::Follower => Role::Follower,
@@ -83,13 +87,29 @@ impl Recorder {
         Report {
             cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
             role,
-            positions,
+            positions: global.iter().map(position).collect(),
+            data_positions: data.iter().map(|group| (group.group, position(group))).collect(),
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),
             disk_free_bytes: self.disk.disk_free_bytes.load(Ordering::Relaxed),
-            problems: self.problems(status.as_deref()),
+            problems: self.problems(status.as_deref(), groups.as_ref()),
             events: self.events.lock().clone(),
             series: self.series.lock().clone(),
         }
+    }
+
+    pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
+        let calls = join(self.bridge.ask(Call::Placement), self.bridge.ask(Call::read::<MqStore>(Query::Shard, false)));
+        let (status, shard) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
+        let (Reply::Placement(status), Some(QueueReply::Shard(shard))) = (status?, shard?.answer()) else {
+            unreachable!("each call has one kind of reply")
+        };
+        Ok(Groups::new(&status, &self.bridge.topology().borrow().members, shard.map_or(0, |it| it.data_count)))
+    }
+
+    /// Without data groups, the member's own status covers all groups.
+    async fn placed_groups(&self) -> Option<Groups> {
+        let is_placed = self.bridge.topology().borrow().placement.is_used();
+        if is_placed { self.groups().await.ok() } else { None }
     }
 
     /// The cluster's time, so that the points of all members line up.
@@ -97,11 +117,11 @@ impl Recorder {
         self.bridge.clock.now().day_ms()
     }
 
-    fn problems(&self, status: Option<&Status>) -> Vec<Problem> {
+    fn problems(&self, status: Option<&Status>, groups: Option<&Groups>) -> Vec<Problem> {
         let mut usage = status.map(|status| status.usage.clone()).unwrap_or_default();
         status.inspect(|status| usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes));
         self.bridge.gauges().report(&mut usage);
-        let mut problems = problems::of_member(&self.name, status, &usage);
+        let mut problems = problems::of_member(&self.name, status, groups, &usage);
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
         if let Some(transport) = self.bridge.transport() {
             let peers = members.iter().filter(|member| member.is_started() && member.node() != node);
@@ -167,5 +187,6 @@ fn push_within<T>(items: &mut VecDeque<T>, item: T, len_max: usize) {
     items.push_back(item);
 }
 
+const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 const EVENTS_MAX: usize = 100;
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);

@@ -10,13 +10,27 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Report {
     pub(crate) cluster_name: String,
     pub(crate) role: Role,
-    /// For each group, the last index that is known to be committed, and the last one applied.
+    /// For each global group, the last index that is known to be committed, and the last one applied.
     pub(crate) positions: Vec<(u64, u64)>,
+    /// The same for the data groups that it hosts, by their numbers.
+    pub(crate) data_positions: BTreeMap<u32, (u64, u64)>,
     pub(crate) groups_led: u64,
     pub(crate) disk_free_bytes: u64,
     pub(crate) problems: Vec<Problem>,
     pub(crate) events: VecDeque<Event>,
     pub(crate) series: Series,
+}
+
+impl Report {
+    /// Lists each hosted group with its position.
+    pub(crate) fn all_positions(&self) -> impl Iterator<Item = (u32, &(u64, u64))> {
+        (0..).zip(&self.positions).chain(self.data_positions.iter().map(|(group, position)| (*group, position)))
+    }
+
+    /// Returns the last index of the group that is known to be committed, if the member hosts it.
+    pub(crate) fn commit(&self, group: u32) -> Option<u64> {
+        self.positions.get(group as usize).or_else(|| self.data_positions.get(&group)).map(|(commit, _)| *commit)
+    }
 }
 
 /// The points of each store and of the [`LOG`], oldest first.

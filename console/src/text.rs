@@ -14,7 +14,8 @@ pub(crate) fn count(number: impl Into<i128>) -> String {
     text
 }
 
-pub(crate) fn size(bytes: u64) -> String {
+/// Writes a number of bytes for people, as in `20 KiB`.
+pub fn size(bytes: u64) -> String {
     match bytes.checked_ilog2().unwrap_or(0) / 10 {
         0 => format!("{bytes} B"),
         1 => format!("{} KiB", bytes >> 10),

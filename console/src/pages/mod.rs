@@ -1,6 +1,7 @@
 //! The routes. All links are relative, so a proxy may add a prefix.
 
 mod cache;
+mod groups;
 mod keys;
 mod queue;
 mod sources;
@@ -43,6 +44,7 @@ pub(crate) fn routes(site: Site) -> Router {
     let file = |kind: &'static str, text: &'static str| get(async move || ([(header::CONTENT_TYPE, kind)], text));
     Router::new()
         .route("/", get(overview))
+        .route("/placement", get(groups::groups))
         .route("/topics", get(queue::topics))
         .route("/topic", get(queue::topic))
         .route("/consumer-groups", get(queue::consumer_groups))

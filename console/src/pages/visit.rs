@@ -210,8 +210,9 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
     }
 }
 
-const TABS: [(&str, &str); 6] = [
+const TABS: [(&str, &str); 7] = [
     ("./", "Cluster"),
+    ("placement", "Groups"),
     ("topics", "Topics"),
     ("consumer-groups", "Consumer groups"),
     ("keys", "Keys"),

@@ -157,7 +157,7 @@ enum Action {
     #[command(subcommand)]
     #[cfg(feature = "kv")]
     Member(member::MemberAction),
-    /// Show where the groups are, or add data groups so that the queue grows with the members
+    /// Show and move the groups, or add data groups so that the queue grows with the members
     #[command(subcommand)]
     #[cfg(feature = "all-stores")]
     Group(group::Action),

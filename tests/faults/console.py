@@ -179,10 +179,10 @@ def other_stores(root):
 
 
 def rights(cluster, visit):
-    for path in "/", "/topics", "/keys", "/cache", "/sources":
+    for path in "/", "/placement", "/topics", "/keys", "/cache", "/sources":
         assert cluster.page(0, path) is None, path
     anna, watcher = visit(1, "anna"), visit(2, "watcher")
-    for path in "", "sources", "keys?prefix=private", "topic?name=topic1", "cache?key=other", "cache?database=9&key=session":
+    for path in "", "placement", "sources", "keys?prefix=private", "topic?name=topic1", "cache?key=other", "cache?database=9&key=session":
         anna.open(path, status=403)
     anna.open("consumer-group?id=billing", status=404)
     for path, expected in ("topics", ["orders"]), ("consumer-groups", ["audit"]), ("cache?key=order:1", ["order:1"]):
@@ -260,6 +260,36 @@ def check(browser):
             print("faults: ok")
 
 
+def placement(browser):
+    """A disk is replaced at the slowest pace, and its new member stops halfway."""
+    with Cluster(proxied=False) as cluster:
+        cluster.start_all()
+        endpoint, visitor = f"--endpoints={cluster.addresses('etcd')[0]}", Visitor(browser, cluster, 0)
+        visitor.open("placement", "There are no data groups")
+        for words in "group add 3", "group pace 1MiB", "topic create large --partitions=1":
+            run(cluster.binary, *words.split(), endpoint)
+        run(cluster.binary, "produce", "large", endpoint, input=("x" * 99_999 + "\n") * 300)
+        visitor.sees("2002", "Nothing is to move", "28 MiB")
+
+        cluster.stop("m2")
+        shutil.rmtree(cluster.directory / "m2")
+        cluster.start(2)
+        visitor.sees(re.compile(r"from m2\(old\) to m2, \d+ MiB left"))
+        expect(visitor.page.get_by_role("progressbar").first).to_be_visible()
+        visitor.screenshot("groups")
+        assert cluster.metric(0, "triune_groups_degraded") and cluster.metric(0, "triune_moves_left_bytes")
+        assert cluster.page(2, "/readyz") is None, "a member is not ready while its groups lack it"
+
+        cluster.stop("m2")
+        visitor.open("", "A group has lost a disk", "waits for m2 to answer")
+        assert cluster.metric(0, "triune_moves_blocked")
+        run(cluster.binary, "group", "pace", "64MiB", endpoint)
+        cluster.start(2)
+        visitor.sees("No problems")
+        cluster.until("m2 is ready", lambda: cluster.page(2, "/readyz"))
+        print("placement: ok")
+
+
 def cost(browser):
     """A fixed number of durable writes, in turn with and without the first page open at the leader. Then idle members."""
     with Cluster(proxied=False) as cluster:
@@ -300,4 +330,5 @@ def cost(browser):
 
 
 with sync_playwright() as playwright, playwright.chromium.launch(executable_path=shutil.which("chromium")) as chromium:
-    cost(chromium) if sys.argv[1:] == ["cost"] else check(chromium)
+    for part in [cost] if sys.argv[1:] == ["cost"] else [placement, check]:
+        part(chromium)

@@ -61,6 +61,7 @@ pub(crate) fn connect(
     }
     cache.set_commits(Arc::clone(&commits) as _);
     let console = Console::add(host, listeners, cache, commits.sources.clone());
+    listeners.collectors().add(Arc::new(groups::Metrics(console.clone())));
     let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
     (Arc::new(AllStores { commits, backups, console: console.clone() }), console)
 }
@@ -97,7 +98,7 @@ impl Extension for AllStores {
             status::PATH => unary(status::serve(&self.console).await),
             upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
             cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
-            groups::PATH => groups::serve(etcd, decode(request)?).await.and_then(unary),
+            groups::PATH => groups::serve(etcd, &self.console, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

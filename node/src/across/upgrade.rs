@@ -21,6 +21,9 @@ pub(crate) struct UpgradeResponse {
     /// Those that have started.
     #[prost(message, repeated, tag = "2")]
     pub(crate) members: Vec<MemberRecord>,
+    /// The names of those that the answering member is not connected to.
+    #[prost(string, repeated, tag = "3")]
+    pub(crate) unreachable: Vec<String>,
 }
 
 pub(super) async fn serve(
@@ -36,5 +39,9 @@ pub(super) async fn serve(
     let (_, reply) = etcd.ask_store(&options, Call::read::<SystemStore>(Query::Versions, true)).await?;
     let MembershipReply::Versions { cluster, mut members } = reply else { return Err(mismatch()) };
     members.retain(MemberRecord::is_started);
-    Ok(Response::new(UpgradeResponse { cluster_version: cluster.0.into(), members }))
+    let bridge = etcd.logins().bridge();
+    let (own, transport) = (bridge.topology().borrow().node, bridge.transport());
+    let is_up = |disk| disk == own || transport.as_ref().is_some_and(|transport| transport.is_connected(disk));
+    let unreachable = members.iter().filter(|it| !is_up(it.node())).map(|it| it.name.clone()).collect();
+    Ok(Response::new(UpgradeResponse { cluster_version: cluster.0.into(), members, unreachable }))
 }

@@ -102,6 +102,23 @@ impl Target {
         Err(failure)
     }
 
+    #[cfg(feature = "all-stores")]
+    pub(super) fn with_more_endpoints(&self, more: impl Iterator<Item = String>) -> Self {
+        Self { endpoints: self.endpoints.iter().cloned().chain(more).collect(), ..self.clone() }
+    }
+
+    /// It connects at its first call.
+    #[cfg(feature = "all-stores")]
+    pub(super) const fn session(&self) -> Session<'_> {
+        Session { target: self, connection: None }
+    }
+
+    /// Like [`Self::session`], with a connection to begin with.
+    #[cfg(feature = "all-stores")]
+    pub(super) fn session_on<'a>(&'a self, endpoint: &'a str, channel: Channel) -> Session<'a> {
+        Session { target: self, connection: Some((endpoint, channel)) }
+    }
+
     async fn log_in(&self, channel: Channel) -> anyhow::Result<Token> {
         let Some((user, password)) = self.credentials.login()? else { return Ok(Token(None)) };
         let request = AuthenticateRequest { name: user.into(), password: password.into() };
@@ -113,6 +130,39 @@ impl Target {
             Err(_) if user.contains(':') => bail!("cannot log in; with --user NAME:PASSWORD, unset TRIUNE_PASSWORD"),
             Err(status) => bail!("cannot log in as {user}: {}", status.message()),
         }
+    }
+}
+
+/// Calls the methods that Triune adds to the etcd port.
+#[cfg(feature = "all-stores")]
+pub(super) struct Session<'a> {
+    target: &'a Target,
+    /// Kept as long as it works, because each login writes to the log.
+    connection: Option<(&'a str, Channel)>,
+}
+
+#[cfg(feature = "all-stores")]
+impl Session<'_> {
+    pub(super) async fn call<Q, A>(&mut self, path: &str, request: Q) -> anyhow::Result<A>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let (endpoint, channel) = match self.connection.take() {
+            Some(kept) => kept,
+            None => self.target.connect_any().await?,
+        };
+        let mut client = tonic::client::Grpc::new(channel.clone());
+        client.ready().await?;
+        let response = client.unary(Request::new(request), path.parse()?, tonic_prost::ProstCodec::default()).await;
+        let response = response.map_err(|status| match status.code() {
+            tonic::Code::Unimplemented => {
+                anyhow::anyhow!("{endpoint} is too old for this command, or is not Triune with all three stores")
+            }
+            _ => refused(endpoint, &status),
+        })?;
+        self.connection = Some((endpoint, channel));
+        Ok(response.into_inner())
     }
 }
 
@@ -177,6 +227,9 @@ pub(super) fn refused(endpoint: &str, status: &Status) -> anyhow::Error {
     let advice = match status.message() {
         text if text.ends_with("user name is empty") => "; log in with --user",
         text if text.ends_with("permission denied") => "; this command needs the role root",
+        text if status.code() == tonic::Code::InvalidArgument => {
+            return anyhow::anyhow!("{}", text.trim_start_matches("etcdserver: "));
+        }
         // The client's own timeout expired.
         _ if status.code() == tonic::Code::Cancelled => {
             "; the cluster may have no leader. Check `triune status`, or increase --timeout"

@@ -7,7 +7,6 @@ use clap::Args;
 
 use super::client::Target;
 use super::output::print_line;
-use super::upgrade::call;
 use crate::across::cluster_name::{NameRequest, PATH};
 
 #[derive(Debug, Args)]
@@ -20,7 +19,7 @@ pub(super) struct Options {
 
 pub(super) async fn run(Options { name: set, target }: Options) -> anyhow::Result<ExitCode> {
     let is_read = set.is_none();
-    let name: String = call(&target, PATH, NameRequest { set }).await?;
+    let name: String = target.session().call(PATH, NameRequest { set }).await?;
     if is_read {
         ensure!(!name.is_empty(), "the cluster has no name; set one with `triune cluster-name NAME`");
         print_line(&name);

@@ -1,11 +1,13 @@
 //! `triune member`: lists and changes the members of a running cluster through the etcd API. The cluster decides
 //! whether a change is safe.
 
+#[cfg_attr(not(feature = "all-stores"), path = "member/no_drain.rs")]
+mod drain;
 mod set;
 
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -19,6 +21,7 @@ use triune_kv::pb::etcdserverpb::{
 };
 use triune_listener::HostPort;
 
+use self::drain::Placed;
 use super::client::{Channel, Target, refused};
 use super::output::print_line;
 use super::start_command::{NewMember, StartCommand, connectable, host_port};
@@ -31,8 +34,14 @@ pub(super) enum MemberAction {
     List(CommonOptions),
     /// Add a member and print the command that starts it
     Add(Box<Add>),
-    /// Remove a member; its process exits and its data is not used again
-    Remove(Change),
+    /// Remove a member, after its data groups have moved away; its process exits and its data is not used again
+    Remove {
+        #[command(flatten)]
+        change: Change,
+        /// Keep a member whose groups are still moving away
+        #[arg(long)]
+        cancel: bool,
+    },
     /// Promote a learner to a voter
     Promote(Change),
     /// Change the peer address of a member
@@ -83,7 +92,8 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
     match action {
         MemberAction::List(common) => list(common).await,
         MemberAction::Add(add) => self::add(*add).await,
-        MemberAction::Remove(change) => remove(change).await,
+        MemberAction::Remove { change, cancel: false } => remove(change).await,
+        MemberAction::Remove { change, cancel: true } => keep(change).await,
         MemberAction::Promote(change) => promote(change).await,
         MemberAction::Update(update) => self::update(update).await,
         MemberAction::Set(options) => set::run(options).await,
@@ -94,7 +104,10 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
 async fn list(common: CommonOptions) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let (header, members) = server.members().await?;
-    let all_progress = all_progress(&members, &common.target).await;
+    let mut all_progress = all_progress(&members, &common.target).await;
+    if let Some(placed) = Placed::find(&server, &common.target).await {
+        members.iter().zip(&mut all_progress).for_each(|(member, it)| it.is_leaving = placed.is_leaving(member));
+    }
     if common.json {
         let members: Vec<Value> =
             members.iter().zip(&all_progress).map(|(member, progress)| member_json(member, Some(progress))).collect();
@@ -104,7 +117,7 @@ async fn list(common: CommonOptions) -> anyhow::Result<()> {
     for (member, progress) in members.iter().zip(&all_progress) {
         table.push(vec![
             id_text(member.id),
-            status_of(member).to_owned(),
+            status_of(member, Some(progress)).to_owned(),
             or_dash(member.name.clone()),
             progress.role(member).to_owned(),
             progress.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
@@ -126,6 +139,8 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
              with its usual command and an empty --data-dir"
         );
     }
+    let placed = Placed::find(&server, &common.target).await;
+    ensure!(!learner || placed.is_none(), "--learner has no effect here: {CHOOSES_VOTERS}");
     let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
@@ -138,11 +153,15 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         let member = member_json(&member, None);
         return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
     }
-    let when = if learner { "after `triune member promote`" } else { "once it has caught up" };
-    print_line(&format!(
-        "member {} added; it becomes a voter {when}. Start it with:\n\n  {start}\n",
-        id_text(member.id)
-    ));
+    let next = match placed {
+        Some(_) => "it gets its share of the groups once it runs",
+        None if learner => "it becomes a voter after `triune member promote`",
+        None => "it becomes a voter once it has caught up",
+    };
+    print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
+    if new.mq_rack.is_none() && placed.is_some_and(|placed| placed.has_zones()) {
+        print_line("Other members have a zone. Add --mq-rack ZONE to this command.");
+    }
     if uses_tls {
         print_line("The file paths are those of an existing member. Put the new member's own certificate there first.");
     }
@@ -155,21 +174,36 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
 async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let member = server.find(&member).await?;
-    let request = MemberRemoveRequest { id: member.id };
-    let bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
-    let answer = server.client().member_remove(request).await.map_err(|status| server.refused(&status))?.into_inner();
-    drop(bar);
     let message = format!(
         "member {} {}removed; its process exits, and its data directory can be deleted",
         id_text(member.id),
         named(&member)
     );
+    if let Some(placed) = Placed::find(&server, &common.target).await {
+        let (header, members) = placed.remove(&server, &common.target, &[&member]).await?;
+        return common.report(Some(header), &members, &message);
+    }
+    let request = MemberRemoveRequest { id: member.id };
+    let bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
+    let answer = server.client().member_remove(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    drop(bar);
     common.report(answer.header, &answer.members, &message)
+}
+
+async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
+    let server = common.target.first().await?;
+    let member = server.find(&member).await?;
+    let placed = Placed::find(&server, &common.target).await.filter(|placed| placed.is_leaving(&member));
+    let placed = placed.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
+    placed.keep(&server, &common.target, &member).await?;
+    let (header, members) = server.members().await?;
+    common.report(Some(header), &members, &format!("member {} {}stays", id_text(member.id), named(&member)))
 }
 
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let member = server.find(&member).await?;
+    ensure!(Placed::find(&server, &common.target).await.is_none(), "nothing to promote: {CHOOSES_VOTERS}");
     let request = MemberPromoteRequest { id: member.id };
     let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
     common.report(
@@ -303,11 +337,14 @@ struct Progress {
     votes: bool,
     /// How many entries it has yet to apply to reach the most advanced member.
     lag: Option<u64>,
+    /// Its groups are moving away.
+    is_leaving: bool,
 }
 
 impl Progress {
     fn role(self, member: &Member) -> &'static str {
         match (member.is_learner, self.leads) {
+            (true, None) if !member.client_ur_ls.is_empty() => "learner, unreachable",
             (true, _) => "learner",
             (false, Some(true)) => "voter, leader",
             (false, Some(false)) => "voter",
@@ -342,6 +379,7 @@ async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
                 leads: Some(status.leader != 0 && status.leader == me),
                 votes: status.leader != 0 && !status.is_learner,
                 lag: Some(top.saturating_sub(status.raft_applied_index)),
+                is_leaving: false,
             };
         }
     }
@@ -349,14 +387,18 @@ async fn all_progress(members: &[Member], target: &Target) -> Vec<Progress> {
 }
 
 /// As in etcd, a member that was added but has never connected is "unstarted".
-const fn status_of(member: &Member) -> &'static str {
-    if member.name.is_empty() { "unstarted" } else { "started" }
+const fn status_of(member: &Member, progress: Option<&Progress>) -> &'static str {
+    match progress {
+        Some(Progress { is_leaving: true, .. }) => "leaving",
+        _ if member.name.is_empty() => "unstarted",
+        _ => "started",
+    }
 }
 
 fn member_json(member: &Member, progress: Option<&Progress>) -> Value {
     let mut value = json!({
         "ID": id_text(member.id),
-        "status": status_of(member),
+        "status": status_of(member, progress),
         "name": member.name,
         "peerURLs": member.peer_ur_ls,
         "clientURLs": member.client_ur_ls,
@@ -389,6 +431,10 @@ fn named(member: &Member) -> String {
     if member.name.is_empty() { String::new() } else { format!("({}) ", member.name) }
 }
 
+fn label(member: &Member) -> String {
+    if member.name.is_empty() { id_text(member.id) } else { member.name.clone() }
+}
+
 fn addresses(urls: &[String]) -> String {
     urls.iter().map(|url| host_port(url)).collect::<Vec<_>>().join(",")
 }
@@ -397,6 +443,7 @@ fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
+const CHOOSES_VOTERS: &str = "a cluster with data groups chooses the voters of each group itself";
 /// A member that is down must not keep the list waiting.
 const STATUS_TIMEOUT_S: u64 = 2;
 
@@ -427,7 +474,7 @@ mod tests {
 
     #[test]
     fn json_has_etcds_names_and_hex_ids() {
-        let progress = Progress { leads: Some(true), votes: true, lag: Some(3) };
+        let progress = Progress { leads: Some(true), votes: true, lag: Some(3), is_leaving: false };
         let text = member_json(&member(0xab, "m1"), Some(&progress)).to_string();
         assert!(text.contains("\"ID\":\"00000000000000ab\"") && text.contains("\"lag\":3"), "{text}");
     }

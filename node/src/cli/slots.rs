@@ -7,14 +7,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tonic::Request;
-use tonic::client::Grpc;
-use tonic_prost::ProstCodec;
 use triune_cache::partition::Span;
 use triune_cache::{SLOTS, slot};
 use triune_transport::GroupId;
 
-use super::client::{Channel, Target, refused};
+use super::client::Target;
 use super::listing::{Format, Listing};
 use super::output::print_line;
 use crate::across::slots::{PATH, SlotsRequest, SlotsResponse};
@@ -62,9 +59,8 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Move { slots, to, options } => (Some(Span::new(slots, GroupId(to))), false, options),
         Action::Rebalance(options) => (None, true, options),
     };
-    let (endpoint, channel) = target.connect_any().await?;
-    let mut client = Grpc::new(channel);
-    let mut response = call(endpoint, &mut client, SlotsRequest { assign, rebalance }).await?;
+    let mut session = target.session();
+    let mut response: SlotsResponse = session.call(PATH, SlotsRequest { assign, rebalance }).await?;
     if (rebalance || assign.is_some()) && response.ownership.goal.sole_group().is_none() {
         eprintln!("{SPREAD_NOTICE}");
     }
@@ -75,7 +71,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             bar.set_position(total.saturating_sub(slots_left(&response)));
             bar.set_message(describe(next));
             tokio::time::sleep(POLL_INTERVAL).await;
-            let polled = call(endpoint, &mut client, SlotsRequest::default()).await;
+            let polled = session.call(PATH, SlotsRequest::default()).await;
             response = polled.context("the move continues; follow it with `triune slots list`")?;
         }
     }
@@ -97,12 +93,6 @@ fn render(response: &SlotsResponse, format: Format) -> String {
         return json!({ "ranges": slots.to_json(), "moves": Value::from_iter(moves) }).to_string();
     }
     moves.fold(slots.to_table().to_string(), |text, (state, span)| format!("{text}\n{state}: {}", describe(&span)))
-}
-
-async fn call(endpoint: &str, client: &mut Grpc<Channel>, request: SlotsRequest) -> anyhow::Result<SlotsResponse> {
-    client.ready().await?;
-    let response = client.unary(Request::new(request), PATH.parse()?, ProstCodec::default()).await;
-    Ok(response.map_err(|status| refused(endpoint, &status))?.into_inner())
 }
 
 /// Returns the move in progress and those after it, each with its state.

@@ -4,12 +4,9 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use tonic::Request;
-use tonic::client::Grpc;
-use tonic_prost::ProstCodec;
 use triune_txn::source::Report;
 
-use super::client::{Target, refused};
+use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
@@ -75,11 +72,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Resume { name, options } => (Some(name), None, options),
         Action::Forget { name, options } => (None, Some(name), options),
     };
-    let (endpoint, channel) = target.connect_any().await?;
-    let mut client = Grpc::new(channel);
-    client.ready().await?;
-    let response = client.unary(Request::new(SourcesRequest { resume, forget }), PATH.parse()?, ProstCodec::default());
-    let SourcesResponse { reports } = response.await.map_err(|status| refused(endpoint, &status))?.into_inner();
+    let SourcesResponse { reports } = target.session().call(PATH, SourcesRequest { resume, forget }).await?;
     if format.json {
         print_line(&Value::from_iter(reports.iter().map(to_json)).to_string());
         return Ok(ExitCode::SUCCESS);

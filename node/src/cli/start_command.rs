@@ -34,6 +34,9 @@ pub(super) struct NewMember {
     /// Its address for the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
+    /// Its rack or zone. The voters of a data group are in different ones
+    #[arg(long, value_name = "NAME")]
+    pub(super) mq_rack: Option<String>,
 }
 
 /// Displays as one line for a POSIX shell.
@@ -53,6 +56,7 @@ impl StartCommand {
             vec![("name".to_owned(), new.name.clone()), ("data-dir".to_owned(), format!("./triune-data/{}", new.name))];
         flags.extend(addrs.iter().map(|(listener, addr)| (format!("{}-addr", listener.name()), addr.to_string())));
         flags.push(("join".to_owned(), join.join(",")));
+        flags.extend(new.mq_rack.clone().map(|zone| ("mq-rack".to_owned(), zone)));
         flags.extend(settings.iter().filter_map(|setting| {
             let (path, value) = setting.split_once('=')?;
             Some((keys::find(path).filter(|key| key.is_shared)?.flag.to_owned(), value.to_owned()))
@@ -165,6 +169,7 @@ mod tests {
             redis_cluster_addr: None,
             kafka_addr: None,
             admin_addr: None,
+            mq_rack: None,
         };
         let existing = Member {
             name: "m1".into(),

@@ -6,12 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use tonic::client::Grpc;
-use tonic::{Code, Request};
-use tonic_prost::ProstCodec;
 use triune_console::{Cluster, Member, Role};
 
-use super::client::{Channel, Target, refused};
+use super::client::{Session, Target};
 use super::table::Table;
 use crate::across::status::{PATH, StatusResponse};
 
@@ -30,15 +27,16 @@ pub(super) struct Options {
 
 pub(super) async fn run(Options { watch, json, target }: Options) -> anyhow::Result<ExitCode> {
     let show = |cluster: &Cluster| if json { serde_json::to_string(cluster) } else { Ok(text(cluster)) };
+    let mut session = target.session();
     if !watch {
-        let cluster = ask(&target, &mut None).await?;
+        let cluster = ask(&mut session).await?;
         writeln!(stdout(), "{}", show(&cluster)?)?;
         let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|it| it.role != Role::Unreachable);
         return Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
-    let (clear, mut connection) = (if stdout().is_terminal() && !json { "\x1b[H\x1b[2J" } else { "" }, None);
+    let clear = if stdout().is_terminal() && !json { "\x1b[H\x1b[2J" } else { "" };
     loop {
-        match ask(&target, &mut connection).await {
+        match ask(&mut session).await {
             Ok(cluster) => writeln!(stdout(), "{clear}{}", show(&cluster)?)?,
             Err(error) => eprintln!("{clear}triune: {error:#}"),
         }
@@ -46,26 +44,13 @@ pub(super) async fn run(Options { watch, json, target }: Options) -> anyhow::Res
     }
 }
 
-/// Keeps the connection as long as it works, because each login writes to the log.
-async fn ask<'a>(target: &'a Target, connection: &mut Option<(&'a str, Channel)>) -> anyhow::Result<Cluster> {
-    let (endpoint, channel) = match connection.take() {
-        Some(kept) => kept,
-        None => target.connect_any().await?,
-    };
-    let mut client = Grpc::new(channel.clone());
-    client.ready().await?;
-    let response = client.unary(Request::new(()), PATH.parse()?, ProstCodec::<(), StatusResponse>::default()).await;
-    let response = response.map_err(|status| match status.code() {
-        Code::Unimplemented => anyhow::anyhow!("{endpoint} is not a member of Triune with all three stores"),
-        _ => refused(endpoint, &status),
-    })?;
-    *connection = Some((endpoint, channel));
-    serde_json::from_str(&response.get_ref().json).with_context(|| format!("cannot read the answer of {endpoint}"))
+async fn ask(session: &mut Session<'_>) -> anyhow::Result<Cluster> {
+    let StatusResponse { json } = session.call(PATH, ()).await?;
+    serde_json::from_str(&json).context("cannot read the status")
 }
 
 fn text(cluster: &Cluster) -> String {
-    let mut table = Table::new(&Member::COLUMNS.map(str::to_uppercase).each_ref().map(String::as_str));
-    cluster.members.iter().for_each(|member| table.push(member.cells().into()));
+    let table = Table::of(Member::COLUMNS, cluster.members.iter().map(Member::cells));
     let problems = cluster
         .problems
         .iter()

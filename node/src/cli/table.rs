@@ -10,6 +10,15 @@ impl Table {
         Self { rows: vec![head.iter().map(|&cell| cell.to_owned()).collect()] }
     }
 
+    /// Makes a table from the columns and cells that the console shows.
+    #[cfg(feature = "all-stores")]
+    pub(super) fn of<const COLUMNS: usize>(
+        head: [&str; COLUMNS],
+        rows: impl Iterator<Item = [String; COLUMNS]>,
+    ) -> Self {
+        Self { rows: [head.map(str::to_uppercase)].into_iter().chain(rows).map(Vec::from).collect() }
+    }
+
     /// A row with fewer cells than the header is a remark and does not widen the columns.
     pub(super) fn push(&mut self, row: Vec<String>) {
         self.rows.push(row);

@@ -2,15 +2,11 @@
 
 use std::process::ExitCode;
 
-use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tonic::client::Grpc;
-use tonic::{Code, Request};
-use tonic_prost::ProstCodec;
 use triune_member::system::MemberRecord;
 
-use super::client::{Target, refused};
+use super::client::Target;
 use super::output::print_line;
 use super::table::Table;
 use crate::across::upgrade::{PATH, UpgradeRequest, UpgradeResponse};
@@ -35,26 +31,9 @@ pub(super) struct Options {
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     let finish = matches!(action, Action::Finish(_));
     let (Action::Status(options) | Action::Finish(options)) = action;
-    let response = call(&options.target, PATH, UpgradeRequest { finish }).await?;
+    let response = options.target.session().call(PATH, UpgradeRequest { finish }).await?;
     print_line(&if options.json { to_json(&response).to_string() } else { describe(&response) });
     Ok(ExitCode::SUCCESS)
-}
-
-/// Calls a method that a member with an older release may lack.
-pub(super) async fn call<Q, A>(target: &Target, path: &str, request: Q) -> anyhow::Result<A>
-where
-    Q: prost::Message + 'static,
-    A: prost::Message + Default + 'static,
-{
-    let (endpoint, channel) = target.connect_any().await?;
-    let mut client = Grpc::new(channel);
-    client.ready().await?;
-    let response = client.unary(Request::new(request), path.parse()?, ProstCodec::default()).await;
-    response.map(tonic::Response::into_inner).map_err(|status| match status.code() {
-        Code::InvalidArgument => anyhow!("{}", status.message().trim_start_matches("etcdserver: ")),
-        Code::Unimplemented => anyhow!("{endpoint} is too old for this command; pass a member that is upgraded"),
-        _ => refused(endpoint, &status),
-    })
 }
 
 fn version_max(member: &MemberRecord) -> u32 {
@@ -74,7 +53,8 @@ impl UpgradeResponse {
 fn describe(response: &UpgradeResponse) -> String {
     let mut table = Table::new(&["NAME", "RELEASE", "UNDERSTANDS"]);
     for member in &response.members {
-        table.push(vec![member.name.clone(), member.version.clone(), format!("up to {}", version_max(member))]);
+        let note = if response.unreachable.contains(&member.name) { " (unreachable)" } else { "" };
+        table.push(vec![member.name.clone(), member.version.clone(), format!("up to {}{note}", version_max(member))]);
     }
     let (version, newest, behind) = (response.cluster_version, response.newest(), response.behind().join(", "));
     let next = if !behind.is_empty() {
@@ -91,5 +71,5 @@ fn to_json(response: &UpgradeResponse) -> Value {
     let member =
         |it: &MemberRecord| json!({ "name": it.name, "release": it.version, "cluster_version_max": version_max(it) });
     let members: Vec<_> = response.members.iter().map(member).collect();
-    json!({ "cluster_version": response.cluster_version, "members": members, "behind": response.behind() })
+    json!({ "cluster_version": response.cluster_version, "members": members, "behind": response.behind(), "unreachable": response.unreachable })
 }

@@ -22,6 +22,7 @@ mod connections;
 mod console;
 mod disks;
 mod election_logs;
+mod groups;
 mod kafka;
 mod large_requests;
 mod locks;

@@ -5,7 +5,7 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
 
-use super::{CommonOptions, Server, add_request, addresses, all_progress, id_text, peer_url};
+use super::{CommonOptions, Placed, Server, add_request, addresses, all_progress, label, peer_url};
 use crate::cli::client::Target;
 use crate::config::{InitialMember, parse_members};
 
@@ -14,14 +14,17 @@ pub(in crate::cli) struct Options {
     /// Names and peer addresses of all members, as in --initial-cluster
     #[arg(value_name = "NAME=HOST:PORT,...")]
     members: String,
-    /// Fail unless every voter that stays is running, so that a rolling restart can follow
+    /// Fail unless every voter of any group that stays is running, so that a rolling restart can follow
     #[arg(long)]
     require_healthy: bool,
+    /// First add data groups until there are this many, which more than five members need; see `triune group add`
+    #[arg(long, value_name = "N")]
+    data_groups: Option<u32>,
     #[command(flatten)]
     common: CommonOptions,
 }
 
-pub(super) async fn run(Options { members, require_healthy, common }: Options) -> anyhow::Result<()> {
+pub(super) async fn run(Options { members, require_healthy, data_groups, common }: Options) -> anyhow::Result<()> {
     let wanted = parse_members(&members).map_err(|expected| anyhow!("{members}: expected {expected}"))?;
     let server = common.target.first().await?;
     let members = server.named_members().await?;
@@ -31,17 +34,43 @@ pub(super) async fn run(Options { members, require_healthy, common }: Options) -
         check_voters(&Vec::from_iter(kept.cloned()), require_healthy, &common.target).await?;
     }
     let mut changes = Vec::new();
+    if let Some(total) = data_groups
+        && Placed::grow(&server, &common.target, total).await?
+    {
+        changes.push(format!("new topics use {total} data groups"));
+    }
+    let placed = Placed::find(&server, &common.target).await;
+    if let Some(placed) = &placed {
+        let kept = Vec::from_iter(members.iter().filter(|member| !surplus.contains(member)).cloned());
+        if require_healthy {
+            check_hosts(&kept, &common.target).await?;
+        }
+        for member in kept.iter().filter(|member| placed.is_leaving(member)) {
+            placed.keep(&server, &common.target, member).await?;
+            changes.push(format!("member {} stays; its removal is cancelled", label(member)));
+        }
+    }
+    let next = if placed.is_some() {
+        "gets its share of the groups once it runs"
+    } else {
+        "becomes a voter once it has started and caught up"
+    };
     for InitialMember { name, peer } in missing {
         let request = add_request(name, peer_url(peer, members.first()), false)?;
         server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
-        changes.push(format!("member {name} added; it becomes a voter once it has started and caught up"));
+        changes.push(format!("member {name} added; it {next}"));
     }
     changes.extend(surplus.iter().map(|member| format!("member {} removed", label(member))));
-    remove_all(&server, surplus).await?;
+    let (header, members) = match placed {
+        Some(placed) => placed.remove(&server, &common.target, &surplus).await?,
+        None => {
+            remove_all(&server, surplus).await?;
+            server.members().await?
+        }
+    };
     if changes.is_empty() {
         changes.push("the cluster already has these members".to_owned());
     }
-    let (header, members) = server.members().await?;
     common.report(Some(header), &members, &changes.join("\n"))
 }
 
@@ -80,6 +109,19 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
     Ok(())
 }
 
+/// With data groups, the learners of group 0 vote too. Those without client URLs have never run.
+async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
+    let progress = kept.iter().zip(all_progress(kept, target).await);
+    let down = progress.filter(|(member, progress)| progress.leads.is_none() && !member.client_ur_ls.is_empty());
+    let down = Vec::from_iter(down.map(|(member, _)| label(member)));
+    ensure!(
+        down.is_empty(),
+        "these members would stay, but are unreachable: {}; no member was changed",
+        down.join(", ")
+    );
+    Ok(())
+}
+
 /// The cluster refuses to remove a running voter that it needs for a quorum, until the stopped ones are gone.
 async fn remove_all(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
     let mut refusals = 0;
@@ -94,8 +136,4 @@ async fn remove_all(server: &Server, mut members: Vec<&Member>) -> anyhow::Resul
         }
     }
     Ok(())
-}
-
-fn label(member: &Member) -> String {
-    if member.name.is_empty() { id_text(member.id) } else { member.name.clone() }
 }

@@ -1,0 +1,129 @@
+//! `triune group add`: chooses a number of data groups, says what they will change, and adds them.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use triune_console::{Groups, Share};
+use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
+
+use super::follow::{ask, follow};
+use crate::across::groups::GroupsRequest;
+use crate::cli::client::{Session, Target};
+use crate::cli::output::print_line;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct Options {
+    /// Add exactly this many more, each time. Without it, the command is safe to repeat
+    #[arg(conflicts_with = "members", value_parser = clap::value_parser!(u32).range(1..))]
+    count: Option<u32>,
+    /// Have enough groups for a cluster of this size, at 8 replicas for each member [default: its size, at least 9]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MEMBERS_MAX as i64))]
+    members: Option<u32>,
+    /// Only say what would happen
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Returns its last line.
+pub(super) async fn run(Options { count, members, dry_run, target }: Options) -> anyhow::Result<String> {
+    let mut session = target.session();
+    let groups = ask(&mut session, GroupsRequest::linearizable()).await?;
+    let before = groups.data().count() as u32;
+    let members = members.unwrap_or(MEMBERS_DEFAULT.max(groups.members.len() as u32));
+    let enough = (members * REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX);
+    let total = count.map_or(enough.max(before), |count| count.saturating_add(before));
+    ensure!(total <= DATA_GROUPS_MAX, "a cluster has at most {DATA_GROUPS_MAX} data groups, and this one has {before}");
+    print_line(&match total - before {
+        0 => format!("The cluster has enough data groups for {members} members."),
+        _ => plan(&groups, total),
+    });
+    zone_warning(&groups.members).inspect(|warning| eprintln!("warning: {warning}"));
+    if dry_run {
+        return Ok("Nothing was changed.".to_owned());
+    }
+    grow(&mut session, groups, total).await?;
+    Ok(format!("New topics use {total} data groups."))
+}
+
+/// Adds data groups until there are `total`, and returns when new topics use them.
+pub(in crate::cli) async fn grow(session: &mut Session<'_>, mut groups: Groups, total: u32) -> anyhow::Result<Groups> {
+    if groups.data().count() < total as usize {
+        let request = GroupsRequest { data_groups: Some(total), ..GroupsRequest::default() };
+        groups = ask(session, request).await.context("cannot add the groups")?;
+    }
+    follow(session, "starting", groups, |groups| groups.data_groups_in_use >= total).await
+}
+
+fn plan(groups: &Groups, total: u32) -> String {
+    let (before, total) = (groups.data().count(), total as usize);
+    let members = groups.members.iter().filter(|it| it.is_started && !it.is_leaving).count().max(1);
+    let (voters, all) = (DATA_VOTERS.min(members), groups.groups.len() - before + total);
+    let mut lines = vec![
+        format!("The cluster goes from {before} to {total} data groups. This cannot be undone."),
+        format!(
+            "New topics are spread over them. Each group is stored on {voters} of the {members} members, so a member \
+             holds about {}.",
+            (total * voters).div_ceil(members)
+        ),
+    ];
+    if before == 0 {
+        lines.extend([
+            "Existing topics do not move: they stay on every member, also on those that you add later.".to_owned(),
+            format!(
+                "The cluster can then have {MEMBERS_MAX} members. It moves groups to them, and chooses its voters."
+            ),
+            format!(
+                "A data group tolerates the loss of one of its {DATA_VOTERS} voters, however many members there are."
+            ),
+            "Take backups with `triune backup`. `etcdctl snapshot save` will be refused.".to_owned(),
+        ]);
+    } else {
+        lines.push("Existing topics stay in the groups that they have.".to_owned());
+    }
+    lines
+        .push(format!("The limit on topics becomes --mq-topic-copies-max divided by {all}, the number of all groups."));
+    lines.join("\n  - ")
+}
+
+/// The planner counts a member without a zone as a zone of its own.
+fn zone_warning(members: &[Share]) -> Option<String> {
+    let staying = members.iter().filter(|it| it.is_started && !it.is_leaving);
+    let zones = BTreeSet::from_iter(staying.clone().filter_map(|it| it.zone.as_deref()));
+    let without = Vec::from_iter(staying.filter(|it| it.zone.is_none()).map(|it| it.name.as_str()));
+    Some(if zones.is_empty() {
+        "no member has a zone, so a group's voters may share a rack. Start each member with --mq-rack ZONE".to_owned()
+    } else if !without.is_empty() {
+        format!("these members have no zone: {}. Restart them with --mq-rack ZONE", without.join(", "))
+    } else if zones.len() < DATA_VOTERS {
+        let zones = Vec::from_iter(zones).join(" and ");
+        format!("the members are only in {zones}. To tolerate the loss of a zone, a cluster needs {DATA_VOTERS} zones")
+    } else {
+        return None;
+    })
+}
+
+/// With fewer, one group more or less makes a large difference between two disks.
+const REPLICAS_PER_MEMBER: u32 = 8;
+/// Partitions never change their group, so even the first topics need enough groups for later members.
+const MEMBERS_DEFAULT: u32 = 9;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_three_zones_on_all_members_cause_no_warning() {
+        let warning = |zones: &str| {
+            let zone = |zone: char| Some(zone.to_string()).filter(|zone| zone != "-");
+            let share = |it| Share { name: "m".into(), zone: zone(it), is_started: true, ..Share::default() };
+            zone_warning(&Vec::from_iter(zones.chars().map(share))).unwrap_or_default()
+        };
+        assert!(warning("---").starts_with("no member"));
+        assert!(warning("abc-").contains("no zone: m."));
+        assert!(warning("abab").contains("only in a and b"));
+        assert_eq!(warning("abca"), "");
+    }
+}

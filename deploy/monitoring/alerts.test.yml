@@ -20,6 +20,9 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="0.016"}', values: 0+995x180}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="2.048"}', values: 0+1000x180}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="triune", instance="a", le="+Inf"}', values: 0+1000x180}
+      - {series: 'triune_data_groups_leaderless{job="triune", instance="a"}', values: 0x30 stale _ 24 0x147}
+      - {series: 'triune_moves_blocked{job="triune", instance="a"}', values: 0x33 2 2 0x145}
+      - {series: 'triune_groups_degraded{job="triune", instance="a"}', values: 0x60 8x20 0x100}
       # Slow growth; a small disk; one large import.
       - {series: 'triune_disk_free_bytes{job="triune", instance="a"}', values: 50e9-1e7x180}
       - {series: 'triune_disk_free_bytes{job="triune", instance="b"}', values: 3e9-1e3x180}
@@ -191,6 +194,30 @@ tests:
           - {value: 1, labels: '{alertname="TriuneSourceStalled", job="triune", source="shop"}'}
           - {value: 1, labels: '{alertname="TriuneSourceStalled", job="triune", source="crm"}'}
           - {value: 1, labels: '{alertname="TriuneSourceRejections", job="triune", source="crm"}'}
+
+  - name: a data group loses two voters, and elsewhere one member is cut off
+    interval: 1m
+    input_series:
+      - {series: 'triune_groups_leaderless{job="triune", instance="a"}', values: 0x30}
+      - {series: 'triune_groups_leaderless{job="triune", instance="b"}', values: 1x30}
+      - {series: 'triune_data_groups_leaderless{job="triune", instance="a"}', values: 1x30}
+      - {series: 'triune_data_groups_leaderless{job="triune", instance="b"}', values: 1x30}
+      - {series: 'triune_groups_degraded{job="triune", instance="a"}', values: 3x30}
+      - {series: 'triune_moves_blocked{job="triune", instance="a"}', values: 1x30}
+      - {series: 'triune_groups_leaderless{job="triune-2", instance="c"}', values: 0x30}
+      - {series: 'triune_groups_leaderless{job="triune-2", instance="d"}', values: 9x30}
+      - {series: 'triune_data_groups_leaderless{job="triune-2", instance="c"}', values: 0x30}
+      - {series: 'triune_data_groups_leaderless{job="triune-2", instance="d"}', values: 24x30}
+      - {series: 'triune_moves_blocked{job="triune-2", instance="c"}', values: 0x30}
+      - {series: 'triune_moves_blocked{job="triune-2", instance="d"}', values: 2x30}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneDataGroupNoLeader", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneGroupDegraded", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneMoveBlocked", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneMemberBehind", job="triune-2", instance="d"}'}
 
   - name: members have damaged records, a slow clock and an unusable certificate
     interval: 1m

@@ -15,6 +15,17 @@ groups:
           summary: "{{ $labels.job }} has no leader, or Prometheus cannot reach any member that has one."
           runbook: docs/operating/monitoring.md#triunenoleader
 
+      # A member that hosts none of these groups keeps TriuneNoLeader quiet. The last line leaves the other cases to it.
+      - alert: TriuneDataGroupNoLeader
+        expr: |
+          min by (job) (triune_data_groups_leaderless) > 0
+          and on (job) triune_groups_leaderless == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} of the data groups of {{ $labels.job }} have no leader."
+          runbook: docs/operating/monitoring.md#triunedatagroupnoleader
+
       - alert: TriuneMemberDown
         expr: up{job=~".*triune.*"} == 0
         for: 5m
@@ -36,7 +47,7 @@ groups:
           runbook: docs/operating/monitoring.md#triunemembermissing
 
       # Members are scraped at different moments, so a member is compared with what was committed a minute earlier.
-      # The last line leaves a cluster without a leader to TriuneNoLeader.
+      # The last two lines leave groups without any leader to the first two alerts.
       - alert: TriuneMemberBehind
         expr: |
           (
@@ -46,11 +57,29 @@ groups:
               < on (job) group_left () max by (job) (etcd_server_proposals_committed_total{job=~".*triune.*"} offset 1m)
           )
           and on (job) triune_groups_leaderless == 0
+          unless on (job) min by (job) (triune_data_groups_leaderless) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} is cut off from the leader, or is over a minute behind it."
           runbook: docs/operating/monitoring.md#triunememberbehind
+
+      - alert: TriuneGroupDegraded
+        expr: max by (job) (triune_groups_degraded) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} of the groups of {{ $labels.job }} have not replaced a lost disk yet."
+          runbook: docs/operating/monitoring.md#triunegroupdegraded
+
+      # A member that is cut off takes all others for unreachable, so the members must agree.
+      - alert: TriuneMoveBlocked
+        expr: min by (job) (triune_moves_blocked) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} of the groups of {{ $labels.job }} must move, but cannot."
+          runbook: docs/operating/monitoring.md#triunemoveblocked
 
       # A rolling restart of five members stays below this.
       - alert: TriuneFrequentElections

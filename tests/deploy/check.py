@@ -45,7 +45,7 @@ def check_files(directory, release):
     assert not sh("sh", "-c", f"systemd-analyze verify {unit} 2>&1")
     sh("helm", "lint", "--strict", CHART)
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
-    for values in "replicas=1", other:
+    for values in "replicas=1", "replicas=7,dataGroups=24,zones=true", other:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")
     say("the unit and the chart are valid")

@@ -1,9 +1,17 @@
-# The number of members, 1 to 5. Change it with `helm upgrade`, which also adds and removes the members.
+# The number of members: 1 to 5, or up to 128 with dataGroups. Change it with `helm upgrade`, which also adds and
+# removes the members.
 replicas: 3
+# Data groups keep the records of new topics on three members each. Plan 8 for every 3 members that you will have.
+# You can raise the number later, but groups are never removed.
+dataGroups: 0
+# Spreads the pods over the zones, and gives each member the zone in its pod's label topology.kubernetes.io/zone.
+zones: false
 # Stops all pods, and keeps the members and their volumes. Set it back with `helm upgrade --no-hooks`.
 stopped: false
 # The Job that adds and removes members before each upgrade and rollback. Without it, run `triune member set` yourself.
 membersJob: true
+# Its time limit, which includes moving the data groups of surplus members. Keep it below Helm's --timeout.
+membersJobSeconds: 240
 
 image:
   repository: triune

@@ -8,12 +8,22 @@
 {{ include "triune.name" . }}-members.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* All members, as in --initial-cluster. */}}
+{{/* All members, as `triune member set` takes them. */}}
 {{- define "triune.members" -}}
 {{- range $n := until (int .Values.replicas) }}
 {{- $pod := printf "%s-%d" (include "triune.name" $) $n }}
 {{- if $n }},{{ end }}{{ $pod }}={{ $pod }}.{{ include "triune.domain" $ }}:2380
 {{- end }}
+{{- end }}
+
+{{/* A cluster is formed by at most five members. */}}
+{{- define "triune.founders" -}}
+{{ slice (include "triune.members" . | splitList ",") 0 (min 5 .Values.replicas) | join "," }}
+{{- end }}
+
+{{/* The further members join. Founders with empty volumes ask them too, before they would form a second cluster. */}}
+{{- define "triune.join" -}}
+{{- if gt (int .Values.replicas) 5 }}{{ regexReplaceAll "[^,=]+=" (include "triune.members" .) "" }}{{ end }}
 {{- end }}
 
 {{- define "triune.endpoints" -}}

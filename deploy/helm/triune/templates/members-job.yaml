@@ -4,22 +4,30 @@ deleted only after their members are removed. If the Job fails, so does the upgr
 
 An upgrade also needs every member that stays to run, because a rolling update does not wait for pods with a lower
 number. A rollback does not, because it may be the cure.
+
+An installation with data groups runs it beside the pods. It is no hook there: Helm would first wait for all pods, and
+those from the sixth on wait for this Job.
 */}}
 {{- if and .Values.membersJob (not .Values.stopped) }}
-{{- range list "upgrade" "rollback" }}
+{{- range list "upgrade" "rollback" (and .Release.IsInstall .Values.dataGroups | empty | ternary "" "install") | compact }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "triune.name" $ }}-before-{{ . }}
+  name: {{ include "triune.name" $ }}-{{ eq . "install" | ternary "after" "before" }}-{{ . }}
   labels: {{- include "triune.labels" $ | nindent 4 }}
+{{- if eq . "install" }}
+spec:
+  backoffLimit: 20
+{{- else }}
   annotations:
     helm.sh/hook: pre-{{ . }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 3
   # Below Helm's default timeout, so that the Job does not change members after Helm has given up.
-  activeDeadlineSeconds: 240
+  activeDeadlineSeconds: {{ int $.Values.membersJobSeconds }}
+{{- end }}
   template:
     metadata:
       labels: {{- include "triune.labels" $ | nindent 8 }}
@@ -34,6 +42,9 @@ spec:
             - {{ include "triune.members" $ }}
             - --endpoints={{ include "triune.endpoints" $ }}
             - --timeout=30
+            {{- with $.Values.dataGroups }}
+            - --data-groups={{ . }}
+            {{- end }}
             {{- if eq . "upgrade" }}
             - --require-healthy
             {{- end }}

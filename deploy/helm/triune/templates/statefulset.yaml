@@ -1,3 +1,6 @@
+{{- if and (gt (int .Values.replicas) 5) (not .Values.dataGroups) }}
+{{- fail "more than five replicas need data groups; set dataGroups, for example to 24" }}
+{{- end }}
 # The list of members is not in the pod template, so scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -5,7 +8,8 @@ metadata:
   name: {{ include "triune.name" . }}
   labels: {{- include "triune.labels" . | nindent 4 }}
 data:
-  members: {{ include "triune.members" . | quote }}
+  members: {{ include "triune.founders" . | quote }}
+  join: {{ include "triune.join" . | quote }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -39,12 +43,21 @@ spec:
                 labelSelector:
                   matchLabels: {{- include "triune.selector" . | nindent 20 }}
       {{- end }}
+      {{- if .Values.zones }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {{- include "triune.selector" . | nindent 14 }}
+      {{- end }}
       containers:
         - {{- include "triune.container" . | nindent 10 }}
           args:
             - start
             - --name=$(POD_NAME)
             - --initial-cluster=$(MEMBERS)
+            - --join=$(JOIN)
             - "--listen-host={{ .Values.listenHost }}"
             - --advertise-host=$(POD_NAME).{{ include "triune.domain" . }}
             - --data-dir=/data/member
@@ -65,6 +78,17 @@ spec:
                 configMapKeyRef:
                   name: {{ include "triune.name" . }}
                   key: members
+            - name: JOIN
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ include "triune.name" . }}
+                  key: join
+            {{- if .Values.zones }}
+            - name: TRIUNE_MQ_RACK
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
             {{- include "triune.login" . | nindent 12 }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
@@ -77,7 +101,7 @@ spec:
             httpGet: {scheme: HTTPS, port: admin, path: /healthz}
             timeoutSeconds: 5
             failureThreshold: 6
-          # It passes when the member votes and has caught up. Only this holds back a rolling update.
+          # It passes when the member votes in its groups and has caught up. Only this holds back a rolling update.
           readinessProbe:
             httpGet: {scheme: HTTPS, port: etcd, path: /readyz}
             periodSeconds: 5

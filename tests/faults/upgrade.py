@@ -6,7 +6,8 @@ raises the cluster version. `scripts/upgrade` runs it.
 1. No call fails. Each member has an etcd client and a Redis client, which never repeat a call. As behind a load
    balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
 2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
-3. An operation that only the later build has is refused until the version is raised, and that needs all members.
+3. `triune group add` is refused until the version is raised, and that needs all members. Then the load goes on in a
+   topic on the data groups.
 4. From then on, the earlier build refuses the data, the cluster and a backup.
 """
 
@@ -31,7 +32,8 @@ from redis.retry import Retry
 from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster, background
 
 EARLIER, LATER = os.environ["TRIUNE_EARLIER"], os.environ["TRIUNE"]
-TOPIC, PARTITIONS = "records", 3
+OLD_TOPIC, NEW_TOPIC, PARTITIONS = "records", "placed", 3
+DATA_GROUPS = 3
 MEMORY_DATABASE = 8
 TOO_OLD = "upgrade this member"
 
@@ -42,6 +44,7 @@ class Client:
     def __init__(self, cluster, member, name):
         self.cluster, self.member, self.name = cluster, member, name
         self.lock, self.done, self.failure, self.is_stopped = threading.Lock(), 0, None, False
+        self.topic = OLD_TOPIC
         self.connect()
         background(self.run)
 
@@ -66,7 +69,7 @@ class EtcdClient(Client):
 
     def step(self, number):
         """One commit across the three stores. It succeeds only if the key has had exactly the earlier writes."""
-        keys = self.name, f".triune/cache/0/{self.name}", f".triune/mq/{TOPIC}//{self.name}"
+        keys = self.name, f".triune/cache/0/{self.name}", f".triune/mq/{self.topic}//{self.name}"
         puts = [{"request_put": {"key": encode(key), "value": encode(f"{self.name} {number}")}} for key in keys]
         compare = {"key": encode(self.name), "target": "VERSION", "version": number - 1}
         self.http.request("POST", "/v3/kv/txn", json.dumps({"compare": [compare], "success": puts}))
@@ -94,7 +97,7 @@ class KafkaClient(Client):
 
     def step(self, number):
         errors = []
-        self.producer.produce(TOPIC, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error))
+        self.producer.produce(self.topic, f"{self.name} {number}", str(number), on_delivery=lambda error, _: errors.append(error))
         self.producer.flush(PATIENCE_SECONDS)
         assert errors == [None], errors
 
@@ -104,8 +107,7 @@ class Upgrade:
         self.cluster = cluster
         cluster.binary = EARLIER
         cluster.start_all()
-        create = ["topic", "create", TOPIC, f"--partitions={PARTITIONS}", f"--brokers={cluster.addresses('kafka')[0]}"]
-        subprocess.run([EARLIER, *create], check=True)
+        self.create_topic(OLD_TOPIC)
         self.clients = [KafkaClient(cluster, None, "kafka")]
         for member in MEMBERS:
             self.clients += [EtcdClient(cluster, member, f"etcd{member}"), RedisClient(cluster, member, f"redis{member}")]
@@ -117,9 +119,9 @@ class Upgrade:
         assert self.status()["behind"] == ["m1", "m2"], self.status()
         self.refused("m1 understands only", "upgrade", "finish")
         for member in 1, 2:
-            self.refused("needs cluster version", "cluster-name", "shop")
+            self.refused("needs cluster version", "group", "add")
             self.restart(member, LATER)
-        self.refused("needs cluster version", "cluster-name", "shop")
+        self.refused("needs cluster version", "group", "add")
         for member in 2, 1:
             self.restart(member, EARLIER)
         self.refused("m2 understands only", "upgrade", "finish")
@@ -129,14 +131,21 @@ class Upgrade:
 
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
-        self.command("cluster-name", "shop")
-        for member in MEMBERS:
-            assert self.command("cluster-name", member=member).stdout == "shop\n"
-            assert self.cluster.metric(member, "triune_cluster_version") > before
+        print(self.command("group", "add", str(DATA_GROUPS)).stdout)
+        self.create_topic(NEW_TOPIC)
+        for client in self.clients:
+            client.topic = NEW_TOPIC
         self.await_progress()
+        for member in MEMBERS:
+            assert self.cluster.metric(member, "triune_cluster_version") > before
+        self.cluster.until("each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS)
         self.check_the_earlier_build_is_refused()
         self.check_records()
         print("no call failed:", {client.name: client.done for client in self.clients})
+
+    def create_topic(self, name):
+        brokers = f"--brokers={self.cluster.addresses('kafka')[0]}"
+        subprocess.run([self.cluster.binary, "topic", "create", name, f"--partitions={PARTITIONS}", brokers], check=True)
 
     def restart(self, member, binary):
         print(f"m{member} restarts with {binary}", flush=True)
@@ -212,19 +221,20 @@ class Upgrade:
                 client.is_stopped = True
         settings = {"group.id": "audit", "enable.partition.eof": True, "enable.auto.commit": False}
         consumer = Consumer({"bootstrap.servers": ",".join(self.cluster.addresses("kafka"))} | settings)
-        consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
+        partitions = [(topic, number) for topic in (OLD_TOPIC, NEW_TOPIC) for number in range(PARTITIONS)]
+        consumer.assign([TopicPartition(*partition, OFFSET_BEGINNING) for partition in partitions])
         found, expected = Counter(), Counter(record for client in self.clients for record in client.records())
         ended = set()
 
         def has_read_all():
             for message in consumer.consume(100_000, 1):
                 if message.error():
-                    ended.add(message.partition())
+                    ended.add((message.topic(), message.partition()))
                 else:
                     found[message.value().decode()] += 1
-            return len(ended) == PARTITIONS and found.total() >= expected.total()
+            return len(ended) == len(partitions) and found.total() >= expected.total()
 
-        self.cluster.until("the topic is read", has_read_all)
+        self.cluster.until("the topics are read", has_read_all)
         consumer.close()
         assert found == expected, f"lost: {expected - found}, repeated: {found - expected}"
 
@@ -236,6 +246,9 @@ class Upgrade:
 
     def status(self):
         return json.loads(self.command("upgrade", "status", "--json").stdout)
+
+    def groups(self):
+        return json.loads(self.command("group", "list", "--json").stdout)["groups"]
 
     def refused(self, reason, *words):
         result = self.command(*words, check=False)

@@ -202,7 +202,9 @@ mod tests {
             (record.name, record.disk) = (format!("m{disk}"), disk);
             record
         };
-        Cluster::new("m1", 0, &Topology { members: (1..=3).map(record).collect(), ..Topology::default() }, answers)
+        let mut topology = Topology::default();
+        topology.members.extend((1..=3).map(record));
+        Cluster::new("m1", 0, &topology, answers)
     }
 
     #[test]

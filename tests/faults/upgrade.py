@@ -131,6 +131,7 @@ class Upgrade:
 
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
+        self.command("backup", self.cluster.directory / "backup")
         print(self.command("group", "add", str(DATA_GROUPS)).stdout)
         self.create_topic(NEW_TOPIC)
         for client in self.clients:
@@ -198,7 +199,6 @@ class Upgrade:
 
     def check_the_earlier_build_is_refused(self):
         cluster, backup = self.cluster, self.cluster.directory / "backup"
-        self.command("backup", backup)
         restore = subprocess.run([EARLIER, "restore", backup, f"--data-dir={backup}.dir"], capture_output=True, text=True)
         assert restore.returncode == 1 and TOO_OLD in restore.stderr, restore
         for has_data in True, False:

@@ -41,7 +41,7 @@ pub struct Group {
     pub target: Option<Vec<String>>,
     /// The size of one replica of a data group.
     pub bytes: Option<u64>,
-    /// Of the snapshot that its leader sends.
+    /// Of the copy that its leader sends for the move.
     pub bytes_left: Option<u64>,
     /// Why its move has not begun or cannot go on.
     pub waits_for: Option<String>,
@@ -128,6 +128,8 @@ impl Group {
     fn new(placed: &GroupPlacement, members: &[MemberRecord]) -> Self {
         let name = |disk: &NodeId| name_of(*disk, members);
         let is_intact = |disk: &NodeId| members.iter().any(|record| has_disk(record, *disk));
+        // The news of a copy may outlast its move by a second.
+        let sent = placed.transferred.filter(|_| placed.target.is_some());
         Self {
             group: placed.group.0,
             is_data: is_data_group(placed.group),
@@ -135,7 +137,7 @@ impl Group {
             voters: placed.voters.iter().map(name).collect(),
             target: placed.target.as_ref().map(|disks| disks.iter().map(name).collect()),
             bytes: placed.bytes,
-            bytes_left: placed.transferred.map(|sent| sent.total_bytes.saturating_sub(sent.bytes)),
+            bytes_left: sent.map(|sent| sent.total_bytes.saturating_sub(sent.bytes)),
             waits_for: placed.wait.map(|wait| match wait {
                 Wait::Turn => "its turn".to_owned(),
                 Wait::Leader => "a leader".to_owned(),

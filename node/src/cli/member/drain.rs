@@ -60,9 +60,19 @@ impl Placed {
         // The endpoint may be a member that leaves.
         let staying = members.into_iter().filter(|member| leaving.iter().all(|it| it.id != member.id));
         let target = target.with_more_endpoints(staying.flat_map(|member| member.client_ur_ls));
-        for member in leaving {
-            if !self.is_leaving(member) {
-                self.0 = begin(server, &target, member).await?;
+        let new = Vec::from_iter(leaving.iter().filter(|member| !self.is_leaving(member)));
+        for (begun, member) in new.iter().enumerate() {
+            match begin(server, &target, member).await {
+                Ok(groups) => self.0 = groups,
+                Err(error) => {
+                    // Half of the removals could leave all groups of a zone on one member.
+                    for member in new.iter().take(begun) {
+                        if let Err(error) = self.keep(server, &target, member).await {
+                            eprintln!("warning: cannot cancel the removal of {}: {error:#}", label(member));
+                        }
+                    }
+                    return Err(error);
+                }
             }
         }
         for member in leaving.iter().filter(|member| self.is_leaving(member)) {

@@ -140,7 +140,6 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         );
     }
     let placed = Placed::find(&server, &common.target).await;
-    ensure!(!learner || placed.is_none(), "--learner has no effect here: {CHOOSES_VOTERS}");
     let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
@@ -203,7 +202,10 @@ async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = common.target.first().await?;
     let member = server.find(&member).await?;
-    ensure!(Placed::find(&server, &common.target).await.is_none(), "nothing to promote: {CHOOSES_VOTERS}");
+    ensure!(
+        Placed::find(&server, &common.target).await.is_none(),
+        "a cluster with data groups chooses its voters itself"
+    );
     let request = MemberPromoteRequest { id: member.id };
     let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
     common.report(
@@ -443,7 +445,6 @@ fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
-const CHOOSES_VOTERS: &str = "a cluster with data groups chooses the voters of each group itself";
 /// A member that is down must not keep the list waiting.
 const STATUS_TIMEOUT_S: u64 = 2;
 

@@ -22,7 +22,7 @@ impl Console {
     /// Makes the member record its rates and events, and report them to the others. Every member needs this, even one that
     /// serves no pages. The member must have the key-value store and the queue.
     pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
-        let (recorder, queue) = (Recorder::new(host, listeners), Arc::new(Inspector::new(Arc::clone(host.bridge()))));
+        let (recorder, queue) = (Recorder::new(host, listeners), Arc::new(Inspector::add(host)));
         Self(Site {
             survey: Arc::new(Survey::add(host, recorder)),
             logins: listeners.logins().clone(),

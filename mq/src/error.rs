@@ -38,7 +38,7 @@ pub enum QueueError {
     #[error("the partition is in another group")]
     OtherShard,
     /// Choose a lower number.
-    #[error("triune.group must be below the number of groups")]
+    #[error("triune.group must be below the number of groups, or name an existing data group")]
     NoSuchShard,
     /// Create another topic.
     #[error("triune.group cannot be changed after the topic is created")]

@@ -107,7 +107,7 @@ pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};
 pub use segments::SegmentStore;
-pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer};
+pub use segments::repair::{AnySegmentStore, RepairMessage, RepairStats, Repairer, ShardStores};
 pub use segments::view::PinnedView;
 pub use settings::{Admission, BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
 pub use sizes::{

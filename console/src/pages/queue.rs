@@ -193,7 +193,7 @@ fn filter_field(visit: &Visit) -> Markup {
 }
 
 fn truncation(report: &LagReport) -> Markup {
-    html! { @if report.is_truncated { div.problem { "There are too many partitions or offsets to list all of them." } } }
+    html! { @if report.is_truncated { div.problem { "There are too many partitions or offsets to list all of them, or no replica of a partition answers." } } }
 }
 
 impl From<InspectError> for Failure {

@@ -18,6 +18,10 @@ impl TransactionApi<'_> {
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
+        // Otherwise the coordinator would log a join that is of no use here, and wait for its delivery.
+        if let Err(refusal) = self.kafka.check_data_group(group) {
+            return all_refused(appends.len(), &refusal, Kind::Produce);
+        }
         let Some(mut join) = Join::of_appends(self.kafka.shard(), group, sender, &appends) else {
             return self.kafka.append(group, None, appends).await;
         };

@@ -4,6 +4,7 @@
 //! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one.
 //! - The others show a member's flags, and are read-only.
 
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_storage::layout;
 
 use super::configs::{AdminApi, Described, Source, Type, check_request, describe_setting, described, edit};
@@ -110,7 +111,7 @@ impl AdminApi<'_> {
             Some(value.to_string())
         }
         let (kafka, own) = (self.kafka, &self.kafka.settings);
-        let (members, fixed) = (kafka.bridge.topology().borrow().members.len(), "it is fixed");
+        let (copies, fixed) = (kafka.replication_factor(FIRST_DATA_GROUP), "it is fixed");
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
         let (delay_ms, timeout_ms) = (own.initial_rebalance_delay_ms, own.transaction_timeout_ms_max);
         let connections = kafka.bridge.gauges().max(limits::CONNECTIONS);
@@ -118,7 +119,7 @@ impl AdminApi<'_> {
             ("advertised.listeners", List, text(format!("CLIENT://{}", kafka.advertise)), "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),
             ("broker.rack", Type::String, own.rack.clone(), "use --mq-rack"),
-            ("default.replication.factor", Int, text(members), "every member has every record"),
+            ("default.replication.factor", Int, text(copies), "the cluster places the records itself"),
             ("delete.topic.enable", Boolean, text(true), fixed),
             ("group.initial.rebalance.delay.ms", Int, text(delay_ms), "use --mq-initial-rebalance-delay-ms"),
             ("log.dirs", List, text(layout::MQ), "use --data-dir"),

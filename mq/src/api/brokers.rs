@@ -8,11 +8,13 @@ use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
 use triune_member::Topology;
 use triune_member::api::{Call, Reply};
+use triune_member::placement::{DATA_VOTERS, is_data_group};
 use triune_member::system::{self, MemberRecord};
 use triune_transport::{GroupId, NodeId};
 
 use super::errors::Rejection;
 use super::frames::Closed;
+use super::replicas::Replicas;
 use super::rights::{Need, Rights};
 use super::{HOLD_MAX, KafkaApi};
 use crate::store::{MqStore, Query};
@@ -29,13 +31,22 @@ pub(super) struct Brokers {
     pub(super) dead: Vec<MetadataResponseBroker>,
     /// Named as controller.
     pub(super) preferred: MetadataResponseBroker,
-    /// The broker to name for each group.
+    /// The broker to name for each global group.
     leaders: Vec<MetadataResponseBroker>,
+    data_groups: BTreeMap<GroupId, Replicas>,
     own_id: i32,
 }
 
 impl Brokers {
-    pub(super) fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
+    pub(super) fn replicas_of(&self, group: GroupId) -> Replicas {
+        if is_data_group(group) {
+            return self.data_groups.get(&group).cloned().unwrap_or_default();
+        }
+        let running = self.all.iter().map(|broker| broker.node_id).collect();
+        Replicas { leader: Some(self.leader_of(group).node_id), running, offline: Vec::new() }
+    }
+
+    fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
         self.leaders.get(group.0 as usize).unwrap_or(&self.preferred)
     }
 }
@@ -72,9 +83,12 @@ impl KafkaApi {
         let is_named = |group, node| {
             answers.get(&node).copied().unwrap_or_else(|| self.may_lag_in(group) && self.reaches(&topology, node))
         };
-        let leaders = self.groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
+        let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
         let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
+        let listed = all.iter().map(|(node, broker)| (*node, broker.node_id)).collect();
+        let data_groups = topology.placement.data_rows().map(|it| (it.0, self.replicas_of(&topology, it, &listed)));
         Some(Brokers {
+            data_groups: data_groups.collect(),
             cluster_id: cluster_id(&topology),
             preferred: leaders.first()?.clone(),
             leaders,
@@ -121,21 +135,31 @@ impl KafkaApi {
         topology.leader_of(group).filter(|leader| self.reaches(&topology, *leader))
     }
 
-    /// Returns a living voter in the consumer's rack, unless this member is in it (KIP-392).
-    pub(super) fn broker_in_rack(&self, rack: &str) -> Option<i32> {
-        if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
-            return None;
-        }
+    /// Returns a living voter of the group in this rack.
+    pub(super) fn voter_in_rack(&self, group: GroupId, rack: &str) -> Option<i32> {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
-        let living = topology.members.iter().filter(|member| !member.learner && self.reaches(&topology, member.node()));
+        let row = topology.placement.rows.get(&group);
+        let votes = |it: &MemberRecord| row.map_or(!it.learner, |row| row.voters().any(|voter| voter == it.node()));
+        let living = topology.members.iter().filter(|member| votes(member) && self.reaches(&topology, member.node()));
         let mut brokers = living.filter_map(|member| self.broker(&topology, member));
         brokers.find(|(_, broker)| broker.rack.as_deref() == Some(rack)).map(|(_, broker)| broker.node_id)
     }
 
-    /// The number of members that have synced each acknowledged record.
+    /// The number of members that have synced each acknowledged record of a new topic.
     pub(super) fn majority(&self) -> usize {
-        self.bridge.topology().borrow().members.iter().filter(|member| !member.learner).count() / 2 + 1
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let voters = topology.members.iter().filter(|member| !member.learner).count();
+        (if topology.placement.is_used() { voters.min(DATA_VOTERS) } else { voters }) / 2 + 1
+    }
+
+    /// The number of members that store the group's records.
+    pub(super) fn replication_factor(&self, group: GroupId) -> i16 {
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        let row = topology.placement.rows.get(&group).filter(|_| is_data_group(group));
+        row.map_or(topology.members.len(), |row| row.target().count()) as i16
     }
 
     /// Tells a client whether its address still leads to the broker that it expects.
@@ -196,7 +220,7 @@ impl KafkaApi {
     /// leader is asked in its first group only, so that the others stay asleep.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
-        for group in self.groups().filter(|group| !self.may_lag_in(*group)) {
+        for group in self.global_groups().filter(|group| !self.may_lag_in(*group)) {
             first_groups.entry(self.known_leader(group)).or_insert(group);
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
@@ -207,11 +231,11 @@ impl KafkaApi {
     }
 
     /// There a read fails even if the leader answers, and this member is a poor substitute.
-    fn may_lag_in(&self, group: GroupId) -> bool {
+    pub(super) fn may_lag_in(&self, group: GroupId) -> bool {
         self.bridge.may_lag_in(group)
     }
 
-    fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
+    pub(super) fn reaches(&self, topology: &Topology, node: NodeId) -> bool {
         let is_connected = || self.bridge.transport().is_some_and(|peers| peers.is_connected(node));
         node == topology.node || (is_connected() && !topology.stuck.contains(&node))
     }
@@ -222,8 +246,7 @@ impl KafkaApi {
         let addr: HostPort =
             if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()? };
         let (host, port) = (addr.host().trim_matches(['[', ']']).into(), addr.port().into());
-        let rack =
-            if is_own { self.settings.rack.clone() } else { member.addrs.as_ref()?.get(RACK).map(str::to_owned) };
+        let rack = if is_own { self.settings.rack.clone() } else { member.zone().map(str::to_owned) };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }
 }
@@ -239,6 +262,5 @@ const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 
-/// The numbers of what a broker advertises in the member table.
+/// The number of a broker's address in the member table.
 pub(super) const ADDRESS: u32 = 1;
-pub(super) const RACK: u32 = 8;

@@ -201,7 +201,7 @@ pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) 
         (_, None) => return Err("needs a value".into()),
         (_, Some(text)) if setting == Setting::MinInsyncReplicas && text.trim().parse().ok() > Some(majority) => {
             return Err(format!(
-                "must be at most {majority}, because a majority of the members acknowledges each record"
+                "must be at most {majority}, because a majority of the replicas acknowledges each record"
             ));
         }
         (AlterableConfig::APPEND, Some(text)) => setting.append(text),

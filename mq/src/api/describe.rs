@@ -1,17 +1,19 @@
 //! The calls with which administrative tools look at brokers, partitions and disks.
 //!
-//! Every member holds every partition, and the groups elect their own leaders. So nothing is ever reassigned.
+//! A partition stays in its group, and the groups elect their own leaders. So no partition is ever reassigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_member::api::Call;
+use triune_member::api::{Call, Refusal};
 use triune_storage::layout;
+use triune_transport::GroupId;
 
 use super::configs::AdminApi;
 use super::frames::Closed;
 use super::rights::{Need, Rights};
 use super::topics::describe;
 use super::{HOLD_MAX, unexpected};
+use crate::TopicDescription;
 use crate::store::{MqStore, Query, QueueReply};
 use crate::wire::{
     ConfigResource, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeLogDirsRequest,
@@ -118,18 +120,20 @@ impl AdminApi<'_> {
         let wanted: Option<BTreeMap<_, _>> = request
             .topics
             .map(|topics| topics.into_iter().map(|it| (it.name, BTreeSet::from_iter(it.partitions))).collect());
-        let mut names = self.topic_names(rights).await?;
-        names.retain(|name| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(name)));
-        let topics = self.sizes(&names).await?.into_iter().zip(names).map(|(sizes, name)| {
-            let indexes = wanted.as_ref().and_then(|wanted| wanted.get(&name));
-            let sizes = (0..).zip(sizes).filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
-            let partitions = sizes.map(|(partition_index, partition_size)| LogDirPartition {
-                partition_index,
-                partition_size,
-                ..Default::default()
+        let mut topics = self.kafka.all_topics(rights).await?;
+        topics.retain(|topic| wanted.as_ref().is_none_or(|wanted| wanted.contains_key(&topic.name)));
+        let topics =
+            self.sizes(&topics).await?.into_iter().zip(topics).map(|(sizes, TopicDescription { name, .. })| {
+                let indexes = wanted.as_ref().and_then(|wanted| wanted.get(&name));
+                let sizes =
+                    sizes.into_iter().filter(|(index, _)| indexes.is_none_or(|indexes| indexes.contains(index)));
+                let partitions = sizes.map(|(partition_index, partition_size)| LogDirPartition {
+                    partition_index,
+                    partition_size,
+                    ..Default::default()
+                });
+                LogDirTopic { name, partitions: partitions.collect() }
             });
-            LogDirTopic { name, partitions: partitions.collect() }
-        });
         let mut dir = LogDir { log_dir: layout::MQ.into(), topics: topics.collect(), ..Default::default() };
         if let Some(space) = self.kafka.disk.as_ref().and_then(|disk| disk.upgrade()?.space().ok()?) {
             (dir.total_bytes, dir.usable_bytes) = (space.total.cast_signed(), space.free.cast_signed());
@@ -239,19 +243,20 @@ impl AdminApi<'_> {
         Ok(self.kafka.all_topics(rights).await?.into_iter().map(|topic| topic.name).collect())
     }
 
-    /// Adds up what the local replicas of all groups hold of each partition.
-    async fn sizes(self, names: &[String]) -> Result<Vec<Vec<u64>>, Closed> {
-        let mut all = vec![Vec::new(); names.len()];
-        for group in self.kafka.groups() {
-            let answer = self
-                .kafka
-                .call_in(group, Call::read::<MqStore>(Query::Sizes(names.to_vec()), false), HOLD_MAX)
-                .await
-                .map_err(Closed::Refused)?;
-            let QueueReply::Sizes(topics) = answer else { unexpected(&answer) };
-            for (sums, sizes) in all.iter_mut().zip(topics) {
-                sums.resize(sums.len().max(sizes.len()), 0);
-                sums.iter_mut().zip(sizes).for_each(|(sum, size)| *sum += size);
+    /// Returns the sizes of each topic's partitions, for those that have a replica here.
+    async fn sizes(self, topics: &[TopicDescription]) -> Result<Vec<BTreeMap<i32, u64>>, Closed> {
+        let (mut all, names) = (vec![BTreeMap::new(); topics.len()], topics.iter().map(|topic| topic.name.clone()));
+        let groups: BTreeSet<_> = topics.iter().flat_map(TopicDescription::shards).map(GroupId).collect();
+        for group in groups.into_iter().filter(|group| self.kafka.hosts(*group)) {
+            let call = Call::read::<MqStore>(Query::Sizes(names.clone().collect()), false);
+            let found = match self.kafka.call_in(group, call, HOLD_MAX).await {
+                Ok(QueueReply::Sizes(found)) => found,
+                Ok(other) => unexpected(&other),
+                Err(Refusal::NotHosted(_)) => continue,
+                Err(refusal) => return Err(Closed::Refused(refusal)),
+            };
+            for ((known, topic), sizes) in all.iter_mut().zip(topics).zip(found) {
+                known.extend((0..).zip(sizes).filter(|(index, _)| topic.placement.shard_of(*index) == group.0));
             }
         }
         Ok(all)
@@ -259,8 +264,24 @@ impl AdminApi<'_> {
 }
 
 fn to_described(partition: MetadataResponsePartition) -> DescribedPartition {
-    let MetadataResponsePartition { partition_index, leader_id, replica_nodes, isr_nodes, .. } = partition;
-    DescribedPartition { partition_index, leader_id, replica_nodes, isr_nodes, ..Default::default() }
+    let MetadataResponsePartition {
+        error_code,
+        partition_index,
+        leader_id,
+        replica_nodes,
+        isr_nodes,
+        offline_replicas,
+        ..
+    } = partition;
+    DescribedPartition {
+        error_code,
+        partition_index,
+        leader_id,
+        replica_nodes,
+        isr_nodes,
+        offline_replicas,
+        ..Default::default()
+    }
 }
 
 /// Kafka's default for `max.request.partition.size.limit`.

@@ -30,7 +30,8 @@ pub(super) enum Kind {
 /// An unknown outcome never becomes a code that tells the client that nothing happened.
 pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
     use Refusal::{
-        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TooLarge,
+        Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoSpace, NotHosted, NotLeader, Stopped,
+        TooLarge,
     };
     match (kind, refusal) {
         (_, Refusal::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
@@ -44,7 +45,7 @@ pub(super) const fn code_of(refusal: &Refusal, kind: Kind) -> ErrorCode {
         // Consumers pass a timeout on to the application, but handle this code themselves.
         (Kind::Read, _) => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         (_, Exhausted(_)) => ErrorCode::POLICY_VIOLATION,
-        (Kind::Produce, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => {
+        (Kind::Produce, Busy | NeverProposed | NoLeader | NotHosted(_) | NotLeader | Late | Stopped) => {
             ErrorCode::NOT_LEADER_OR_FOLLOWER
         }
         (Kind::Admin, Busy | NeverProposed | NoLeader | NotLeader | Late | Stopped) => ErrorCode::NOT_CONTROLLER,

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, sleep_until};
 use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_transport::{GroupId, Nanos};
 
@@ -43,15 +44,16 @@ impl KafkaApi {
             return FetchResponse { error_code, ..Default::default() };
         }
         drop_repeats(&mut request);
-        // A consumer that belongs elsewhere gets only the offsets.
-        let nearer = self.broker_in_rack(&request.rack_id);
-        if nearer.is_some() {
-            (request.max_wait_ms, request.max_bytes) = (0, 0);
-        }
         let denied: Vec<_> =
             request.topics.extract_if(.., |topic| rights.topic(Need::Read, &topic.topic).is_err()).collect();
         if request.topics.is_empty() && !denied.is_empty() {
             tokio::time::sleep(ERROR_DELAY).await;
+        }
+        // A consumer gets only the offsets of the partitions that it should read elsewhere.
+        let nearer = self.nearer_brokers(&request).await;
+        if nearer.iter().any(Option::is_some) {
+            request.max_wait_ms = 0;
+            request.max_bytes = if nearer.contains(&None) { request.max_bytes } else { 0 };
         }
         let bytes = memory_bytes(&request);
         let _request_room = if bytes > SMALL_BYTES_MAX {
@@ -70,9 +72,8 @@ impl KafkaApi {
         request.topics.extend(denied);
         let denials = std::iter::repeat_with(|| Err(ErrorCode::TOPIC_AUTHORIZATION_FAILED.into()));
         let mut response = self.fetch_response(request, results.into_iter().chain(denials));
-        if let Some(broker) = nearer {
-            let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
-            for partition in partitions.filter(|partition| partition.error_code == ErrorCode::NONE) {
+        for (partition, broker) in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions).zip(nearer) {
+            if let Some(broker) = broker.filter(|_| partition.error_code == ErrorCode::NONE) {
                 (partition.preferred_read_replica, partition.records) = (broker, Records::default());
             }
         }
@@ -163,29 +164,42 @@ impl KafkaApi {
         found
     }
 
+    /// Returns a voter in the consumer's rack for each partition, or nothing if this member is in it (KIP-392).
+    async fn nearer_brokers(&self, request: &FetchRequest) -> Vec<Option<i32>> {
+        let rack = request.rack_id.as_str();
+        if rack.is_empty() || self.settings.rack.as_deref() == Some(rack) {
+            return Vec::new();
+        }
+        let find = |group, items: Vec<_>| std::future::ready(vec![Ok(self.voter_in_rack(group, rack)); items.len()]);
+        let found = Box::pin(self.scatter(to_fetch(request).partitions, |it| (&it.topic, it.partition), find)).await;
+        found.into_iter().map(Result::unwrap_or_default).collect()
+    }
+
     async fn fetch_partitions<'a>(
         &'a self,
         request: &FetchRequest,
         room: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
-        let fetch = to_fetch(request);
-        let count = fetch.partitions.len();
-        let mut results = if self.is_spread() {
+        let (fetch, began) = (to_fetch(request), Instant::now());
+        let (mut results, cut_off) = if self.is_spread() {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
-            self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await
+            let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await;
+            let cut_off = if self.is_cut_off() { (0..results.len()).collect() } else { Vec::new() };
+            (results, cut_off)
         };
         if results.iter().any(may_be_lag) {
             self.confirm_errors(request, &mut results).await;
         }
         check_epochs(request, &mut results);
-        if !has_records(&results) {
-            if self.is_cut_off() {
-                results = all_refused(count, &Refusal::NoLeader, Kind::Read);
+        for place in cut_off {
+            let result = results.get_mut(place).expect("each place has a result");
+            if result.as_ref().map_or(0, size) == 0 {
+                *result = Err(Rejection::refused(&Refusal::NoLeader, Kind::Read));
             }
-            if results.iter().any(Result::is_err) {
-                tokio::time::sleep(ERROR_DELAY).await;
-            }
+        }
+        if !has_records(&results) && results.iter().any(Result::is_err) {
+            sleep_until(began + ERROR_DELAY).await;
         }
         results
     }
@@ -210,18 +224,26 @@ impl KafkaApi {
     }
 
     /// Waits until any group has its share of the records, then lets the groups use up the request's limit in turn.
+    /// Also returns the places of the partitions in whose groups this member is cut off.
     async fn fetch_from_groups<'a>(
         &'a self,
         mut fetch: Fetch,
         room: &mut Option<SemaphorePermit<'a>>,
-    ) -> Results<Fetched> {
+    ) -> (Results<Fetched>, Vec<usize>) {
         let parts = self.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
         fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
+        let hosted: Vec<_> = parts.iter().filter(|part| self.hosts(part.group)).collect();
+        if hosted.len() < parts.len() {
+            // The consumer must learn soon that it is at the wrong member. The other partitions use that time to wait.
+            fetch.wait = fetch.wait.min(ERROR_DELAY.into());
+        }
         let of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
+        let cut_off =
+            || Vec::from_iter(parts.iter().filter(|it| self.is_cut_off_in(it.group)).flat_map(|it| it.places.clone()));
         match parts.as_slice() {
-            [] => return Vec::new(),
-            [only] => return self.fetch_in(only.group, of(only), || of(only), room).await,
-            _ => drop(select_all(parts.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await),
+            [only] => return (self.fetch_in(only.group, of(only), || of(only), room).await, cut_off()),
+            _ if hosted.is_empty() => {}
+            _ => drop(select_all(hosted.iter().map(|part| Box::pin(self.plan(part.group, of(part))))).await),
         }
         let (mut bytes_max, mut used, mut all) =
             (fetch.bytes_max.min(FETCH_BYTES_MAX), 0, Vec::<Results<Fetched>>::new());
@@ -253,7 +275,7 @@ impl KafkaApi {
             }
             all.push(results);
         }
-        in_request_order(parts.into_iter().flat_map(|part| part.places).collect(), all)
+        (in_request_order(parts.iter().flat_map(|part| part.places.clone()).collect(), all), cut_off())
     }
 
     pub(super) async fn plan(&self, group: GroupId, fetch: Fetch) -> Result<QueueReply, Refusal> {

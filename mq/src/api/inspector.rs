@@ -1,30 +1,29 @@
 //! Shows the queue to a person, with the rights of the Kafka port.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::sync::{Mutex, Semaphore};
 use triune_listener::http::Visitor;
-use triune_member::Bridge;
+use triune_member::host::Host;
+use triune_transport::{Channel, ServiceId};
 
-use super::queue_metrics::{ask, read_lag};
+use super::monitor::{Monitor, RECORD_BYTES_MAX, Response};
 use super::rights::{Need, Rights};
 use crate::group::LagReport;
 use crate::store::{Query, QueueReply};
-use crate::tasks::reads::{blocking, finish};
-use crate::{
-    BatchError, CommittedFilter, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, QueueError, Record,
-    TopicDescription,
-};
+use crate::tasks::reads::blocking;
+use crate::{Batch, BatchError, CommittedFilter, QueueError, Record, TopicDescription};
 
-/// Reads this member's replicas on behalf of users. It needs no leader, so it may see old state.
+/// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it may
+/// see old state.
 ///
 /// The role `monitor` sees all names and offsets, as it does in the metrics. Records need the right to read their topic.
 #[derive(Debug)]
 pub struct Inspector {
-    bridge: Arc<Bridge>,
+    monitor: Monitor,
     /// A report takes milliseconds of the member's turn, so all users share one for a while.
     last_report: Mutex<Option<(Instant, Arc<LagReport>)>>,
 }
@@ -39,7 +38,13 @@ pub enum InspectError {
     /// Try again, or at another member.
     #[error("the member does not answer")]
     Unavailable,
-    /// The topic, the partition or the offset does not exist, or its records are damaged.
+    /// Start the members that have the partition's group.
+    #[error("no replica of a partition answers; `triune group list` shows their members")]
+    NoReplica,
+    /// The offset does not exist, or its records are damaged. The text is from the member that has them.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The topic or the partition does not exist.
     #[error(transparent)]
     Queue(#[from] QueueError),
     /// A batch cannot be decoded. Continue after it.
@@ -51,10 +56,10 @@ impl Inspector {
     /// The most headers that [`Self::records`] returns of each record.
     pub const HEADERS_MAX: usize = 20;
 
-    /// The member must have the queue. Call the methods only while its
-    /// [users are current](triune_listener::login::Logins::is_ready).
-    pub fn new(bridge: Arc<Bridge>) -> Self {
-        Self { bridge, last_report: Mutex::default() }
+    /// Every member needs one, because it answers those of the others. The member must have the queue. Call the methods
+    /// only while its [users are current](triune_listener::login::Logins::is_ready).
+    pub fn add(host: &mut Host) -> Self {
+        Self { monitor: Monitor::add(host, SERVICE), last_report: Mutex::default() }
     }
 
     /// Lists the topics and consumer groups that the user may describe. The list may be a second old.
@@ -83,31 +88,16 @@ impl Inspector {
         name: &str,
     ) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
         rights_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
-        let Some(QueueReply::Topics(mut topics)) = ask(&self.bridge, 0, Query::Topics(Some(vec![name.into()]))).await
+        let Some(QueueReply::Topics(mut topics)) = self.monitor.ask_first(Query::Topics(Some(vec![name.into()]))).await
         else {
             return Err(InspectError::Unavailable);
         };
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
-        let (mut by_shard, mut offsets) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
-        (0..topic.partitions)
-            .for_each(|index| by_shard.entry(topic.placement.shard_of(index)).or_default().push(index));
-        for (shard, partitions) in by_shard {
-            let queries = partitions.iter().flat_map(|&partition| {
-                [OffsetTarget::Earliest, OffsetTarget::Latest].map(|target| OffsetQuery {
-                    topic: name.into(),
-                    partition,
-                    target,
-                })
-            });
-            let Some(QueueReply::Offsets(plan)) = ask(&self.bridge, shard, Query::Offsets(queries.collect())).await
-            else {
-                return Err(InspectError::Unavailable);
-            };
-            let found = finish(plan).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-            let ranges = found.as_chunks().0.iter().map(|[start, end]| start.offset..end.offset);
-            offsets.extend(partitions.into_iter().zip(ranges));
+        let mut offsets = vec![0..0; topic.partitions as usize];
+        for answer in join_all(topic.shards().map(|shard| self.monitor.ranges(shard, Some(name.into())))).await {
+            answer.ok_or(InspectError::NoReplica)?.iter().for_each(|found| found.copy_to(&mut offsets));
         }
-        Ok((topic, offsets.into_values().collect()))
+        Ok((topic, offsets))
     }
 
     /// Returns committed records with these offsets, and the offset to continue at. It ends early after about 1 MiB.
@@ -122,15 +112,11 @@ impl Inspector {
         offsets: Range<i64>,
     ) -> Result<(Vec<Record>, i64), InspectError> {
         rights(visitor).topic(Need::Read, &topic.name).or(Err(InspectError::Denied))?;
-        let wanted =
-            FetchPartition { topic: topic.name.clone(), partition, offset: offsets.start, bytes_max: BYTES_MAX };
-        let fetch = Fetch { partitions: vec![wanted], bytes_max: BYTES_MAX, read_committed: true, ..Fetch::default() };
-        let shard = topic.placement.shard_of(partition);
-        let Some(QueueReply::Fetch(plan)) = ask(&self.bridge, shard, Query::Fetch(fetch)).await else {
-            return Err(InspectError::Unavailable);
-        };
-        let fetched = finish(plan).await.pop().ok_or(InspectError::Unavailable)??;
-        Ok(blocking(&THREADS, move || decode(&fetched, offsets)).await?)
+        let read = self.monitor.records(topic.placement.shard_of(partition), &topic.name, partition, offsets.start);
+        match read.await.ok_or(InspectError::NoReplica)? {
+            Response { failure: Some(reason), .. } => Err(InspectError::Unreadable(reason)),
+            fetched => Ok(blocking(&THREADS, move || decode(fetched, offsets)).await?),
+        }
     }
 
     async fn shared_report(&self) -> Result<Arc<LagReport>, InspectError> {
@@ -138,7 +124,7 @@ impl Inspector {
         if let Some((_, report)) = last.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Ok(Arc::clone(report));
         }
-        let reports = read_lag(&self.bridge).await.ok_or(InspectError::Unavailable)?;
+        let reports = self.monitor.lag().await.ok_or(InspectError::Unavailable)?;
         let report = blocking(&THREADS, move || Arc::new(LagReport::merge(reports))).await;
         *last = Some((Instant::now(), Arc::clone(&report)));
         Ok(report)
@@ -153,12 +139,12 @@ fn rights_to_describe(visitor: &Visitor) -> Rights {
     if visitor.may_monitor() { Rights::All } else { rights(visitor) }
 }
 
-fn decode(fetched: &Fetched, offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
-    let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
+fn decode(fetched: Response, offsets: Range<i64>) -> Result<(Vec<Record>, i64), BatchError> {
+    let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.0, it.1)));
     let (mut records, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
-    for batch in fetched.batches() {
+    for batch in fetched.records.into_iter().flat_map(Batch::split) {
         // A record keeps its whole batch in memory, and a compressed one may be far larger than it was in the fetch.
-        if next >= offsets.end || bytes >= BYTES_MAX {
+        if next >= offsets.end || bytes >= RECORD_BYTES_MAX {
             break;
         }
         next = batch.end_offset().min(offsets.end);
@@ -173,5 +159,6 @@ fn decode(fetched: &Fetched, offsets: Range<i64>) -> Result<(Vec<Record>, i64), 
 
 /// People wait for these reads, so one at a time is enough.
 static THREADS: Semaphore = Semaphore::const_new(1);
-const BYTES_MAX: usize = 1 << 20;
+/// One batch can have 32 MiB.
+const SERVICE: ServiceId = ServiceId { number: 0x111, channel: Channel::Bulk };
 const SHARED_FOR: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! The Kafka port: turns requests into calls of the member, and its answers into responses.
 //!
-//! Every member serves every partition and group. Metadata names the leader only because that saves a hop. So a client
-//! can stay wherever it is, and an election looks like this:
+//! Every member serves every global group, and each voter serves its data group. Metadata names the leader only because
+//! that saves a hop. So a client can stay wherever it is, and an election in a global group looks like this:
 //!
 //! | request                   | while there is no leader      | after 10 s without one             |
 //! |---------------------------|-------------------------------|------------------------------------|
@@ -10,7 +10,7 @@
 //! | Heartbeat                 | answered with success         | an error                           |
 //! | all others                | held                          | an error                           |
 //!
-//! The last column moves clients away from a member that is cut off from the others.
+//! The last column moves clients away from a member that is cut off from the others. For data groups, see `replicas`.
 
 mod acls;
 mod admission;
@@ -27,12 +27,14 @@ mod frames;
 mod groups;
 mod inspector;
 mod metrics;
+mod monitor;
 mod order;
 mod partitions;
 mod patterns;
 mod produce;
 mod queue_metrics;
 mod quotas;
+mod replicas;
 mod rights;
 mod routing;
 pub mod sasl;
@@ -70,6 +72,7 @@ use self::fence::SharedProgress;
 use self::groups::GroupApi;
 pub use self::inspector::{InspectError, Inspector};
 use self::metrics::KafkaMetrics;
+use self::monitor::Monitor;
 use self::queue_metrics::QueueMetrics;
 use self::share::ShareApi;
 use self::throttle::Throttle;
@@ -97,7 +100,7 @@ pub async fn serve(
 /// Adds the queue, its background work and its metrics to `host`.
 pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
     let (queue, repair) = tasks::add_store(host, settings);
-    listeners.collectors().add(Arc::new(QueueMetrics { bridge: Arc::clone(host.bridge()), repair }));
+    listeners.collectors().add(Arc::new(QueueMetrics { monitor: Monitor::add(host, queue_metrics::SERVICE), repair }));
     queue
 }
 
@@ -122,7 +125,6 @@ pub async fn listen(
 fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
     let (kafka, closing) = (Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), ..kafka }), host.closing());
     host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
-    kafka.settings.rack.iter().for_each(|rack| host.client_addrs.set(brokers::RACK, rack.clone()));
     listeners.collectors().add(kafka.metrics.clone());
     host.serve(async move {
         let (server, stop) = (Arc::clone(&kafka), closing.clone());
@@ -151,9 +153,12 @@ pub(crate) struct KafkaApi {
     fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
+    /// Its `data_count` is out of date. The placement table has the data groups.
     shard: OnceLock<Shard>,
-    /// Some group has been without a known leader for [`HOLD_MAX`].
+    /// Some global group has been without a known leader for [`HOLD_MAX`].
     cut_off: AtomicBool,
+    /// The data groups without a known leader, and since when.
+    leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
     removed: Mutex<BTreeMap<i32, Instant>>,
     opened: Instant,
@@ -181,6 +186,7 @@ impl KafkaApi {
             share_sessions: share::Sessions::new(bridge.gauges().max(limits::SHARE_SESSION_BYTES)),
             shard: OnceLock::new(),
             cut_off: AtomicBool::new(false),
+            leaderless: Mutex::default(),
             removed: Mutex::default(),
             opened: Instant::now(),
             bridge,
@@ -222,6 +228,7 @@ impl KafkaApi {
         self.report_limits();
         tokio::select! {
             () = self.watch_leader() => {}
+            () = self.watch_data_groups() => {}
             () = self.watch_quotas() => {}
         }
     }
@@ -242,7 +249,7 @@ impl KafkaApi {
     async fn watch_leader(&self) {
         let mut topology = self.bridge.topology();
         self.learn_shards().await;
-        let is_led = |topology: &Topology| self.groups().all(|group| topology.leader_of(group).is_some());
+        let is_led = |topology: &Topology| self.global_groups().all(|group| topology.leader_of(group).is_some());
         let is_stuck = |topology: &Topology| topology.stuck.contains(&topology.node);
         let serves = |topology: &Topology| is_led(topology) && !is_stuck(topology);
         while topology.wait_for(|topology| !serves(topology)).await.is_ok() {
@@ -274,13 +281,16 @@ impl KafkaApi {
 
     /// Waits up to `hold` for a leader. A busy member is asked again: Kafka slows clients down instead of failing them.
     async fn call_in(&self, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
+        if !is_local(&call) && self.is_leaderless(group) {
+            return Err(Refusal::NoLeader);
+        }
         call_patiently(&self.bridge, group, fence::add(self, group, call), hold).await.inspect_err(fence::after_failure)
     }
 }
 
 async fn call_patiently(bridge: &Bridge, group: GroupId, call: Call, hold: Duration) -> Result<QueueReply, Refusal> {
     let deadline = Instant::now() + hold;
-    let is_local = matches!(call, Call::Read { linearizable: false, .. });
+    let is_local = is_local(&call);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         match bridge.call(call.clone().in_group(group), (!is_local).then(|| left.into()), false).await {
@@ -289,6 +299,10 @@ async fn call_patiently(bridge: &Bridge, group: GroupId, call: Call, hold: Durat
             Err(error) => return Err(error.refusal),
         }
     }
+}
+
+const fn is_local(call: &Call) -> bool {
+    matches!(call, Call::Read { linearizable: false, .. })
 }
 
 fn permits(bridge: &Bridge, limit: Limit) -> usize {

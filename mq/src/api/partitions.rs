@@ -18,7 +18,7 @@ use crate::wire::{
 use crate::{DeleteRecords, TopicChange, TopicDescription};
 
 impl KafkaApi {
-    /// Every member holds every partition, so assignments are ignored.
+    /// The cluster places the partitions itself, so assignments are ignored.
     pub(super) async fn create_partitions(
         &self,
         rights: &Rights,

@@ -3,22 +3,18 @@
 //! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
 //! over all members count each series once.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use prometheus_client::metrics::gauge::ConstGauge;
 use triune_listener::metrics::{Collector, Page};
-use triune_member::Bridge;
-use triune_member::api::{Call, Header, Role, Status};
-use triune_transport::GroupId;
+use triune_member::api::{Header, Role, Status};
+use triune_transport::{Channel, ServiceId};
 
+use super::monitor::Monitor;
 use crate::group::{LagReport, PartitionLag};
-use crate::store::{MqStore, Query, QueueReply};
 use crate::tasks::Repair;
 use crate::{QueueStats, RepairStats};
 
 pub(super) struct QueueMetrics {
-    pub(super) bridge: Arc<Bridge>,
+    pub(super) monitor: Monitor,
     pub(super) repair: Repair,
 }
 
@@ -29,7 +25,7 @@ impl Collector for QueueMetrics {
         let Some((_, status)) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader
-            && let Some(reports) = read_lag(&self.bridge).await
+            && let Some(reports) = self.monitor.lag().await
         {
             // There can be a hundred thousand series, and the member shares this runtime.
             let mut longer = std::mem::take(page);
@@ -57,22 +53,6 @@ fn export_repair(page: &mut Page, stats: RepairStats) {
     page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
     page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
     page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
-}
-
-pub(super) async fn read_lag(bridge: &Bridge) -> Option<Vec<LagReport>> {
-    let QueueReply::Shard(shard) = ask(bridge, 0, Query::Shard).await? else { return None };
-    let mut reports = Vec::new();
-    for group in 0..shard?.count {
-        let QueueReply::Lag(report) = ask(bridge, group, Query::Lag).await? else { return None };
-        reports.push(*report);
-    }
-    Some(reports)
-}
-
-pub(super) async fn ask(bridge: &Bridge, group: u32, query: Query) -> Option<QueueReply> {
-    let call =
-        bridge.call(Call::read::<MqStore>(query, false).in_group(GroupId(group)), Some(READ_TIMEOUT.into()), false);
-    tokio::time::timeout(READ_TIMEOUT, call).await.ok()?.ok()?.1.answer()
 }
 
 fn export_lag(page: &mut Page, report: &LagReport) {
@@ -119,5 +99,4 @@ fn series(labels: &[(&'static str, &String)], value: i64) -> (Vec<(&'static str,
     (labels.iter().map(|&(name, text)| (name, text.clone())).collect(), ConstGauge::new(value))
 }
 
-/// A scrape is answered without the lag after this.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const SERVICE: ServiceId = ServiceId { number: 0x110, channel: Channel::Forward };

@@ -1,10 +1,10 @@
-//! Finds the group for each call. This member has a replica of all of them, so no client is ever redirected.
+//! Finds the group for each call. Only the partitions of a data group can be elsewhere; the member refuses those.
 //!
 //! | about | group |
 //! |---|---|
 //! | a partition | as its topic's placement says |
 //! | a consumer group or a transactional id | by the hash of the name |
-//! | all consumer groups or transactions | every group |
+//! | all consumer groups or transactions | every global group |
 //! | anything else | group 0 |
 
 use std::collections::BTreeMap;
@@ -43,8 +43,8 @@ impl KafkaApi {
         }
     }
 
-    /// Lists the groups that hold a part of the queue.
-    pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+    /// Lists the groups that have coordinators. Every member has them.
+    pub(super) fn global_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
         (0..self.shard().count).map(GroupId)
     }
 
@@ -61,10 +61,10 @@ impl KafkaApi {
         self.call_in(group_of(self.shard(), &call), call, hold).await
     }
 
-    /// Makes one linearizable read in each group, and combines the lists that they return.
+    /// Makes one linearizable read in each global group, and combines the lists that they return.
     pub(super) async fn read_all(&self, query: impl Fn(GroupId) -> Query) -> Result<QueueReply, Refusal> {
         let read = |group| self.call_in(group, Call::read::<MqStore>(query(group), true), HOLD_MAX);
-        let mut answers = join_all(self.groups().map(read)).await.into_iter();
+        let mut answers = join_all(self.global_groups().map(read)).await.into_iter();
         let first = answers.next().expect("group 0 exists")?;
         answers.try_fold(first, |all, next| Ok(combine(all, next?)))
     }

@@ -7,6 +7,7 @@ use triune_transport::GroupId;
 use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, lookup_name, merge, topics_of};
 use super::frames::Closed;
+use super::replicas::Replicas;
 use super::rights::{Need, Rights};
 use super::{KafkaApi, configs, unexpected};
 use crate::store::{Op, Query, QueueReply};
@@ -99,13 +100,12 @@ impl KafkaApi {
         };
         let mut results: Vec<_> = merge(checks, topics_of(answer, names.len(), Kind::Admin)).collect();
         self.prefer_already_exists(&names, &mut results).await;
-        let replication_factor = self.bridge.topology().borrow().members.len() as i16;
         let topics = names.into_iter().zip(results).map(|(name, result)| match result {
             Ok(topic) => CreatableTopicResult {
                 name,
                 topic_id: u128::from_be_bytes(topic.id),
                 num_partitions: topic.partitions,
-                replication_factor,
+                replication_factor: self.replication_factor(GroupId(topic.placement.shard_of(0))),
                 configs: Some(
                     rights
                         .topic(Need::DescribeConfigs, &topic.name)
@@ -217,15 +217,17 @@ pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
 /// The leader epoch stays -1. Clients use it to detect truncation, and records that were served are never truncated.
 pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataResponseTopic {
     let partitions = (0..topic.partitions).map(|partition_index| {
-        let leader_id = brokers.leader_of(GroupId(topic.placement.shard_of(partition_index))).node_id;
-        let mut replica_nodes: Vec<_> = brokers.all.iter().map(|broker| broker.node_id).collect();
+        let Replicas { leader, mut running, offline } =
+            brokers.replicas_of(GroupId(topic.placement.shard_of(partition_index)));
         // Tools take the first replica for the preferred leader.
-        replica_nodes.sort_by_key(|id| *id != leader_id);
+        running.sort_by_key(|id| Some(*id) != leader);
         MetadataResponsePartition {
+            error_code: if leader.is_some() { ErrorCode::NONE } else { ErrorCode::LEADER_NOT_AVAILABLE },
             partition_index,
-            leader_id,
-            isr_nodes: replica_nodes.clone(),
-            replica_nodes,
+            leader_id: leader.unwrap_or(-1),
+            replica_nodes: running.iter().chain(&offline).copied().collect(),
+            isr_nodes: running,
+            offline_replicas: offline,
             ..Default::default()
         }
     });
@@ -237,7 +239,7 @@ pub(super) fn describe(topic: &TopicDescription, brokers: &Brokers) -> MetadataR
     }
 }
 
-/// Every member holds every partition, so any replication factor and any choice of brokers is accepted.
+/// The cluster places the partitions itself, so any replication factor and any choice of brokers is accepted.
 fn validate(rights: &Rights, topic: &CreatableTopic, majority: usize) -> Result<NewTopic, Rejection> {
     rights.topic(Need::Create, &topic.name)?;
     check_topic_name(&topic.name)?;

@@ -12,7 +12,7 @@ pub struct LagReport {
     pub topics: Vec<(String, Vec<Range<i64>>)>,
     /// Including those without members.
     pub groups: Vec<GroupLag>,
-    /// Some were left out to bound the cost.
+    /// Some were left out to bound the cost, or because their shard did not answer.
     pub is_truncated: bool,
 }
 

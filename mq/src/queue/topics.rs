@@ -64,6 +64,14 @@ pub struct TopicDescription {
     pub placement: Placement,
 }
 
+impl TopicDescription {
+    /// Lists the shards that hold its partitions, each once.
+    pub fn shards(&self) -> impl Iterator<Item = u32> + use<> {
+        let placement = self.placement;
+        (0..self.partitions).take(placement.cycle.max(1) as usize).map(move |index| placement.shard_of(index))
+    }
+}
+
 /// Returns the topic, the partition and the end offset that a key of [`tables::RECORDS`] names.
 pub(crate) fn describe_chunk(store: &dyn OrderedStore, chunk_key: &[u8]) -> Option<(String, i32, i64)> {
     let (id, end_offset) = PartitionId::from_key_with(chunk_key)?;

@@ -34,13 +34,13 @@ pub struct Request {
     member_id: String,
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
-    #[prost(oneof = "Question", tags = "5")]
+    #[prost(oneof = "Question", tags = "5, 6")]
     question: Option<Question>,
 }
 
 /// The Kafka error code for a heartbeat, or the answer to a question.
 #[derive(prost::Message)]
-pub struct Response(#[prost(int32, tag = "1")] i32, #[prost(oneof = "Answer", tags = "2")] Option<Answer>);
+pub struct Response(#[prost(int32, tag = "1")] i32, #[prost(oneof = "Answer", tags = "2, 3")] Option<Answer>);
 
 pub(super) const fn admit(op: &[u8]) -> Result<(), Refusal> {
     let bytes = op.len();

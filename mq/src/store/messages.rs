@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use triune_member::api::Time;
 
-use super::ShareQuery;
+use super::{ShareQuery, TopicRanges};
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
     Appended, BrokerSettings, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery,
@@ -23,6 +23,8 @@ pub enum Query {
     TopicsById(Vec<u128>),
     /// Measures the partitions of these topics.
     Sizes(Vec<String>),
+    /// Lists the offsets that this group's partitions hold, of one topic or of all.
+    Ranges(Option<String>),
     /// Reads the client quotas.
     Quotas,
     /// Reads the defaults for new topics, and the other settings of brokers.
@@ -77,7 +79,7 @@ pub enum Query {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueReply {
-    /// `None` until this group knows of the others. It never changes afterwards.
+    /// `None` until this group knows of the others. Afterwards only its number of data shards changes.
     Shard(Option<Shard>),
     /// Whether the hold began, or had lasted until it was ended.
     Held(bool),
@@ -101,6 +103,8 @@ pub enum QueueReply {
     Lag(Box<group::LagReport>),
     /// For each topic, the bytes of each partition.
     Sizes(Vec<Vec<u64>>),
+    /// Only the topics with a partition in this group.
+    Ranges(Vec<TopicRanges>),
     /// Also the answer to a change, which gets `None` if there would be too many.
     Quotas(Option<Quotas>),
     /// Also the answer to a change.

@@ -42,6 +42,9 @@ pub use self::groups::{Request, Response};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::relay::Relay;
+#[cfg(feature = "server")]
+pub(crate) use self::remote::Question;
+pub use self::remote::TopicRanges;
 use self::rights::{Need, Target};
 use self::shards::Shards;
 pub use self::shares::ShareQuery;
@@ -214,7 +217,7 @@ impl Engine for MqStore {
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<QueueReply> {
         let (queue, Origin { stamp_ms, seed, .. }) = (&mut self.queue, *origin);
-        let awaits_delivery = op.awaits_delivery();
+        let (awaits_delivery, changed_topics) = (op.awaits_delivery(), op.changed_topics());
         if matches!(op, Op::AlterTopics(_) | Op::DeleteTopics(_)) {
             cx.emit(Event::TopicsChanged);
         }
@@ -299,7 +302,10 @@ impl Engine for MqStore {
                 QueueReply::Txn(queue.execute_txn(&mut self.groups.coordinator, &txn, held, stamp_ms, seed))
             }
         };
-        Ok(if awaits_delivery { self.after_delivery(origin, answer) } else { Step::Done(answer) })
+        Ok(match changed_topics {
+            Some(names) => self.after_topic_change(cx.now, origin, &names, answer),
+            None => Step::Done(answer),
+        })
     }
 
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<QueueReply> {
@@ -316,6 +322,7 @@ impl Engine for MqStore {
                 QueueReply::Topics(found.collect())
             }
             Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
+            Query::Ranges(topic) => QueueReply::Ranges(self.ranges(topic.as_deref())),
             Query::Quotas => QueueReply::Quotas(Some(queue.quotas())),
             Query::BrokerSettings => QueueReply::BrokerSettings(queue.broker_settings().clone().into()),
             Query::ValidateTopics(mut topics) => {
@@ -400,6 +407,7 @@ impl Engine for MqStore {
             .into_iter()
             .chain(self.release_at)
             .chain(unreported)
+            .chain(self.shards.next_deadline())
             .chain(self.relay.next_deadline())
             .min()
     }

@@ -116,11 +116,18 @@ impl Op {
         if let Self::Fenced(fenced) = self { &fenced.1 } else { self }
     }
 
-    /// Whether its client expects to find the effect in other groups.
+    /// Whether it changes a Kafka transaction, and its client expects to find the effect in other groups.
     pub(super) const fn awaits_delivery(&self) -> bool {
+        matches!(self, Self::Transaction(op) if !matches!(op.action, transaction::Action::CommitOffsets(_)))
+    }
+
+    /// Returns the names, if it is a change of the topic table.
+    pub(super) fn changed_topics(&self) -> Option<Vec<String>> {
         match self {
-            Self::Transaction(op) => !matches!(op.action, transaction::Action::CommitOffsets(_)),
-            op => matches!(op, Self::CreateTopics(_) | Self::AlterTopics(_) | Self::DeleteTopics(_)),
+            Self::CreateTopics(topics) => Some(topics.iter().map(|topic| topic.name.clone()).collect()),
+            Self::AlterTopics(changes) => Some(changes.iter().map(|change| change.name.clone()).collect()),
+            Self::DeleteTopics(names) => Some(names.clone()),
+            _ => None,
         }
     }
 

@@ -78,7 +78,8 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
         if groups.leads(from) {
             propose(from, from, &|| sender.can_trim(&receipts).then(|| Op::Trim(receipts.clone())));
         }
-        awaited.extend(store.awaits_receipts().then_some((from, receipts)));
+        let topics = BTreeMap::from_iter(store.concerned_shards().map(|shard| (shard, received(shard, TOPICS))));
+        awaited.extend(store.awaits_receipts().then_some((from, receipts, topics)));
     }
     if !sent.is_empty() || first.relay.next_deadline().is_some_and(|again_at| again_at <= now) {
         groups.update(FIRST_GROUP, |first, _| {
@@ -94,9 +95,9 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     for (group, op) in proposals {
         if groups.leads(group) { groups.propose(group, op) } else { groups.offer(group, op) }
     }
-    awaited
-        .into_iter()
-        .for_each(|(group, receipts)| groups.update(group, |store, cx| store.on_receipts(cx, &receipts)));
+    awaited.into_iter().for_each(|(group, receipts, topics)| {
+        groups.update(group, |store, cx| store.on_receipts(cx, &receipts, &topics))
+    });
 }
 
 /// The time after which a delivery counts as lost, and between two trims.

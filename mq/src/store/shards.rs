@@ -6,8 +6,10 @@ use prost::Message as _;
 use triune_member::api::{FIRST_GROUP, Refusal};
 use triune_member::placement::is_data_group;
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
+use triune_transport::Nanos;
 
 use super::{MqStore, Op, QueueReply};
+use crate::queue::shard::outbox::TOPICS;
 use crate::transaction::{Action, Participants};
 use crate::{Delivery, Positions, SHARDS_MAX, Shard, group};
 
@@ -23,8 +25,18 @@ pub(super) struct Shards {
     pub(super) count: u32,
     /// Each answer with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
+    /// The changes of topics among them, in a queue with data shards.
+    topic_changes: BTreeMap<Ticket, TopicWait>,
     /// The position that each [`Query::Arrival`](super::Query::Arrival) waits for.
     arrivals: BTreeMap<Ticket, u64>,
+}
+
+/// A data group without a quorum must hold up only the changes of the topics that it has.
+#[derive(Debug)]
+struct TopicWait {
+    /// Until then, the answer waits for all shards. Any of them may have to send dead letters to the topic.
+    all_until: Option<Nanos>,
+    concerned: BTreeSet<u32>,
 }
 
 impl Shards {
@@ -36,12 +48,18 @@ impl Shards {
             hosted: 0,
             count: setup.groups.min(SHARDS_MAX),
             undelivered: BTreeMap::new(),
+            topic_changes: BTreeMap::new(),
             arrivals: BTreeMap::new(),
         }
     }
 
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
+        self.topic_changes.values().filter_map(|wait| wait.all_until).min()
+    }
+
     pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         self.undelivered.retain(|ticket, _| !tickets.contains(ticket));
+        self.topic_changes.retain(|ticket, _| !tickets.contains(ticket));
         self.arrivals.retain(|ticket, _| !tickets.contains(ticket));
     }
 }
@@ -56,8 +74,22 @@ impl MqStore {
         !self.shards.undelivered.is_empty()
     }
 
-    pub(crate) fn on_receipts(&mut self, cx: &mut Context<Self>, receipts: &Positions) {
-        for (ticket, (_, answer)) in self.shards.undelivered.extract_if(.., |_, (sent, _)| receipts.cover(sent)) {
+    /// Lists the shards that the waiting changes of topics concern.
+    pub(super) fn concerned_shards(&self) -> impl Iterator<Item = u32> {
+        self.shards.topic_changes.values().flat_map(|wait| wait.concerned.iter().copied())
+    }
+
+    /// `topics` tells how many changes of topics each [concerned shard](Self::concerned_shards) has received.
+    pub(crate) fn on_receipts(&mut self, cx: &mut Context<Self>, receipts: &Positions, topics: &BTreeMap<u32, u64>) {
+        let (Shards { undelivered, topic_changes, .. }, now) = (&mut self.shards, cx.now);
+        topic_changes.values_mut().for_each(|wait| _ = wait.all_until.take_if(|until| *until <= now));
+        let is_due = |ticket: &Ticket, (sent, _): &mut (Positions, QueueReply)| {
+            let has_arrived = |shard: &u32| topics.get(shard).is_some_and(|count| *count >= sent.get(TOPICS));
+            let is_enough = |wait: &TopicWait| wait.all_until.is_none() && wait.concerned.iter().all(has_arrived);
+            receipts.cover(sent) || topic_changes.get(ticket).is_some_and(is_enough)
+        };
+        for (ticket, (_, answer)) in Vec::from_iter(undelivered.extract_if(.., is_due)) {
+            topic_changes.remove(&ticket);
             cx.answer(ticket, Ok(answer));
         }
     }
@@ -129,6 +161,28 @@ impl MqStore {
         self.after_receipts(origin, self.queue.sent(), answer)
     }
 
+    /// Like [`Self::after_delivery`], for an operation that has changed the topics with these names, or tried to.
+    pub(super) fn after_topic_change(
+        &mut self,
+        now: Nanos,
+        origin: &Origin,
+        names: &[String],
+        answer: QueueReply,
+    ) -> Step<QueueReply> {
+        let shard = self.queue.shard();
+        if let (Some(ticket), QueueReply::Topics(results)) = (origin.ticket, &answer)
+            && shard.data_count > 0
+            && self.queue.has_messages()
+        {
+            let topics = results.iter().flatten().cloned().chain(names.iter().filter_map(|it| self.queue.topic(it)));
+            let concerned =
+                topics.flat_map(|topic| topic.shards()).chain(0..shard.count).filter(|it| *it != 0).collect();
+            let all_until = Some(now.after(UNCONCERNED_WAIT_MAX));
+            self.shards.topic_changes.insert(ticket, TopicWait { all_until, concerned });
+        }
+        self.after_delivery(origin, answer)
+    }
+
     /// Holds the answer until the other groups have applied these messages.
     pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(answer) };
@@ -160,3 +214,6 @@ impl MqStore {
         QueueReply::Shard(self.shard())
     }
 }
+
+/// Far longer than a delivery to a group that has a leader.
+const UNCONCERNED_WAIT_MAX: Nanos = Nanos::from_secs(1);

@@ -11,9 +11,10 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use triune_member::Bridge;
 use triune_member::host::Host;
+use triune_member::placement::is_data_group;
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
-use crate::{AnySegmentStore, RepairMessage, RepairStats, Repairer, SHARDS_MAX, SegmentStore};
+use crate::{AnySegmentStore, RepairMessage, RepairStats, Repairer, SHARDS_MAX, SegmentStore, ShardStores};
 
 /// The repair of one member's damaged records. A clone shares it.
 #[derive(Clone, Debug)]
@@ -52,13 +53,19 @@ impl Repair {
         }
     }
 
-    fn tick(&self, started: Instant, shards: &[&AnySegmentStore]) {
-        let Some(transport) = self.bridge.upgrade().and_then(|bridge| bridge.transport()) else { return };
-        let peers: Vec<_> = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer).collect();
+    fn tick(&self, started: Instant, shards: &ShardStores<'_>) {
+        let Some(bridge) = self.bridge.upgrade() else { return };
+        let Some(transport) = bridge.transport() else { return };
+        let table = Arc::clone(&bridge.topology().borrow().placement);
+        let peers = |shard| {
+            let row = table.rows.get(&GroupId(shard)).filter(|_| is_data_group(GroupId(shard)));
+            let connected = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer);
+            connected.filter(|peer| row.is_none_or(|row| row.names(*peer))).collect()
+        };
         let (mut repairer, now) = (self.repairer.lock(), started.elapsed().into());
-        repairer.tick(now, shards, &peers).iter().for_each(|(peer, request)| self.send(*peer, request));
+        repairer.tick(now, shards, peers).iter().for_each(|(peer, request)| self.send(*peer, request));
         *self.stats.lock() = repairer.stats();
-        shards.iter().for_each(|shard| shard.free_idle_buffer(now));
+        shards.values().for_each(|shard| shard.free_idle_buffer(now));
     }
 
     fn send(&self, peer: NodeId, message: &RepairMessage) {
@@ -68,11 +75,13 @@ impl Repair {
         }
     }
 
-    fn with_shards(&self, work: impl FnOnce(&Self, &[&AnySegmentStore]) + Send + 'static) {
+    fn with_shards(&self, work: impl FnOnce(&Self, &ShardStores<'_>) + Send + 'static) {
         let (this, Some(bridge)) = (self.clone(), self.bridge.upgrade()) else { return };
         bridge.with_files(move |files| {
-            let shards = files.range(..GroupId(SHARDS_MAX)).filter_map(|(_, file)| SegmentStore::of(*file));
-            work(&this, &shards.map(|shard| shard as &AnySegmentStore).collect::<Vec<_>>());
+            let shards = files.iter().filter(|(group, _)| group.0 < SHARDS_MAX || is_data_group(**group));
+            let shards =
+                shards.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
+            work(&this, &shards.collect());
         });
     }
 }

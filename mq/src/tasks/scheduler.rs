@@ -11,18 +11,19 @@ use triune_member::api::{Call, Refusal, Reply};
 use triune_transport::GroupId;
 
 use crate::store::{MqStore, Op, Query, QueueReply};
-use crate::{Release, SHARDS_MAX, Scheduler};
+use crate::{DATA_SHARDS_MAX, Release, SHARDS_MAX, Scheduler, Shard};
 
 /// Runs until it is dropped.
 pub(super) async fn run(bridge: Arc<Bridge>) {
-    join_all((0..SHARDS_MAX).map(|group| follow_leadership(&bridge, GroupId(group)))).await;
+    let possible = Shard { count: SHARDS_MAX, data_count: DATA_SHARDS_MAX, ..Shard::default() };
+    join_all(possible.all().map(|group| follow_leadership(&bridge, GroupId(group)))).await;
 }
 
 async fn follow_leadership(bridge: &Bridge, group: GroupId) {
     let mut topology = bridge.topology();
     while topology.wait_for(|topology| topology.leader_of(group) == Some(topology.node)).await.is_ok() {
         tokio::select! {
-            () = schedule(bridge, group) => {}
+            () = Box::pin(schedule(bridge, group)) => {}
             _ = topology.wait_for(|topology| topology.leader_of(group) != Some(topology.node)) => {}
         }
     }

@@ -106,9 +106,9 @@ impl Damage {
             }
             let (_, repairer) = self.repairers.get_mut(&n).unwrap();
             let stores: Vec<_> = (0..node.groups).map(|group| node.files.store(GroupId(group)).0).collect();
-            let stores: Vec<_> = stores.iter().map(|store| &**store as &AnySegmentStore).collect();
+            let stores = (0..).zip(stores.iter().map(|store| &**store as &AnySegmentStore)).collect();
             let peers: Vec<_> = nodes.iter().filter(|it| !it.gone && it.id != node.id).map(|it| it.id).collect();
-            let (mut sent, before) = (repairer.tick(now, &stores, &peers), repairer.stats().repaired);
+            let (mut sent, before) = (repairer.tick(now, &stores, |_| peers.clone()), repairer.stats().repaired);
             for (from, _, message) in arriving.extract_if(.., |(_, to, _)| *to == node.id) {
                 sent.extend(repairer.receive(&stores, message).map(|answer| (from, answer)));
             }

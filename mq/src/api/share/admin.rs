@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
+use triune_member::api::Call;
 
 use super::super::errors::{Kind, Rejection, Results, code_of};
 use super::super::rights::{Need, Rights};
 use super::super::topics::distinct;
-use super::super::unexpected;
+use super::super::{HOLD_MAX, unexpected};
 use super::{ShareApi, code_in, share_answer};
 use crate::TopicDescription;
 use crate::share::{Heartbeat, Op, Partition, Query, Reset, ShareReply};
-use crate::store::ShareQuery;
+use crate::store::{MqStore, Question, ShareQuery};
 use crate::wire::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlteredSharePartition, AlteredShareTopic,
     ConsumerGroupHeartbeatResponse, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeletedShareTopic,
@@ -134,10 +135,10 @@ impl ShareApi<'_> {
         DeleteShareGroupOffsetsResponse { throttle_time_ms: 0, error_code, error_message, responses: results.collect() }
     }
 
-    /// Makes one linearizable read in each replicated group.
+    /// Makes one linearizable read in each global group.
     pub(super) async fn read_all_shares(self, query: Query) -> Result<Vec<ShareReply>, ErrorCode> {
         let read = |group| self.read_share(group, ShareQuery::State(query.clone()), true);
-        let answers = join_all(self.kafka.groups().map(read)).await.into_iter();
+        let answers = join_all(self.kafka.global_groups().map(read)).await.into_iter();
         answers.map(|answer| answer.map(share_answer).map_err(|refusal| code_of(&refusal, Kind::Group))).collect()
     }
 
@@ -158,7 +159,15 @@ impl ShareApi<'_> {
     /// Returns all start offsets of a group, by the names of their topics.
     async fn share_offsets(self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
-        for answer in self.read_all_shares(Query::Offsets(id.into())).await? {
+        let global = self.read_all_shares(Query::Offsets(id.into())).await?;
+        let table = self.kafka.bridge.topology().borrow().placement.clone();
+        let question = Call::ask::<MqStore>(&Question::ShareOffsets(id.into()).into());
+        let questions = table.data_rows().map(|(group, _)| self.kafka.call_in(group, question.clone(), HOLD_MAX));
+        let placed = try_join_all(Vec::from_iter(questions)).await.map_err(|refusal| code_of(&refusal, Kind::Group))?;
+        for answer in global.into_iter().chain(placed.into_iter().map(share_answer)) {
+            if let ShareReply::Code(code) = answer {
+                return Err(code);
+            }
             let ShareReply::Offsets(topics) = answer else { unexpected(&answer) };
             for mut topic in topics {
                 topic.partitions.extend(all.remove(&topic.topic_name).into_iter().flat_map(|old| old.partitions));

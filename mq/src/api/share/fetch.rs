@@ -126,7 +126,7 @@ impl<'k> ShareApi<'k> {
             if partitions.any(|partition| !partition.acknowledgement_batches.is_empty()) {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
-            self.kafka.share_sessions.open(&name, session.connection, self.kafka.groups().count())?;
+            self.kafka.share_sessions.open(&name, session.connection)?;
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
@@ -150,8 +150,8 @@ impl<'k> ShareApi<'k> {
                     Err(code) => search.found.fail(&poll.partitions, code),
                 }
             }
-            if self.kafka.is_cut_off() {
-                search.found.fail(&search.consumer.partitions, unavailable(Refusal::NoLeader));
+            for (_, poll) in search.polls.iter().filter(|(group, _)| self.kafka.is_cut_off_in(*group)) {
+                search.found.fail(&poll.partitions, unavailable(Refusal::NoLeader));
             }
             if search.found.0.values().any(|slot| slot.error_code != ErrorCode::NONE) {
                 return sleep(ERROR_DELAY).await;
@@ -175,7 +175,7 @@ impl<'k> ShareApi<'k> {
         poll: Poll,
     ) -> Result<Option<(Fetch, Duration)>, ErrorCode> {
         let consumer = search.consumer;
-        let _turn = consumer.peers.turns.get(group.0 as usize).expect("each group has one").lock().await;
+        let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut outlook = self.outlook(group, &poll).await?;
         let settles = !outlook.exhausted.is_empty() && !search.has_settled.contains(&group);
         if settles || !outlook.unstarted.is_empty() {

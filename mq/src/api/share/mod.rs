@@ -1,7 +1,7 @@
 //! Share groups. The rules are in [`crate::share`].
 //!
-//! A group's members and settings are in the group of its name, and its locks are with each partition. This member has
-//! a replica of both, so it reads the settings and puts them into each operation on records.
+//! A group's members and settings are in the group of its name, and its locks are with each partition. A member that
+//! serves the partition has both, so it reads the settings and puts them into each operation on records.
 
 mod acknowledge;
 mod admin;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use triune_listener::login::random;
+use triune_transport::GroupId;
 
 use crate::api::session::ConnectionId;
 use crate::share::{Holder, Partition};
@@ -32,12 +33,18 @@ pub(super) struct Consumer {
 }
 
 /// What the consumers of one share group have in common at this member.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Peers {
     /// One for each replicated group. Without them, all waiting consumers would read and claim the same new record.
-    pub(super) turns: Vec<tokio::sync::Mutex<()>>,
+    turns: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
     /// An acknowledgement may have made records available.
     pub(super) settled: Notify,
+}
+
+impl Peers {
+    pub(super) fn turn_in(&self, group: GroupId) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.turns.lock().entry(group).or_default())
+    }
 }
 
 /// How a request changes its session.
@@ -83,7 +90,7 @@ impl Sessions {
     }
 
     /// Starts a session at epoch 0. It inherits the locks of one that it replaces.
-    pub(super) fn open(&self, name: &Name, connection: ConnectionId, groups: usize) -> Result<(), ErrorCode> {
+    pub(super) fn open(&self, name: &Name, connection: ConnectionId) -> Result<(), ErrorCode> {
         let mut table = self.0.lock();
         if table.owned_by(connection).filter(|owned| *owned != name).count() >= CONNECTION_SESSIONS_MAX {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
@@ -96,9 +103,7 @@ impl Sessions {
             None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
         };
         let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
-        let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_else(|| {
-            Arc::new(Peers { turns: (0..groups).map(|_| Default::default()).collect(), settled: Notify::new() })
-        });
+        let peers = other.map(|(_, session)| Arc::clone(&session.peers)).unwrap_or_default();
         let (wanted, unusable) = Default::default();
         let session = Session { connection, holder, next_epoch: OPEN, wanted, unusable, used, peers };
         table.sizes.resize(family(&name.0), 0, session.size());
@@ -203,7 +208,7 @@ mod tests {
     #[test]
     fn a_connection_owns_few_sessions() {
         let (sessions, greedy, other) = (Sessions::new(1 << 20), ConnectionId::new(), ConnectionId::new());
-        let open = |member, connection| sessions.open(&name(member), connection, 1);
+        let open = |member, connection| sessions.open(&name(member), connection);
         (0..CONNECTION_SESSIONS_MAX).for_each(|member| open(member, greedy).unwrap());
         assert_eq!([open(99, greedy), open(0, greedy)], [REFUSED, Ok(())]);
         assert_eq!([open(99, other), open(99, greedy)], [Ok(()), REFUSED]);
@@ -213,7 +218,7 @@ mod tests {
     #[test]
     fn the_sessions_of_one_group_leave_room_for_others() {
         let sessions = Sessions::new(1 << 20);
-        let open = |name| sessions.open(&name, ConnectionId::new(), 1);
+        let open = |name| sessions.open(&name, ConnectionId::new());
         assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);
         assert_eq!([open(name(300)), open(("other".into(), "0".into()))], [REFUSED, Ok(())]);
     }
@@ -221,7 +226,7 @@ mod tests {
     #[test]
     fn a_session_keeps_few_unusable_partitions() {
         let sessions = Sessions::new(1 << 20);
-        sessions.open(&name(0), ConnectionId::new(), 1).unwrap();
+        sessions.open(&name(0), ConnectionId::new()).unwrap();
         let add = |epoch, topic_id, count, forgotten| {
             let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();
             sessions.advance(name(0), Change { epoch, unusable: added.clone(), added, forgotten }).map(drop)

@@ -36,7 +36,7 @@ use crate::tables::RECORDS;
 
 /// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
 ///
-/// Its methods take the stores of all shards, in order. They read files and may commit, so call them between commits.
+/// Its methods take the stores of all shards that are here. They read files and may commit, so call them between commits.
 #[derive(Debug)]
 pub struct Repairer {
     scrub: Scrub,
@@ -47,6 +47,9 @@ pub struct Repairer {
 
 /// A [`SegmentStore`], whatever its inner store.
 pub type AnySegmentStore = SegmentStore<dyn OrderedStore>;
+
+/// The stores of one member, by the numbers of their shards.
+pub type ShardStores<'a> = BTreeMap<u32, &'a AnySegmentStore>;
 
 /// Passes between the [`Repairer`]s of two replicas: a request for a chunk, or the answer.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -93,10 +96,17 @@ impl Repairer {
         Self { scrub: Scrub::new(scrub_interval), damaged: BTreeMap::new(), stats: RepairStats::default() }
     }
 
-    /// Scrubs about 1 MiB, and returns the requests to send. `peers` are the replicas that can be reached.
-    pub fn tick(&mut self, now: Nanos, stores: &[&AnySegmentStore], peers: &[NodeId]) -> Vec<(NodeId, RepairMessage)> {
+    /// Scrubs about 1 MiB, and returns the requests to send. `peers` lists a shard's replicas that can be reached.
+    pub fn tick(
+        &mut self,
+        now: Nanos,
+        stores: &ShardStores<'_>,
+        peers: impl Fn(u32) -> Vec<NodeId>,
+    ) -> Vec<(NodeId, RepairMessage)> {
         self.scrub.step(now, stores, &mut self.stats);
-        for (shard, store) in (0..).zip(stores) {
+        // A replica that has moved away takes its damage with it.
+        self.damaged.retain(|(shard, _), _| stores.contains_key(shard));
+        for (&shard, store) in stores {
             store.files.take_damaged().into_iter().for_each(|key| self.add(now, shard, key));
         }
         let mut due: Vec<_> = self.damaged.iter().filter(|(_, damage)| damage.ask_at <= now).collect();
@@ -106,7 +116,8 @@ impl Repairer {
         let (mut requests, mut bytes) = (Vec::new(), 0);
         for (shard, key) in due {
             let Some((location, _)) = self.still_damaged(stores, shard, &key) else { continue };
-            let peer = self.damaged.get_mut(&(shard, key.clone())).and_then(|damage| damage.next_peer(now, peers));
+            let peer =
+                self.damaged.get_mut(&(shard, key.clone())).and_then(|damage| damage.next_peer(now, &peers(shard)));
             requests.extend(peer.map(|peer| (peer, RepairMessage { shard, key, len: location.len, copy: None })));
             bytes += location.len;
             if bytes >= REQUESTED_BYTES_MAX {
@@ -117,8 +128,8 @@ impl Repairer {
     }
 
     /// Handles a peer's message, and returns the answer for that peer.
-    pub fn receive(&mut self, stores: &[&AnySegmentStore], message: RepairMessage) -> Option<RepairMessage> {
-        let (RepairMessage { shard, key, len, .. }, store) = (&message, stores.get(message.shard as usize)?);
+    pub fn receive(&mut self, stores: &ShardStores<'_>, message: RepairMessage) -> Option<RepairMessage> {
+        let (RepairMessage { shard, key, len, .. }, store) = (&message, stores.get(&message.shard)?);
         let Some(copy) = &message.copy else {
             let copy = copy::read(store, key, *len);
             let copy = copy.inspect_err(|error| tracing::warn!(%error, "cannot read the records that a peer needs"));
@@ -151,8 +162,8 @@ impl Repairer {
     }
 
     /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
-    fn still_damaged(&mut self, stores: &[&AnySegmentStore], shard: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
-        let (chunk, store) = ((shard, key.clone()), stores.get(shard as usize)?);
+    fn still_damaged(&mut self, stores: &ShardStores<'_>, shard: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
+        let (chunk, store) = ((shard, key.clone()), stores.get(&shard)?);
         let damage = self.damaged.get_mut(&chunk)?;
         let read = read_if_damaged(store, key);
         let Ok(Some((path, location, bytes))) = read else {

@@ -5,14 +5,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use triune_storage::StoreError;
 use triune_transport::Nanos;
 
-use super::{AnySegmentStore, RepairStats};
+use super::{AnySegmentStore, RepairStats, ShardStores};
 
 #[derive(Debug)]
 pub(super) struct Scrub {
     interval: Option<Nanos>,
     next_pass_at: Nanos,
     /// The shard and the last key that the running pass has read.
-    cursor: Option<(usize, Vec<u8>)>,
+    cursor: Option<(u32, Vec<u8>)>,
 }
 
 impl Scrub {
@@ -21,20 +21,23 @@ impl Scrub {
     }
 
     /// Reads one slice. Damage is reported like that which any other read finds.
-    pub(super) fn step(&mut self, now: Nanos, stores: &[&AnySegmentStore], stats: &mut RepairStats) {
+    pub(super) fn step(&mut self, now: Nanos, stores: &ShardStores<'_>, stats: &mut RepairStats) {
         if let Some(interval) = self.interval.filter(|_| self.cursor.is_none() && self.next_pass_at <= now) {
             (self.next_pass_at, self.cursor) = (now.after(interval), Some((0, Vec::new())));
         }
-        let Some((mut shard, mut last_key)) = self.cursor.take() else { return };
+        let Some((first, mut last_key)) = self.cursor.take() else { return };
+        if !stores.contains_key(&first) {
+            last_key.clear();
+        }
         let mut budget = SLICE_BYTES;
-        while let Some(store) = stores.get(shard) {
+        for (&shard, store) in stores.range(first..) {
             if let Err(error) = read_slice(store, &mut last_key, &mut budget, stats) {
                 tracing::error!(shard, %error, "cannot scrub the queue's index; restart this member to check its files");
             } else if budget == 0 {
                 self.cursor = Some((shard, last_key));
                 return;
             }
-            (shard, last_key) = (shard + 1, Vec::new());
+            last_key.clear();
         }
         stats.scrubs += 1;
     }

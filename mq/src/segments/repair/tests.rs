@@ -118,12 +118,12 @@ impl Cluster {
             self.now = self.now.after(Repairer::TICK);
             let peers: Vec<_> = (0..running).filter(|to| *to != from).map(|to| NodeId(to as u64)).collect();
             let Replica { store, repairer, .. } = &mut self.replicas[from];
-            for (NodeId(to), request) in repairer.tick(self.now, &[&**store], &peers) {
+            for (NodeId(to), request) in repairer.tick(self.now, &only(&**store), |_| peers.clone()) {
                 let Replica { store, repairer, .. } = &mut self.replicas[to as usize];
-                let answer = repairer.receive(&[&**store], request).filter(|_| self.rng.below(4) > 0);
+                let answer = repairer.receive(&only(&**store), request).filter(|_| self.rng.below(4) > 0);
                 let Replica { store, repairer, .. } = &mut self.replicas[from];
                 for answer in answer.iter().chain(&answer) {
-                    assert_eq!(repairer.receive(&[&**store], answer.clone()), None);
+                    assert_eq!(repairer.receive(&only(&**store), answer.clone()), None);
                 }
             }
         }
@@ -275,4 +275,9 @@ fn work(cluster: &mut Cluster, seed: u64) {
             _ => cluster.append(),
         }
     }
+}
+
+/// The shard's number is not its position among the stores.
+fn only(store: &AnySegmentStore) -> ShardStores<'_> {
+    [(crate::FIRST_DATA_SHARD + 3, store)].into()
 }

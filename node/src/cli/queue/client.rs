@@ -1,10 +1,10 @@
-//! A blocking Kafka client with one connection. It relies on every member serving every partition.
+//! A blocking Kafka client. It stays with one member, and goes to another only for the partitions that the first refuses.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
@@ -37,7 +37,17 @@ pub(super) struct Client {
     addrs: VecDeque<String>,
     credentials: Credentials,
     stream: Option<Stream>,
+    /// The connections to the other addresses.
+    idle: BTreeMap<String, Stream>,
+    /// The address at which each partition is tried first.
+    routes: BTreeMap<Partition, String>,
 }
+
+/// A topic and an index.
+pub(super) type Partition = (String, i32);
+
+/// The partitions that another replica may serve, each with the reason why this member did not.
+pub(super) type Refused = Vec<(Partition, anyhow::Error)>;
 
 impl Client {
     pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {
@@ -49,7 +59,13 @@ impl Client {
         if addrs.is_empty() {
             addrs.push_back("127.0.0.1:9092".into());
         }
-        Ok(Self { addrs, credentials: options.credentials, stream: None })
+        Ok(Self {
+            addrs,
+            credentials: options.credentials,
+            stream: None,
+            idle: BTreeMap::new(),
+            routes: BTreeMap::new(),
+        })
     }
 
     /// Sends a request in the newest version. If the connection fails, it tries each known member once.
@@ -57,37 +73,76 @@ impl Client {
         decode::<A>(self.exchange(&encode(request))?)
     }
 
-    /// Runs a read at each known member in turn, while it fails because a member lags or has damaged records.
-    pub(super) fn read_anywhere<T>(
+    /// Runs `call` at each member that has some of the partitions, with those. A partition that is refused is tried at
+    /// each of its running replicas in turn.
+    pub(super) fn at_replicas(
         &mut self,
-        mut read: impl FnMut(&mut Self) -> anyhow::Result<T>,
-    ) -> anyhow::Result<T> {
-        let is_local = |error: &anyhow::Error| {
-            matches!(error.downcast_ref(), Some(&(ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)))
-        };
-        for _ in 1..self.addrs.len() {
-            match read(self) {
-                Err(error) if is_local(&error) => self.stream = None,
-                result => return result,
+        mut partitions: Vec<Partition>,
+        mut call: impl FnMut(&mut Self, &[Partition]) -> anyhow::Result<Refused>,
+    ) -> anyhow::Result<()> {
+        let (began, mut round) = (Instant::now(), 0);
+        while !partitions.is_empty() {
+            let (mut by_addr, mut refused) = (BTreeMap::<_, Vec<_>>::new(), Refused::new());
+            for partition in partitions {
+                by_addr.entry(self.routes.get(&partition).or(self.addrs.front()).cloned()).or_default().push(partition);
             }
-            self.addrs.rotate_left(1);
+            for (addr, partitions) in by_addr {
+                self.switch_to(addr);
+                refused.extend(call(self, &partitions)?);
+                // The call may have failed over to another member.
+                let used = self.addrs.front();
+                self.routes.extend(partitions.into_iter().filter_map(|partition| Some((partition, used?.clone()))));
+            }
+            if began.elapsed() > 2 * TIMEOUT && !refused.is_empty() {
+                return Err(refused.remove(0).1);
+            }
+            (partitions, round) = (self.reroute(refused, round)?, round + 1);
         }
-        read(self)
+        Ok(())
+    }
+
+    /// Sends each partition to its replica with this place in the list, where the leader is first.
+    fn reroute(&mut self, refused: Refused, place: usize) -> anyhow::Result<Vec<Partition>> {
+        let names: BTreeSet<_> = refused.iter().map(|((name, _), _)| name.clone()).collect();
+        let topics = names.into_iter().map(|name| self.metadata(&name, false).map(|found| (name, found)));
+        let (topics, mut partitions) = (topics.collect::<anyhow::Result<BTreeMap<_, _>>>()?, Vec::new());
+        for (partition, reason) in refused {
+            let addr = topics.get(&partition.0).and_then(|(topic, addrs)| {
+                addrs.get(topic.partitions.get(partition.1 as usize)?.isr_nodes.get(place)?)
+            });
+            self.routes.insert(partition.clone(), addr.ok_or(reason)?.clone());
+            partitions.push(partition);
+        }
+        Ok(partitions)
+    }
+
+    fn switch_to(&mut self, addr: Option<String>) {
+        let Some(place) = self.addrs.iter().position(|known| Some(known) == addr.as_ref()) else { return };
+        self.idle.extend(self.addrs.front().cloned().zip(self.stream.take()));
+        self.addrs.rotate_left(place);
+        self.stream = addr.and_then(|addr| self.idle.remove(&addr));
     }
 
     /// Looks up a topic and learns the addresses of the other members.
     pub(super) fn topic(&mut self, name: &str, create: bool) -> anyhow::Result<MetadataResponseTopic> {
+        Ok(self.metadata(name, create)?.0)
+    }
+
+    /// Also returns the address of each broker.
+    fn metadata(&mut self, name: &str, create: bool) -> anyhow::Result<(MetadataResponseTopic, BTreeMap<i32, String>)> {
         let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
         let request = MetadataRequest { topics, allow_auto_topic_creation: create, ..Default::default() };
         let mut response = self.call(&request)?;
-        for addr in response.brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)) {
-            if !self.addrs.contains(&addr) {
-                self.addrs.push_back(addr);
+        let addrs =
+            BTreeMap::from_iter(response.brokers.iter().map(|it| (it.node_id, format!("{}:{}", it.host, it.port))));
+        for addr in addrs.values() {
+            if !self.addrs.contains(addr) {
+                self.addrs.push_back(addr.clone());
             }
         }
         let topic = response.topics.pop().context("the response lists no topic")?;
         topic.error_code.into_result().with_context(|| format!("topic {name}"))?;
-        Ok(topic)
+        Ok((topic, addrs))
     }
 
     /// Sends all further requests to the member that coordinates the groups. No other member lists them.
@@ -112,13 +167,24 @@ impl Client {
         partitions: Range<i32>,
         timestamp: i64,
     ) -> anyhow::Result<Vec<i64>> {
-        let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
-        let topics = vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.map(wanted).collect() }];
-        let request = ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics };
-        self.read_anywhere(|client| {
-            let found = client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions);
-            found.map(|found| Ok(found.error_code.into_result().map(|()| found.offset)?)).collect()
-        })
+        let mut offsets = BTreeMap::new();
+        self.at_replicas(partitions.map(|index| (topic.into(), index)).collect(), |client, partitions| {
+            let wanted =
+                |it: &Partition| ListOffsetsPartition { partition_index: it.1, timestamp, ..Default::default() };
+            let topics =
+                vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(wanted).collect() }];
+            let request = ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics };
+            let mut refused = Refused::new();
+            for found in client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions) {
+                let index = found.partition_index;
+                match found.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
+                    Err(error) if is_local(found.error_code) => refused.push(((topic.into(), index), error)),
+                    result => _ = offsets.insert(index, result.map(|()| found.offset)?),
+                }
+            }
+            Ok(refused)
+        })?;
+        Ok(offsets.into_values().collect())
     }
 
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
@@ -158,6 +224,11 @@ pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u1
     let first = chosen.map_or(0, i32::from);
     ensure!(first < count, "there is no partition {first}; the topic has partitions 0 to {}", count - 1);
     Ok(first..chosen.map_or(count, |_| first + 1))
+}
+
+/// Whether a read may succeed at another member, because this one lacks the partition, lags or has damaged records.
+pub(super) const fn is_local(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)
 }
 
 /// Prefers the member's message to the code's.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
 use triune_mq::{Batch, CommittedFilter, Record};
 
-use super::client::{Brokers, Client, READ_COMMITTED, check, select_partitions};
+use super::client::{Brokers, Client, Partition, READ_COMMITTED, Refused, check, is_local, select_partitions};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -60,10 +60,12 @@ struct Consumer {
     client: Client,
     cursors: Cursors,
     printer: Printer,
+    /// The last fetches found nothing new.
+    is_idle: bool,
 }
 
 /// By topic and partition. A partition is removed when all its records are printed.
-type Cursors = BTreeMap<(String, i32), Cursor>;
+type Cursors = BTreeMap<Partition, Cursor>;
 
 struct Cursor {
     /// The offsets to print.
@@ -100,7 +102,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let bar =
         if is_to_file { progress::bar("consuming", Unit::Count("records"), total) } else { ProgressBar::hidden() };
     let printer = Printer { output: BufWriter::new(io::stdout().lock()), layout, bar, records_max };
-    Consumer { client, cursors, printer }.run(total_order)
+    Consumer { client, cursors, printer, is_idle: false }.run(total_order)
 }
 
 impl Consumer {
@@ -130,13 +132,21 @@ impl Consumer {
             partition: *partition,
             offset: cursor.next_offset(),
         });
-        let response = self.client.call(&FetchOrderRequest { partitions: partitions.collect() })?;
-        check(response.error_code, response.error_message).context("cannot read in total order")?;
-        if response.runs.is_empty() {
+        let (request, mut runs) = (FetchOrderRequest { partitions: partitions.collect() }, Vec::new());
+        // All partitions are in one group, so the first stands for them.
+        self.client.at_replicas(names.iter().take(1).cloned().collect(), |client, first| {
+            let response = client.call(&request)?;
+            runs = response.runs;
+            match check(response.error_code, response.error_message).context("cannot read in total order") {
+                Err(error) if is_local(response.error_code) => Ok(first.iter().cloned().zip([error]).collect()),
+                result => result.map(|()| Refused::new()),
+            }
+        })?;
+        if runs.is_empty() {
             // This waits for new records.
             return self.fetch();
         }
-        for run in response.runs {
+        for run in runs {
             let name = names.get(run.index as usize).context(UNEXPECTED_PARTITION)?;
             while let Some(cursor) = self.cursors.get_mut(name).filter(|_| !self.printer.is_done()) {
                 cursor.print(name, run.end_offset, &mut self.printer)?;
@@ -149,16 +159,31 @@ impl Consumer {
         Ok(())
     }
 
+    /// Asks for more of each partition whose batches are all printed.
     fn fetch(&mut self) -> anyhow::Result<()> {
-        self.client.read_anywhere(|client| fetch(client, &mut self.cursors))
+        let wanted =
+            Vec::from_iter(self.cursors.iter().filter(|(_, it)| it.needs_fetch()).map(|(name, _)| name.clone()));
+        let ends = |cursors: &Cursors| Vec::from_iter(cursors.values().map(|cursor| cursor.fetched_end));
+        let (count, before) = (wanted.len(), ends(&self.cursors));
+        self.client.at_replicas(wanted, |client, partitions| {
+            // A wait at one member delays the records of the others.
+            let wait_ms = if partitions.len() == count { 2_000 } else { 50 * i32::from(self.is_idle) };
+            fetch(client, &mut self.cursors, partitions, wait_ms)
+        })?;
+        self.is_idle = ends(&self.cursors) == before;
+        Ok(())
     }
 }
 
-/// Asks for more of each partition whose batches are all printed.
-fn fetch(client: &mut Client, cursors: &mut Cursors) -> anyhow::Result<()> {
+fn fetch(
+    client: &mut Client,
+    cursors: &mut Cursors,
+    wanted: &[Partition],
+    max_wait_ms: i32,
+) -> anyhow::Result<Refused> {
     let partition_max_bytes = (BUFFERED_BYTES_MAX / cursors.len()).min(1 << 20) as i32;
     let mut topics = Vec::<FetchTopic>::new();
-    for ((topic, partition), cursor) in cursors.iter().filter(|(_, cursor)| cursor.needs_fetch()) {
+    for ((topic, partition), cursor) in wanted.iter().filter_map(|name| cursors.get_key_value(name)) {
         let (partition, fetch_offset) = (*partition, cursor.fetched_end);
         let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes, ..Default::default() };
         match topics.last_mut().filter(|last| last.topic == *topic) {
@@ -167,19 +192,23 @@ fn fetch(client: &mut Client, cursors: &mut Cursors) -> anyhow::Result<()> {
         }
     }
     let response = client.call(&FetchRequest {
-        max_wait_ms: 2_000,
+        max_wait_ms,
         min_bytes: 1,
         isolation_level: READ_COMMITTED,
         topics,
         ..Default::default()
     })?;
     response.error_code.into_result()?;
+    let mut refused = Refused::new();
     for response in response.responses {
         for fetched in response.partitions {
             let name = (response.topic.clone(), fetched.partition_index);
             let cursor = cursors.get_mut(&name).context(UNEXPECTED_PARTITION)?;
             let place = || format!("cannot read offset {} of partition {} of {}", cursor.fetched_end, name.1, name.0);
-            fetched.error_code.into_result().with_context(place)?;
+            match fetched.error_code.into_result().with_context(place) {
+                Err(error) if is_local(fetched.error_code) => refused.push((name, error)),
+                result => result?,
+            }
             let aborted = fetched.aborted_transactions.into_iter().flatten();
             let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
             for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
@@ -188,7 +217,7 @@ fn fetch(client: &mut Client, cursors: &mut Cursors) -> anyhow::Result<()> {
             }
         }
     }
-    Ok(())
+    Ok(refused)
 }
 
 impl Cursor {

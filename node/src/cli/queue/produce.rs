@@ -10,10 +10,10 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
-use triune_mq::wire::{InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
+use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
 use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
 
-use super::client::{Brokers, Client, check, select_partitions};
+use super::client::{Brokers, Client, Partition, Refused, check, select_partitions};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
@@ -111,18 +111,36 @@ impl Producer {
             let next = self.next_sequences.entry(index).or_default();
             let batch = Batch::build(&records, Some(Sequence { producer_id: self.id, epoch: 0, first: *next }));
             *next = next.wrapping_add(records.len() as i32) & i32::MAX;
-            PartitionProduceData { index, records: batch.bytes().clone() }
+            (index, PartitionProduceData { index, records: batch.bytes().clone() })
         });
-        let topic_data =
-            vec![TopicProduceData { topic_id: 0, name: self.topic.clone(), partition_data: batches.collect() }];
-        let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
-        for result in self.client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
-            check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index))?;
-        }
+        let batches = BTreeMap::from_iter(batches);
+        let partitions = batches.keys().map(|index| (self.topic.clone(), *index)).collect();
+        self.client.at_replicas(partitions, |client, partitions| send(client, &self.topic, &batches, partitions))?;
         self.pending_bytes = 0;
         self.bar.inc(count as u64);
         Ok(())
     }
+}
+
+fn send(
+    client: &mut Client,
+    topic: &str,
+    batches: &BTreeMap<i32, PartitionProduceData>,
+    partitions: &[Partition],
+) -> anyhow::Result<Refused> {
+    let partition_data = partitions.iter().filter_map(|(_, index)| batches.get(index).cloned()).collect();
+    let topic_data = vec![TopicProduceData { topic_id: 0, name: topic.into(), partition_data }];
+    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
+    let mut refused = Refused::new();
+    for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
+        // The outcome is unknown if the group has moved away meanwhile.
+        let may_repeat = matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
+        match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
+            Err(error) if may_repeat => refused.push(((topic.into(), result.index), error)),
+            result => result?,
+        }
+    }
+    Ok(refused)
 }
 
 /// A line without the separator has no key.

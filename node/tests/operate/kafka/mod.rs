@@ -5,6 +5,7 @@ mod catch_up;
 mod cleanup;
 pub mod client;
 mod damage;
+mod data_groups;
 mod extensions;
 mod known_bugs;
 mod large;

@@ -1,0 +1,102 @@
+//! Tells clients where a data group is, and refuses what this member cannot do in it.
+//!
+//! Each data group is judged alone, from the placement table and the news of its leader. Nothing here wakes one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use triune_member::Topology;
+use triune_member::api::Refusal;
+use triune_member::placement::{DATA_VOTERS, Row, is_data_group};
+use triune_transport::{GroupId, NodeId};
+
+use super::KafkaApi;
+
+/// The brokers of a partition, by their ids.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Replicas {
+    /// `None` if no replica runs.
+    pub(super) leader: Option<i32>,
+    pub(super) running: Vec<i32>,
+    pub(super) offline: Vec<i32>,
+}
+
+impl KafkaApi {
+    /// `listed` has the brokers that Metadata lists.
+    pub(super) fn replicas_of(
+        &self,
+        topology: &Topology,
+        (group, row): (GroupId, &Row),
+        listed: &BTreeMap<NodeId, i32>,
+    ) -> Replicas {
+        let leader =
+            topology.leader_of(group).filter(|node| listed.contains_key(node) && self.reaches(topology, *node));
+        // A new voter can lead before the table has the end of its move.
+        let newcomer = leader.filter(|leader| row.voters().all(|voter| voter != *leader));
+        let (running, offline): (Vec<_>, Vec<_>) = row.voters().chain(newcomer).partition(|it| listed.contains_key(it));
+        let substitute = || {
+            if self.is_leaderless(group) {
+                return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
+            }
+            let is_own = |node| node == topology.node && !self.may_lag_in(group);
+            running.iter().copied().min_by_key(|node| (!self.reaches(topology, *node), !is_own(*node)))
+        };
+        let id_of = |node: &NodeId| topology.members.iter().find(|it| it.node() == *node).map(|it| it.ordinal as i32);
+        Replicas {
+            leader: leader.or_else(substitute).and_then(|node| listed.get(&node).copied()),
+            running: running.iter().filter_map(|node| listed.get(node).copied()).collect(),
+            offline: offline.iter().filter_map(id_of).collect(),
+        }
+    }
+
+    /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would hold
+    /// up its other partitions, and the rest of its connection.
+    pub(super) fn check_data_group(&self, group: GroupId) -> Result<(), Refusal> {
+        if !self.hosts(group) {
+            Err(Refusal::NotHosted(group))
+        } else if self.is_leaderless(group) {
+            Err(Refusal::NoLeader)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn hosts(&self, group: GroupId) -> bool {
+        !is_data_group(group) || self.bridge.topology().borrow().hosts(group)
+    }
+
+    /// Whether a consumer that finds nothing new in this group should look elsewhere.
+    pub(super) fn is_cut_off_in(&self, group: GroupId) -> bool {
+        if !is_data_group(group) {
+            return self.is_cut_off();
+        }
+        let topology = self.bridge.topology();
+        let topology = topology.borrow();
+        self.is_leaderless(group) || topology.stuck.contains(&topology.node)
+    }
+
+    /// Whether this is a data group that has been without a known leader for longer than an election takes.
+    pub(super) fn is_leaderless(&self, group: GroupId) -> bool {
+        is_data_group(group) && self.leaderless.lock().get(&group).is_some_and(|since| since.elapsed() >= ELECTION_MAX)
+    }
+
+    /// Tracks since when each data group has had no leader.
+    pub(super) async fn watch_data_groups(&self) {
+        let mut receiver = self.bridge.topology();
+        loop {
+            {
+                let topology = receiver.borrow_and_update();
+                let groups = topology.placement.data_rows().map(|(group, _)| group);
+                let known = &mut *self.leaderless.lock();
+                let since = |group| (group, known.get(&group).copied().unwrap_or_else(Instant::now));
+                *known = groups.filter(|group| topology.leader_of(*group).is_none()).map(since).collect();
+            }
+            if receiver.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+const ELECTION_MAX: Duration = Duration::from_secs(5);

@@ -56,7 +56,7 @@ class Cluster:
         self.free_ports = free = free_ports()
         self.ports = [{name: next(free) for name in PORTS} for _ in MEMBERS]
         self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
-        self.network = Network()
+        self.members, self.network = list(MEMBERS), Network()
         for member in MEMBERS if proxied else ():
             self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
         self.processes, self.replaced = {}, set()
@@ -92,11 +92,11 @@ class Cluster:
     def log(self, name):
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
-    def start(self, member, **options):
-        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in enumerate(self.advertised))
-        others = ",".join(f"{HOST}:{port}" for n, port in enumerate(self.advertised) if n != member)
+    def start(self, member, *own_flags, **options):
+        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(MEMBERS, self.advertised))
+        others = ",".join(f"{HOST}:{port}" for n, port in zip(MEMBERS, self.advertised) if n != member)
         origin = f"--join={others}" if member in self.replaced else f"--initial-cluster={peers}"
-        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin]
+        flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin, *own_flags]
         flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
         flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
         self.spawn(f"m{member}", [self.binary, "start", *flags], env={}, **options)
@@ -130,12 +130,12 @@ class Cluster:
 
     def await_service(self):
         names = "triune_caught_up", "etcd_server_has_leader"
-        self.until("all members serve", lambda: all(self.metric(n, name) for n in MEMBERS for name in names))
+        self.until("all members serve", lambda: all(self.metric(n, name) for n in self.members for name in names))
 
     def until(self, what, condition):
         deadline = time.monotonic() + PATIENCE_SECONDS
         while True:
-            for name, process in self.processes.items():
+            for name, process in list(self.processes.items()):
                 assert not process.poll(), f"{name} exited with {process.returncode}:\n{self.log(name)[-3000:]}"
             if result := condition():
                 return result

@@ -247,6 +247,12 @@ class ClusterWithDatabase(Cluster):
         )()
 
 
+def add_source(cluster, postgres):
+    postgres.sql(subprocess.check_output([cluster.binary, "source", "sql", "postgres"], text=True))
+    postgres.sql("CREATE TABLE registers (name text PRIMARY KEY, ids text)")
+    cluster.flags.append(f"--source=shop={postgres.url}")
+
+
 def run(faults, groups, transactions, draws_early):
     with ClusterWithDatabase(["--listeners=etcd,redis,kafka,admin", f"--groups={groups}"]) as cluster:
         with Postgres([next(cluster.free_ports) for _ in range(2)]) as cluster.postgres:
@@ -254,9 +260,7 @@ def run(faults, groups, transactions, draws_early):
             def triune(*words):
                 return subprocess.run([cluster.binary, *words], check=True, capture_output=True, text=True).stdout
 
-            cluster.postgres.sql(triune("source", "sql", "postgres"))
-            cluster.postgres.sql("CREATE TABLE registers (name text PRIMARY KEY, ids text)")
-            cluster.flags.append(f"--source=shop={cluster.postgres.url}")
+            add_source(cluster, cluster.postgres)
             cluster.start_all()
             triune("slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0])
             triune("topic", "create", TOPIC, "--partitions=6", f"--brokers={cluster.addresses('kafka')[0]}")
@@ -268,12 +272,13 @@ def run(faults, groups, transactions, draws_early):
             print(f"ok: {faults} faults, {groups} groups, {committed} commits, {unknown} outcomes were unknown")
 
 
-test_the_checker()
-try:
-    run(*map(int, sys.argv[1:4]), draws_early := sys.argv[4:] == ["early-seq"])
-except AssertionError as error:
-    if not draws_early or not str(error).startswith("order:"):
-        raise
-    print("ok: the planted mistake was found")
-else:
-    assert not draws_early, "the planted mistake was not found"
+if __name__ == "__main__":
+    test_the_checker()
+    try:
+        run(*map(int, sys.argv[1:4]), draws_early := sys.argv[4:] == ["early-seq"])
+    except AssertionError as error:
+        if not draws_early or not str(error).startswith("order:"):
+            raise
+        print("ok: the planted mistake was found")
+    else:
+        assert not draws_early, "the planted mistake was not found"

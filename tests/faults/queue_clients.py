@@ -1,6 +1,6 @@
-"""Usage: queue_clients.py idempotent|transactional|group|copier|audit BROKERS TOPIC NAME
+"""Usage: queue_clients.py idempotent|transactional|group|share|copier|audit BROKERS TOPIC NAME
 
-The librdkafka clients of queue_faults.py and queue_loop.py.
+The librdkafka clients of queue_faults.py, queue_loop.py and placement.py.
 Each prints the events that queue_history.py describes, stops at the end of
 its input, and fails on an error that an application could not retry. KAFKA_SETTINGS may hold further settings, as
 NAME=VALUE separated by spaces.
@@ -13,7 +13,8 @@ import select
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
 ROLE, BROKERS, TOPIC, NAME = sys.argv[1:]
 KEYS = 24
@@ -119,6 +120,23 @@ def group():
         list(threads.map(group_member, range(2)))
 
 
+def share():
+    """It may read a record twice, if a member is lost with the acknowledgement."""
+    settings = {"auto.offset.reset": "earliest", "isolation.level": "read_committed", "record.lock.duration.ms": "15000"}
+    edits = [ConfigEntry(f"share.{name}", value, incremental_operation=AlterConfigOpType.SET) for name, value in settings.items()]
+    admin, resource = AdminClient(COMMON), ConfigResource("group", NAME, incremental_configs=edits)
+    while error := admin.incremental_alter_configs([resource])[resource].exception():
+        assert error.args[0].code() in (KafkaError.NOT_CONTROLLER, KafkaError.REQUEST_TIMED_OUT), error
+    with ShareConsumer(COMMON | {"group.id": NAME}) as consumer:
+        consumer.subscribe([TOPIC])
+        while runs_after(0):
+            for message in consumer.poll(0.2):
+                if message.error():
+                    report("error", message.error())
+                else:
+                    report_record("read", message)
+
+
 def copier():
     """Turns each record of TOPIC into a debit and a credit in TOPIC-out, in the transaction that commits its offset."""
     consumer, rebalanced = new_consumer({"enable.auto.commit": False, "heartbeat.interval.ms": 500}), []
@@ -177,4 +195,4 @@ def audit():
     consumer.close()
 
 
-{role.__name__: role for role in (idempotent, transactional, group, copier, audit)}[ROLE]()
+{role.__name__: role for role in (idempotent, transactional, group, share, copier, audit)}[ROLE]()

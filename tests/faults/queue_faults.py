@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from cluster import MEMBERS, Cluster
+from cluster import Cluster
 from queue_history import Events, History, violations
 
 HERE = Path(__file__).parent
@@ -69,7 +69,7 @@ class Workload:
         self.stop(self.producers)
         self.await_groups()
         self.stop(self.groups)
-        self.cluster.inject("kill", MEMBERS, 0)
+        self.cluster.inject("kill", self.cluster.members, 0)
         self.cluster.await_service()
         audit = self.start(librdkafka("audit"), "audit")
         self.stop(audit)
@@ -95,10 +95,11 @@ def has_read(group, ends):
     return all(reached.get(partition, -1) >= end for partition, end in ends.items())
 
 
-FAULTS, GROUPS, DISK = sys.argv[1:]
-with Cluster(["--listeners=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
-    cluster.start_all()
-    workload = Workload(cluster)
-    for _ in itertools.chain([None], cluster.faults(int(FAULTS), int(GROUPS))):
-        workload.await_progress()
-    print(f"ok: {FAULTS} faults, {GROUPS} groups, {DISK} disk, {workload.finish()}, no rebalance")
+if __name__ == "__main__":
+    FAULTS, GROUPS, DISK = sys.argv[1:]
+    with Cluster(["--listeners=kafka,admin", f"--groups={GROUPS}", f"--disk={DISK}"]) as cluster:
+        cluster.start_all()
+        workload = Workload(cluster)
+        for _ in itertools.chain([None], cluster.faults(int(FAULTS), int(GROUPS))):
+            workload.await_progress()
+        print(f"ok: {FAULTS} faults, {GROUPS} groups, {DISK} disk, {workload.finish()}, no rebalance")

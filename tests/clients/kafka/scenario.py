@@ -1,4 +1,4 @@
-"""Runs Kafka clients against three members. `scripts/clients-kafka` installs them and calls this.
+"""Runs Kafka clients against three members, or five with data groups. `scripts/clients-kafka` installs them and calls this.
 
 Usage: scenario.py TRIUNE CLIENT=DIRECTORY...
 
@@ -27,6 +27,8 @@ TRIUNE = sys.argv[1]
 HERE = Path(__file__).parent
 WORK = Path(tempfile.mkdtemp(prefix="triune-kafka-"))
 PATIENCE_SECONDS = 120
+DATA_GROUPS = int(os.environ.get("CLUSTER_DATA_GROUPS", 0))
+MEMBERS = 5 if DATA_GROUPS else 3
 # The others store a record twice if the connection breaks before its response.
 IDEMPOTENT = {"kafka-python", "franz-go", "java"}
 # These join their group again by themselves when a connection breaks.
@@ -80,19 +82,26 @@ def free_addresses():
 class Cluster:
     def __init__(self):
         free = free_addresses()
-        self.addresses = [{port: next(free) for port in ("peer", "kafka", "admin")} for _ in range(3)]
+        self.addresses = [{port: next(free) for port in ("peer", "etcd", "kafka", "admin")} for _ in range(MEMBERS)]
         self.brokers = ",".join(member["kafka"] for member in self.addresses)
         self.running = {}
 
     def start(self):
         peers = ",".join(f"m{n}={member['peer']}" for n, member in enumerate(self.addresses))
         for n, member in enumerate(self.addresses):
-            flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}", "--listeners=kafka,admin"]
+            flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}"]
+            flags += ["--listeners=etcd,kafka,admin" if DATA_GROUPS else "--listeners=kafka,admin"]
             flags += [f"--{port}-addr={address}" for port, address in member.items()] + ["--mq-cleanup-interval-ms=200"]
             flags += [f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
             self.running[n] = spawn(f"m{n}", [TRIUNE, "start", *flags], env={})
-        until("all members serve", lambda: len(self.reporting("triune_caught_up 1")) == 3)
-        until("all brokers are listed", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == 3)
+        until("all members serve", lambda: len(self.reporting("triune_caught_up 1")) == MEMBERS)
+        until("all brokers are listed", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == MEMBERS)
+
+    def add_data_groups(self):
+        endpoint = f"--endpoints={self.addresses[0]['etcd']}"
+        run(TRIUNE, "group", "add", str(DATA_GROUPS), endpoint)
+        probe = [TRIUNE, "topic", "create", "probe", f"--set=triune.group={1999 + DATA_GROUPS}", endpoint]
+        until("new topics use the data groups", lambda: subprocess.run(probe, capture_output=True).returncode == 0)
 
     def reporting(self, metric):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -260,6 +269,8 @@ def compressed_batches_pass_through(cluster):
 def main():
     cluster = Cluster()
     cluster.start()
+    if DATA_GROUPS:
+        cluster.add_data_groups()
     clients = [Client(*argument.split("=", 1), cluster.brokers) for argument in sys.argv[2:]]
     no_call_fails_when_the_leader_dies(cluster, clients)
     transactions_copy_each_record_exactly_once(cluster, clients)

@@ -1,0 +1,296 @@
+"""Usage: placement.py capacity [MIB [ROUNDS]] | faults [FAULTS [MIB]]
+
+Runs up to nine members in three zones, with 24 data groups. `scripts/placement` runs it.
+
+capacity  Produces MIB to 48 partitions on 3, 6 and 9 members, with data groups and without. It prints what a member
+          stores for each byte, and the CPU time of all members for each record.
+faults    Goes from 6 to 9 to 6 members that hold MIB, under the clients of queue_faults.py and commit_faults.py and
+          a share consumer, and applies their checks. The first fault kills a zone. Without faults, no client may see an error, and the bytes
+          that have moved are compared with the least that had to.
+"""
+
+import itertools
+import json
+import os
+import random
+import re
+import sys
+import time
+from collections import defaultdict
+from statistics import median
+from subprocess import run
+
+from confluent_kafka import Producer
+
+import commit_faults
+import queue_faults
+from cluster import FAULT_SECONDS, HOST, MEMBERS, PORTS, Cluster, background
+from postgres import Postgres
+
+DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
+SHARE_MAX = {3: 1.1, 6: 0.55, 9: 0.37}
+MOVED_MAX = 1.2
+
+
+class Growing(Cluster):
+    """The first three members stay, one in each zone. The commands go to them."""
+
+    def __init__(self, flags):
+        super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied=False)
+
+    def start(self, member):
+        super().start(member, f"--mq-rack=z{member % ZONES}")
+
+    def triune(self, *words):
+        """Returns the output, or None after a failure."""
+        endpoints = ",".join(self.addresses("etcd")[: len(MEMBERS)])
+        result = run([self.binary, *words, f"--endpoints={endpoints}"], capture_output=True, text=True)
+        with open(self.directory / "commands.log", "a") as log:
+            print(time.strftime("%T", time.gmtime()), *words, result.stderr, file=log)
+        return None if result.returncode else result.stdout
+
+    def groups(self):
+        return json.loads(self.until("the groups are listed", lambda: self.triune("group", "list", "--json")))
+
+    def data_groups(self):
+        return {group["group"]: group for group in self.groups()["groups"] if group["is_data"]}
+
+    def names(self):
+        listed = self.until("the members are listed", lambda: self.triune("member", "list", "--json"))
+        return {member["name"] or member["peerURLs"][0].split("/")[-1] for member in json.loads(listed)["members"]}
+
+    def add_data_groups(self):
+        assert self.triune("group", "add", str(DATA_GROUPS)) is not None
+        probe = "topic", "create", "probe", f"--set=triune.group={max(self.data_groups())}"
+        self.until("topics use the groups", lambda: self.triune(*probe) or self.triune("topic", "describe", "probe"))
+
+    def add(self, *flags):
+        member = len(self.ports)
+        self.ports.append({name: next(self.free_ports) for name in PORTS})
+        self.advertised.append(self.ports[member]["peer"])
+        address = f"{HOST}:{self.advertised[member]}"
+        command = "member", "add", f"m{member}", f"--peer-addr={address}", *flags
+        self.until(f"m{member} is added", lambda: self.triune(*command) or {address, f"m{member}"} & self.names())
+        self.replaced.add(member)
+        self.members.append(member)
+        self.start(member)
+        self.until(f"m{member} has joined", lambda: self.page(member, "/metrics"))
+
+    def await_balance(self):
+        def is_balanced():
+            found = self.groups()
+            voters = {name for group in found["groups"] if group["is_data"] for name in group["voters"]}
+            return found["is_balanced"] and voters == {f"m{member}" for member in self.members}
+
+        self.until("the groups are balanced", is_balanced)
+
+    def fill(self, mib):
+        """Returns the number of records. All batches have one size, however fast the cluster is."""
+        assert self.triune("topic", "create", "filled", f"--partitions={PARTITIONS}")
+        settings = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
+        producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | settings)
+        count, value, errors = (mib << 20) // RECORD_BYTES, os.urandom(RECORD_BYTES), []
+        for number in range(count):
+            producer.produce("filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error))
+            while len(producer) > 30_000:
+                producer.poll(0.05)
+        assert producer.flush(600) == 0 and not errors, errors
+        return count
+
+    def total(self, metric):
+        return sum(self.metric(member, metric) or 0 for member in self.members)
+
+    def cpu_seconds(self):
+        def ticks(member):
+            with open(f"/proc/{self.processes[f'm{member}'].pid}/stat") as stat:
+                return sum(map(int, stat.read().rpartition(")")[2].split()[11:13]))
+
+        return sum(map(ticks, self.members)) / os.sysconf("SC_CLK_TCK")
+
+    def record_bytes(self, member):
+        """Counts a file with several names once, and its holes not at all."""
+        files = [path.stat() for path in (self.directory / f"m{member}" / "mq").rglob("*") if path.is_file()]
+        return sum({file.st_ino: file.st_blocks * 512 for file in files}.values())
+
+
+def measure(size, is_placed, mib):
+    """Returns the largest share that a member stores, and the microseconds of CPU for each record."""
+    with Growing(["--listeners=etcd,kafka,admin"]) as cluster:
+        cluster.start_all()
+        if is_placed:
+            cluster.add_data_groups()
+        while len(cluster.members) < size:
+            cluster.add(*([] if is_placed or len(cluster.members) < 5 else ["--learner"]))
+        cluster.await_service()
+        if is_placed:
+            cluster.await_balance()
+        before = cluster.cpu_seconds()
+        count, copies = cluster.fill(mib), 3 if is_placed else size
+        cluster.until("all replicas have all records", lambda: cluster.total("triune_mq_records_total") == copies * count)
+        cluster.until("all records are in files", lambda: cluster.total("triune_mq_unwritten_bytes") == 0)
+        micros = (cluster.cpu_seconds() - before) / count * 1e6
+        return max(map(cluster.record_bytes, cluster.members)) / (mib << 20), micros
+
+
+def capacity(mib=1024, rounds=3):
+    results = defaultdict(list)
+    for number, is_placed, size in itertools.product(range(rounds), [True, False], SHARE_MAX):
+        results[is_placed, size].append(found := measure(size, is_placed, mib))
+        print(f"round {number + 1}, {size} members, data groups: {is_placed}: {found[0]:.3f}, {found[1]:.1f} µs", flush=True)
+    medians = {key: list(map(median, zip(*found))) for key, found in results.items()}
+    print(f"\n{mib} MiB in records of {RECORD_BYTES} bytes, median of {rounds} rounds")
+    print("data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members")
+    for (is_placed, size), (share, micros) in medians.items():
+        ratio = micros / medians[is_placed, 3][1]
+        print(f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}")
+    for size, share_max in SHARE_MAX.items():
+        assert medians[True, size][0] <= share_max, f"one of {size} members stores more than {share_max}"
+
+
+class Orders(commit_faults.Workload):
+    def begin(self, *arguments):
+        """The pause leaves the processors to the members."""
+        time.sleep(random.uniform(0, 1))
+        return super().begin(*arguments)
+
+
+class Resizing:
+    """One run from 6 to 9 to 6 members. Each change of a member gets its part of the faults, from its first move on."""
+
+    def __init__(self, cluster, postgres, faults):
+        self.cluster, self.faults, self.injected, self.changes, self.leaving = cluster, faults, 0, 0, []
+        # These reach all data groups.
+        queue_faults.PARTITIONS = DATA_GROUPS
+        assert cluster.triune("topic", "create", commit_faults.TOPIC, "--partitions=6")
+        self.queue, self.orders = queue_faults.Workload(cluster), Orders(cluster, postgres, False)
+        self.share = self.queue.start(queue_faults.librdkafka("share"), "share")
+        self.await_progress()
+
+    def await_progress(self):
+        self.queue.await_progress()
+        self.orders.await_progress()
+
+    def grow(self):
+        for _ in range(ZONES):
+            self.cluster.add()
+            self.inject_faults()
+
+    def shrink(self):
+        for member in range(3, 6):
+            self.cluster.members.remove(member)
+            self.leaving = [member]
+            removal = background(self.remove, f"m{member}")
+            self.inject_faults()
+            self.cluster.until(f"m{member} is removed", lambda: not removal.is_alive())
+            assert f"m{member}" not in self.cluster.names()
+            self.cluster.stop(*{f"m{member}"} & self.cluster.processes.keys())
+            self.leaving = []
+
+    def remove(self, name):
+        self.cluster.until(
+            f"{name} is removed", lambda: self.cluster.triune("member", "remove", name) or name not in self.cluster.names()
+        )
+
+    def inject_faults(self):
+        def has_begun():
+            groups, names = self.cluster.data_groups().values(), {f"m{member}" for member in self.cluster.members}
+            return any(group["target"] for group in groups) or names == {name for it in groups for name in it["voters"]}
+
+        self.changes += 1
+        self.cluster.until("a group moves", has_begun)
+        while self.injected < -(-self.faults * self.changes // 6):
+            self.inject_fault()
+            self.cluster.await_service()
+            self.await_progress()
+
+    def inject_fault(self):
+        cluster, chance = self.cluster, self.cluster.random
+        running = [member for member in cluster.members + self.leaving if f"m{member}" in cluster.processes]
+        moves = [group for group in cluster.data_groups().values() if group["target"]]
+        busy = {name for group in moves for name in [group["leader"], *set(group["target"]) - set(group["voters"])]}
+        action = "kill the zone of" if self.injected % 10 == 0 else chance.choice(["kill", "pause"])
+        victim = chance.choice([member for member in running if f"m{member}" in busy] or running)
+        seconds, self.injected = chance.uniform(*FAULT_SECONDS), self.injected + 1
+        now = time.strftime("%T", time.gmtime())
+        print(f"{now} fault {self.injected} of {self.faults}: {action} m{victim}, during {len(moves)} moves", flush=True)
+        if action == "pause":
+            return cluster.inject(action, [victim], seconds)
+        victims = [victim] if action == "kill" else [member for member in running if member % ZONES == victim % ZONES]
+        cluster.stop(*(f"m{member}" for member in victims))
+        time.sleep(seconds)
+        if action != "kill":
+            # Everything must go on without the zone, except for the clients that know only a member in it.
+            roles, self.orders.roles = self.orders.roles, [role for role in self.orders.roles if role[1] not in victims]
+            self.await_progress()
+            self.orders.roles = roles
+        for member in victims:
+            if member in cluster.members or f"m{member}" in cluster.names():
+                cluster.start(member)
+
+    def run(self, change):
+        """Without faults, also counts the bytes that have moved."""
+        cluster, began, old = self.cluster, time.monotonic(), set(self.cluster.members)
+        sizes = {number: (group["bytes"], group["voters"]) for number, group in cluster.data_groups().items()}
+        copies, received = self.copies(), self.received()
+        change()
+        cluster.await_service()
+        cluster.await_balance()
+        self.await_progress()
+        for group in cluster.data_groups().values():
+            assert len({int(name[1:]) % ZONES for name in group["voters"]}) == ZONES, f"a zone has no voter: {group}"
+        print(f"{len(old)} to {len(cluster.members)} members in {time.monotonic() - began:.0f} s", flush=True)
+        if self.faults:
+            return
+        gone = {f"m{member}" for member in old - set(cluster.members)}
+        least = sum(size * len(gone & set(voters)) for size, voters in sizes.values())
+        least = least or sum(size * len(voters) for size, voters in sizes.values()) * (1 - len(old) / len(cluster.members))
+        moved = sum(sizes[group][0] * (count - copies[group]) for group, count in self.copies().items())
+        traffic = sum(count - received.get(member, 0) for member, count in self.received().items())
+        print(f"  {least / 2**20:.1f} MiB had to move, and {moved / least:.2f} times that did.", end=" ")
+        print(f"With the clients' writes, the members received {traffic / least:.2f} times that.", flush=True)
+        assert moved <= MOVED_MAX * least
+
+    def copies(self):
+        """How often each data group has got a replica, including those that have moved on since."""
+        counts = defaultdict(int)
+        for member in range(len(self.cluster.ports)):
+            for group in re.findall(r"group=\D?(\d+) is_hosted=true", self.cluster.log(f"m{member}")):
+                counts[int(group)] += 1
+        assert len(counts) == DATA_GROUPS, "the logs do not tell which member has got which group"
+        return counts
+
+    def received(self):
+        metric = "etcd_network_peer_received_bytes_total"
+        return {member: self.cluster.metric(member, metric) for member in self.cluster.members}
+
+    def finish(self):
+        commits, unknown = self.orders.finish(), sum(txn.committed is None for txn in self.orders.history)
+        self.queue.stop(self.queue.producers)
+        stored, share = set(self.queue.produced("acknowledged")), self.share["share"]
+        self.cluster.until("the share consumer has read all records", lambda: set(share.update().read) >= stored)
+        assert set(share.read) == stored, "the share consumer has read records that were not committed"
+        self.queue.stop(self.share)
+        records = self.queue.finish()
+        errors = [name for name in self.queue.producers if "KafkaError" in self.cluster.log(name)]
+        assert self.faults or not (unknown or errors), f"{unknown} outcomes were unknown, and these saw errors: {errors}"
+        return f"{records}, no rebalance; {commits} commits across stores, {unknown} outcomes were unknown"
+
+
+def faults(count=50, mib=512):
+    with Growing(["--listeners=etcd,redis,kafka,admin", "--groups=3"]) as cluster:
+        with Postgres([next(cluster.free_ports)]) as postgres:
+            commit_faults.add_source(cluster, postgres)
+            cluster.start_all()
+            cluster.add_data_groups()
+            assert cluster.triune("slots", "rebalance") is not None
+            for _ in range(ZONES):
+                cluster.add()
+            cluster.await_balance()
+            cluster.fill(mib)
+            resizing = Resizing(cluster, postgres, count)
+            resizing.run(resizing.grow)
+            resizing.run(resizing.shrink)
+            print(f"ok: 6 to 9 to 6 members, {count} faults, {resizing.finish()}")
+
+
+{"capacity": capacity, "faults": faults}[sys.argv[1]](*map(int, sys.argv[2:]))

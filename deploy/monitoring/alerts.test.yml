@@ -205,3 +205,16 @@ tests:
           - {value: 1, labels: '{alertname="TriuneRecordsDamaged", job="triune", instance="a"}'}
           - {value: 1, labels: '{alertname="TriuneClockSkew", job="triune", instance="b"}'}
           - {value: 1, labels: '{alertname="TriuneCertificateUnusable", job="triune", instance="c"}'}
+
+  - name: one bucket keeps failing and has lost an object, and another has failed once
+    interval: 1m
+    input_series:
+      - {series: 'triune_mq_bucket_errors_total{job="triune", instance="a"}', values: 0+2x20}
+      - {series: 'triune_mq_bucket_lost_reads_total{job="triune", instance="b"}', values: 0x17 1x3}
+      - {series: 'triune_mq_bucket_errors_total{job="other", instance="c"}', values: 0x5 9x15}
+    promql_expr_test:
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {value: 1, labels: '{alertname="TriuneBucketFailing", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneObjectLost", job="triune"}'}

@@ -112,6 +112,21 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot repair damaged records."
           runbook: docs/operating/monitoring.md#triunerecordsdamaged
 
+      - alert: TriuneBucketFailing
+        expr: sum by (job) (increase(triune_mq_bucket_errors_total[6m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Requests of {{ $labels.job }} to its bucket fail."
+          runbook: docs/operating/monitoring.md#triunebucketfailing
+
+      - alert: TriuneObjectLost
+        expr: sum by (job) (increase(triune_mq_bucket_lost_reads_total[5m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "An object in the bucket of {{ $labels.job }} is missing or damaged."
+          runbook: docs/operating/monitoring.md#triuneobjectlost
+
       # Scripts and tracked keys are dropped to make room, so it is normal for those two to be full.
       - alert: TriuneLimitNear
         expr: max by (job, limit) (triune_limit_used{limit!~"cache.(script|tracking)_bytes_max"} / triune_limit_max) > 0.8

@@ -22,8 +22,10 @@ impl ClusterVersion {
     pub const STAMPS: Self = Self(10);
     /// The cluster can have a name.
     pub const CLUSTER_NAME: Self = Self(11);
+    /// Topics can keep their records in a bucket.
+    pub const TIERED_STORAGE: Self = Self(12);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::CLUSTER_NAME;
+    pub const NEWEST: Self = Self::TIERED_STORAGE;
 }
 
 impl Default for ClusterVersion {

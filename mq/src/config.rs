@@ -1,9 +1,11 @@
 //! The settings of the queue and its port. The settings of a topic are [`crate::Settings`].
 
+use std::path::PathBuf;
+
 use triune_member::settings::{Parsed, boolean, local, number, positive, shared, size};
 
-use crate::TopicDefaults;
 use crate::store::Limits;
+use crate::{TopicDefaults, check_topic_name};
 
 triune_member::settings! {
     /// The section `mq` of a configuration file.
@@ -30,7 +32,26 @@ triune_member::settings! {
         cleanup_interval_ms: u32 = positive, local("mq.cleanup_interval_ms", "mq-cleanup-interval-ms", "30000");
         /// Time between background checks of all stored records for damage; 0 for none
         scrub_interval_ms: u64 = number, local("mq.scrub_interval_ms", "mq-scrub-interval-ms", "86400000");
+        /// Storage for topics with remote.storage.enable: s3://BUCKET[/PREFIX], or the absolute path of a shared folder
+        bucket: Option<BucketUrl> = bucket, shared("mq.bucket", "mq-bucket", "").named("URL");
+        /// Time that an unused object stays in the bucket; backups of tiered topics are complete for this long
+        bucket_delete_delay_ms: u64 = number,
+            shared("mq.bucket_delete_delay_ms", "mq-bucket-delete-delay-ms", "86400000");
     }
+}
+
+/// Where tiered topics keep their records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BucketUrl {
+    /// A folder that exists, and is the same for all members.
+    Folder(PathBuf),
+    /// It needs the feature `s3`. The server and the credentials come from AWS's variables and files.
+    S3 {
+        /// The name of a bucket that exists.
+        name: String,
+        /// The beginning of each key. It is empty, or ends with a slash.
+        prefix: String,
+    },
 }
 
 impl Settings {
@@ -60,6 +81,22 @@ fn rack(text: &str) -> Parsed<Option<String>> {
         1..=255 => Ok(Some(text.to_owned())),
         _ => Err("at most 255 bytes"),
     }
+}
+
+fn bucket(text: &str) -> Parsed<Option<BucketUrl>> {
+    const EXPECTED: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the absolute path of a folder";
+    let Some(path) = text.strip_prefix("s3://") else {
+        let folder = || text.starts_with('/').then(|| BucketUrl::Folder(text.into())).ok_or(EXPECTED);
+        return (!text.is_empty()).then(folder).transpose();
+    };
+    if !cfg!(feature = "s3") {
+        return Err("the path of a folder, because this binary was built without the feature s3");
+    }
+    // Names of topics have the characters that every server takes in a key.
+    let parts: Vec<_> = path.split_terminator('/').collect();
+    let (name, prefix) =
+        parts.split_first().filter(|_| parts.iter().all(|it| check_topic_name(it).is_ok())).ok_or(EXPECTED)?;
+    Ok(Some(BucketUrl::S3 { name: (*name).into(), prefix: prefix.iter().flat_map(|part| [part, "/"]).collect() }))
 }
 
 fn retention(text: &str) -> Parsed<Option<i64>> {

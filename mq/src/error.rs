@@ -112,6 +112,24 @@ pub enum QueueError {
     /// Retry, if possible at another replica. The cause is logged.
     #[error("the records cannot be read from disk")]
     Storage,
+    /// Leave out one of these settings.
+    #[error("remote.storage.enable cannot be combined with compaction or triune.delay.target")]
+    CannotBeTiered,
+    /// Set one of the two settings.
+    #[error(
+        "disabling remote.storage.enable deletes the records that are only in the bucket; confirm it with \
+         remote.log.delete.on.disable=true, or stop only the uploads with remote.log.copy.disable=true"
+    )]
+    StillTiered,
+    /// Configure a bucket first.
+    #[error("remote.storage.enable needs a bucket; start every member with --mq-bucket")]
+    NoBucket,
+    /// Retry. The cause is logged.
+    #[error("the bucket is slow, unreachable or refuses the request; the member's log has the cause")]
+    BucketUnavailable,
+    /// Put the object back, or delete its records.
+    #[error("the object with these records is missing from the bucket or damaged; the member's log names it")]
+    ObjectLost,
 }
 
 /// Why the queue refuses its part of a transaction across stores. It changed nothing.

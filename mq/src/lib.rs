@@ -18,8 +18,9 @@
 //! 6. For delayed messages, run a [`Scheduler`] several times a second.
 //! 7. Pass each producer's batch through an [`Admission`], on a thread that may block.
 //! 8. With several replicas, give each a [`Repairer`] and carry its messages.
+//! 9. For tiered storage, give the queue a [`Bucket`], and do the [`tier::work`] now and then.
 //!
-//! **Without a cluster,** `Folder` does all but the last. It needs the feature `folder`; see `examples/embedded.rs`.
+//! **Without a cluster,** `Folder` does all but the last two. It needs the feature `folder`; see `examples/embedded.rs`.
 //!
 //! This example uses the parts directly, and stays in memory:
 //!
@@ -53,6 +54,7 @@
 pub mod api;
 mod batch;
 mod branch;
+mod bucket;
 #[cfg(feature = "replicated")]
 pub mod config;
 mod error;
@@ -81,6 +83,7 @@ pub use batch::marker::CommittedFilter;
 pub(crate) use batch::marker::Marker;
 pub use batch::record::{DELIVER_AT_HEADER, Record};
 pub use batch::{Batch, Sequence};
+pub use bucket::{Block, Bucket};
 pub use error::{BatchError, QueueError, SettingError, TxnError};
 #[cfg(feature = "folder")]
 pub use folder::{Folder, FolderError};
@@ -103,6 +106,7 @@ pub use queue::shard::Shard;
 pub use queue::shard::message::Delivery;
 pub use queue::shard::outbox::Positions;
 pub use queue::share;
+pub use queue::tier;
 pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
 pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
 pub use queue::{Append, Appended, Queue, QueueStats};

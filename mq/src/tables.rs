@@ -65,3 +65,7 @@ pub const SHARES: Table = Table(29);
 pub const ORDER: Table = Table(30);
 /// [`QuotaKey`](crate::QuotaKey) → bytes per second.
 pub const QUOTAS: Table = Table(31);
+/// Partition and end offset → where the [bucket](crate::tier) has the batches up to that offset, and their checksums.
+pub const EXTENTS: Table = Table(38);
+/// The key of an object in the bucket → its number of extents, and when it was retired.
+pub const OBJECTS: Table = Table(39);

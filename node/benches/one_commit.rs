@@ -27,7 +27,7 @@ fn one_commit(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
     let cluster = runtime
         .block_on(LocalCluster::start(async |host| {
-            let (_queue, _repair) = triune_mq::tasks::add_store(host, &Default::default());
+            let (_queue, _tasks) = triune_mq::tasks::add_store(host, &Default::default());
             host.add_store::<KvStore>(Default::default());
             host.add_store::<CacheStore>(Default::default());
             Ok(())

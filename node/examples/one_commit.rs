@@ -17,7 +17,7 @@ use triune_txn::global::{Branch, Transaction};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = LocalCluster::start(async |host| {
-        let (_queue, _repair) = triune_mq::tasks::add_store(host, &Default::default());
+        let (_queue, _tasks) = triune_mq::tasks::add_store(host, &Default::default());
         host.add_store::<KvStore>(Default::default());
         host.add_store::<CacheStore>(Default::default());
         Ok(())

@@ -45,6 +45,7 @@ def check_files(directory, release):
     assert not sh("sh", "-c", f"systemd-analyze verify {unit} 2>&1")
     sh("helm", "lint", "--strict", CHART)
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
+    other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
     for values in "replicas=1", other:
         (directory / "chart.yaml").write_text(sh("helm", "template", "shop", CHART, "--set", values))
         sh("kubernetes-validate", "--strict", directory / "chart.yaml", "deploy/helm/recover.yaml")

@@ -59,7 +59,7 @@ class Cluster:
         self.network = Network()
         for member in MEMBERS if proxied else ():
             self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
-        self.processes, self.replaced = {}, set()
+        self.processes, self.replaced, self.env = {}, set(), {}
 
     def __enter__(self):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
@@ -99,7 +99,7 @@ class Cluster:
         flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin]
         flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
         flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
-        self.spawn(f"m{member}", [self.binary, "start", *flags], env={}, **options)
+        self.spawn(f"m{member}", [self.binary, "start", *flags], env=self.env, **options)
 
     def start_all(self, **options):
         for member in MEMBERS:

@@ -21,6 +21,16 @@ tlsSecret: ""
 # A Secret whose key `password` has the password of the user root. Without one, the chart creates it.
 rootSecret: ""
 
+# Object storage for topics with remote.storage.enable=true.
+bucket:
+  # s3://BUCKET or s3://BUCKET/PREFIX. Without it, no topic can be tiered.
+  url: ""
+  # For a service other than AWS, such as http://minio:9000.
+  endpoint: ""
+  region: ""
+  # A Secret whose keys become variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secret: ""
+
 # Kubernetes does not let an upgrade change these two.
 storage:
   size: 10Gi

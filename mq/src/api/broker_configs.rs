@@ -129,7 +129,7 @@ impl AdminApi<'_> {
             ("num.partitions", Int, text(own.partitions_default), "use --mq-partitions-default"),
             ("offsets.retention.minutes", Int, text(7 * 24 * 60), fixed),
             ("producer.id.expiration.ms", Int, text(24 * 3_600_000), fixed),
-            ("remote.log.storage.system.enable", Boolean, text(false), "there is no tiered storage"),
+            ("remote.log.storage.system.enable", Boolean, text(own.bucket.is_some()), "use --mq-bucket"),
             ("transaction.max.timeout.ms", Int, text(timeout_ms), "use --mq-transaction-timeout-ms-max"),
         ]
     }

@@ -16,7 +16,7 @@ use crate::wire::{
     DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym, ErrorCode, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResource, RESOURCE_BROKER, RESOURCE_GROUP, RESOURCE_TOPIC,
 };
-use crate::{Setting, SettingEdit, Settings, TopicChange, TopicDescription, check_topic_name, settings};
+use crate::{QueueError, Setting, SettingEdit, Settings, TopicChange, TopicDescription, check_topic_name, settings};
 
 /// The numbers are the protocol's.
 #[derive(Clone, Copy, PartialEq)]
@@ -144,7 +144,13 @@ impl AdminApi<'_> {
         check_request(&resource.configs)?;
         let mut all: Vec<_> = Setting::ALL.iter().filter(|_| replaces).map(|setting| setting.reset()).collect();
         all.extend(edits(&resource.configs, self.kafka.majority())?);
+        self.check_bucket(all.iter().any(SettingEdit::enables_tiering))?;
         Ok(TopicChange { name: resource.resource_name.clone(), partitions: None, edits: all })
+    }
+
+    /// The bucket is a setting of this member, so the queue cannot check it when it applies the change.
+    pub(super) fn check_bucket(self, is_needed: bool) -> Result<(), Rejection> {
+        if is_needed && self.kafka.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }
 
     /// Tries the changes first, because only their results show whether the values fit together.

@@ -101,6 +101,8 @@ impl From<QueueError> for Rejection {
             QueueError::NoDelayTarget | QueueError::DelayTargetFixed | QueueError::DelayWithCleanup => {
                 ErrorCode::INVALID_CONFIG
             }
+            QueueError::CannotBeTiered | QueueError::StillTiered | QueueError::NoBucket => ErrorCode::INVALID_CONFIG,
+            QueueError::BucketUnavailable | QueueError::ObjectLost => ErrorCode::KAFKA_STORAGE_ERROR,
             QueueError::TooManyDelayPartitions => ErrorCode::POLICY_VIOLATION,
             QueueError::TooManyTopics => ErrorCode::POLICY_VIOLATION,
             QueueError::OffsetOutOfRange => ErrorCode::OFFSET_OUT_OF_RANGE,

@@ -426,10 +426,11 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
     match timestamp {
         0.. => Ok(OffsetTarget::Time(timestamp)),
         -1 => Ok(OffsetTarget::Latest),
-        -2 | -4 => Ok(OffsetTarget::Earliest),
+        -2 => Ok(OffsetTarget::Earliest),
         -3 => Ok(OffsetTarget::MaxTimestamp),
-        // There is no tiered storage, so these two find nothing.
-        -5 | -6 => Ok(OffsetTarget::Time(i64::MAX)),
+        -4 => Ok(OffsetTarget::EarliestLocal),
+        -5 => Ok(OffsetTarget::LatestTiered),
+        -6 => Ok(OffsetTarget::EarliestPending),
         _ => Err(ErrorCode::UNSUPPORTED_VERSION.into()),
     }
 }

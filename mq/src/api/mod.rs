@@ -96,8 +96,8 @@ pub async fn serve(
 
 /// Adds the queue, its background work and its metrics to `host`.
 pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
-    let (queue, repair) = tasks::add_store(host, settings);
-    listeners.collectors().add(Arc::new(QueueMetrics { bridge: Arc::clone(host.bridge()), repair }));
+    let (queue, tasks) = tasks::add_store(host, settings);
+    listeners.collectors().add(Arc::new(QueueMetrics { bridge: Arc::clone(host.bridge()), tasks }));
     queue
 }
 

@@ -14,18 +14,19 @@ use triune_transport::GroupId;
 
 use crate::group::{LagReport, PartitionLag};
 use crate::store::{MqStore, Query, QueueReply};
-use crate::tasks::Repair;
+use crate::tasks::{BucketStats, Tasks};
 use crate::{QueueStats, RepairStats};
 
 pub(super) struct QueueMetrics {
     pub(super) bridge: Arc<Bridge>,
-    pub(super) repair: Repair,
+    pub(super) tasks: Tasks,
 }
 
 #[async_trait::async_trait]
 impl Collector for QueueMetrics {
     async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
-        export_repair(page, self.repair.stats());
+        export_repair(page, self.tasks.repair_stats());
+        export_bucket(page, self.tasks.bucket_stats());
         let Some((_, status)) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader
@@ -46,9 +47,22 @@ fn export_queue(page: &mut Page, stats: &QueueStats) {
     page.gauge("triune_mq_topics", "Topics in the queue", stats.topics);
     page.gauge("triune_mq_partitions", "Partitions of all topics", stats.partitions);
     page.gauge("triune_mq_producer_states", "Idempotent producers, counted once per partition", stats.producers);
-    page.gauge("triune_mq_stored_bytes", "Size of the record batches of all topics", stats.stored_bytes);
+    page.gauge("triune_mq_stored_bytes", "Size of the local record batches of all topics", stats.stored_bytes);
+    page.gauge("triune_mq_tiered_bytes", "Size of the record batches in the bucket", stats.tiered_bytes);
+    page.gauge("triune_mq_tiered_objects", "Objects in the bucket, including unused ones", stats.objects);
     page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
     page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
+}
+
+fn export_bucket(page: &mut Page, stats: BucketStats) {
+    page.counter(
+        "triune_mq_bucket_uploaded_bytes",
+        "Bytes that this member has put into the bucket",
+        stats.uploaded_bytes,
+    );
+    page.counter("triune_mq_bucket_downloaded_bytes", "Bytes that it has read from the bucket", stats.downloaded_bytes);
+    page.counter("triune_mq_bucket_errors", "Requests to the bucket that failed or were too slow", stats.errors);
+    page.counter("triune_mq_bucket_lost_reads", "Reads that found their object missing or damaged", stats.lost_reads);
 }
 
 fn export_repair(page: &mut Page, stats: RepairStats) {

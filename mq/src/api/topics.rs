@@ -90,8 +90,9 @@ impl KafkaApi {
                 .or_insert_with(|| validate(rights, topic, self.majority()));
         }
         let mut valid = Vec::new();
+        let mut add = |new: NewTopic| self.admin_api().check_bucket(new.settings.is_tiered()).map(|()| valid.push(new));
         let (names, checks): (Vec<_>, Vec<_>) =
-            by_name.into_iter().map(|(name, topic)| (name.clone(), topic.map(|topic| valid.push(topic)))).unzip();
+            by_name.into_iter().map(|(name, topic)| (name.clone(), topic.and_then(&mut add))).unzip();
         let answer = if request.validate_only {
             self.read(Query::ValidateTopics(valid)).await
         } else {

@@ -257,6 +257,10 @@ impl<'a> BatchView<'a> {
         self.0.len()
     }
 
+    pub(crate) const fn bytes(self) -> &'a [u8] {
+        self.0
+    }
+
     pub(crate) fn base_offset(self) -> i64 {
         i64::from_be_bytes(self.field(0))
     }

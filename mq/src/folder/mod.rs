@@ -113,8 +113,11 @@ impl Folder {
     /// Creates a topic. Returns false, and changes nothing, if one with that name exists.
     ///
     /// # Errors
-    /// If the name or the number of partitions is invalid, or the disk fails.
+    /// If the name or the number of partitions is invalid, the topic is to be tiered, or the disk fails.
     pub fn create_topic(&mut self, topic: &NewTopic) -> Result<bool, FolderError> {
+        if topic.settings.is_tiered() {
+            return Err(QueueError::NoBucket.into());
+        }
         self.change(|state, now_ms| match state.queue.create_topic(topic, now_ms) {
             Err(QueueError::TopicExists) => Ok(false),
             created => Ok(created.map(|_| true)?),

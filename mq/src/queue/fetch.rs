@@ -12,7 +12,8 @@ use super::Queue;
 use super::partition::Cursor;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
-use crate::{Aborted, Batch, QueueError};
+use super::tier::Extents;
+use crate::{Aborted, Batch, Block, QueueError};
 
 /// A consumer's request for records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,6 +83,8 @@ struct Part {
     visible_end: i64,
     /// The chunks below this offset are in the compacted series.
     compacted_end: i64,
+    /// If the records are only in the bucket: the extents, and where the local records start.
+    tiered: Option<(Extents, i64)>,
 }
 
 /// The reads that a consumer of old records will probably ask for next.
@@ -89,6 +92,7 @@ struct Part {
 pub struct Prefetch {
     store: Store,
     reads: Vec<Read>,
+    blocks: Vec<Block>,
 }
 
 /// A series of chunks, an offset in it, and a number of bytes.
@@ -100,6 +104,9 @@ struct StoreReads {
     read_bytes: usize,
     next: Vec<Read>,
     next_bytes: usize,
+    next_blocks: Vec<Block>,
+    /// How far each partition may read ahead in the bucket.
+    blocks_ahead: usize,
 }
 
 /// What the remaining partitions of a fetch may use.
@@ -141,7 +148,10 @@ impl Queue {
         let bytes_max = if has_records { wanted.bytes_max.min(budget.bytes) } else { 0 };
         let at_least_one = has_records && std::mem::take(&mut budget.at_least_one);
         let in_store = wanted.offset < evicted.end_offset;
-        let mut offsets = wanted.offset..if in_store { evicted.end_offset.min(visible_end) } else { visible_end };
+        let local_start = partition.progress().local_start;
+        let tiered = (in_store && wanted.offset < local_start).then(|| (self.manifest.extents(id), local_start));
+        let stored_end = if tiered.is_some() { local_start } else { evicted.end_offset };
+        let mut offsets = wanted.offset..if in_store { stored_end.min(visible_end) } else { visible_end };
         let lists_aborted = read_committed && (bytes_max > 0 || at_least_one);
         let aborted = if lists_aborted { self.isolation.aborted(id, &mut offsets) } else { Vec::new() };
         let mut cursor = Cursor::new(offsets, bytes_max, at_least_one);
@@ -155,6 +165,7 @@ impl Queue {
             cursor,
             visible_end,
             compacted_end: partition.committed_compacted_end,
+            tiered,
         })
     }
 }
@@ -167,9 +178,22 @@ impl FetchPlan {
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
     pub fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
-        let mut reads = StoreReads { store: self.store, read_bytes: 0, next: Vec::new(), next_bytes: 0 };
+        // The partitions then wait for the bucket together, and not in turn.
+        let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
+        first_blocks.iter().for_each(|block| self.store.prefetch_block(block));
+        let blocks_ahead = BLOCKS_AHEAD_MAX / first_blocks.len().max(2);
+        let (store, next, next_blocks) = (self.store, Vec::new(), Vec::new());
+        let mut reads = StoreReads { store, read_bytes: 0, next, next_bytes: 0, next_blocks, blocks_ahead };
         let results = self.parts.into_iter().map(|part| reads.finish(part?)).collect();
-        (results, (!reads.next.is_empty()).then_some(Prefetch { store: reads.store, reads: reads.next }))
+        let StoreReads { store, next: reads, next_blocks: blocks, .. } = reads;
+        (results, (!reads.is_empty() || !blocks.is_empty()).then_some(Prefetch { store, reads, blocks }))
+    }
+
+    fn first_blocks(&self) -> impl Iterator<Item = Block> {
+        self.parts.iter().flatten().filter(|part| !part.cursor.is_done()).filter_map(|part| {
+            let (extents, local_start) = part.tiered.as_ref()?;
+            extents.blocks(part.cursor.offset, *local_start).next()
+        })
     }
 
     /// The size of the result, if it reaches the end of every partition. Otherwise waiting would not improve it.
@@ -191,6 +215,10 @@ impl Plan for FetchPlan {
         self.parts.iter().flatten().any(|part| !part.cursor.is_done())
     }
 
+    fn reads_bucket(&self) -> bool {
+        self.first_blocks().next().is_some()
+    }
+
     fn finish(self) -> Vec<Result<Fetched, QueueError>> {
         self.finish_with_prefetch().0
     }
@@ -199,6 +227,7 @@ impl Plan for FetchPlan {
 impl Prefetch {
     /// Reads into the store's bounded buffer. It waits for the disk, so run it on another thread.
     pub fn run(self) {
+        self.blocks.iter().for_each(|block| self.store.prefetch_block(block));
         self.reads.into_iter().for_each(|(id, offset, bytes)| self.store.prefetch(id, offset, bytes));
     }
 }
@@ -209,13 +238,10 @@ impl StoreReads {
             return Ok(part.into_fetched());
         }
         let wanted_bytes = part.cursor.bytes_left();
-        self.store.prefetch(part.series(), part.cursor.offset, wanted_bytes);
-        let read = self.store.read_until(part.id, part.cursor.offset, |chunk| {
-            self.read_bytes += chunk.len();
-            let taken = part.cursor.take(chunk);
-            part.fetched.records.extend(taken.map(|taken| chunk.slice_ref(taken)));
-            taken.is_none() || part.cursor.is_done()
-        });
+        let read = match part.tiered.clone() {
+            Some((extents, local_start)) => self.read_bucket(&mut part, &extents, local_start),
+            None => self.read_store(&mut part),
+        };
         let records = &mut part.fetched.records;
         // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
         if records.is_empty() && !part.cursor.is_done() {
@@ -225,7 +251,8 @@ impl StoreReads {
             records.iter_mut().for_each(|shared| *shared = Bytes::copy_from_slice(shared));
         }
         // A consumer that has stopped for lack of room, and not of records, comes back for more.
-        if part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end && !records.is_empty() {
+        let is_out_of_room = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
+        if is_out_of_room && !records.is_empty() && part.tiered.is_none() {
             // The chunk that ends the next read is needed too.
             let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
             self.next_bytes += bytes;
@@ -233,9 +260,38 @@ impl StoreReads {
         }
         Ok(part.into_fetched())
     }
+
+    fn read_store(&mut self, part: &mut Part) -> Result<(), QueueError> {
+        self.store.prefetch(part.series(), part.cursor.offset, part.cursor.bytes_left());
+        self.store.read_until(part.id, part.cursor.offset, |chunk| {
+            self.read_bytes += chunk.len();
+            !part.take(chunk) || part.cursor.is_done()
+        })
+    }
+
+    /// It ends with a whole block where it can. The next fetch then needs no block that this one has read.
+    fn read_bucket(&mut self, part: &mut Part, extents: &Extents, local_start: i64) -> Result<(), QueueError> {
+        for block in extents.blocks(part.cursor.offset, local_start) {
+            let is_first = part.fetched.records.is_empty();
+            if part.cursor.is_done() || !(is_first || part.cursor.has_room_for(block.size())) {
+                break;
+            }
+            self.read_bytes += block.size();
+            part.take(&self.store.read_block(&block)?);
+        }
+        self.next_blocks.extend(extents.blocks(part.cursor.offset, local_start).take(self.blocks_ahead));
+        Ok(())
+    }
 }
 
 impl Part {
+    /// Returns whether any batch of the chunk belongs to the result.
+    fn take(&mut self, chunk: &Bytes) -> bool {
+        let taken = self.cursor.take(chunk);
+        self.fetched.records.extend(taken.map(|taken| chunk.slice_ref(taken)));
+        taken.is_some()
+    }
+
     fn series(&self) -> PartitionId {
         if self.cursor.offset < self.compacted_end { self.id.compacted() } else { self.id }
     }
@@ -258,6 +314,9 @@ const SHARED_BYTES_MIN: usize = 512 << 10;
 
 /// A quarter of the store's buffer, so that one consumer cannot take all of it.
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
+
+/// For all partitions of a fetch together. A bucket answers slowly, but serves many requests at once.
+const BLOCKS_AHEAD_MAX: usize = 16;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.
 const READ_BYTES_MAX: usize = 2 * FETCH_BYTES_MAX;

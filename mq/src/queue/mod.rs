@@ -27,6 +27,7 @@ mod rows;
 pub(crate) mod shard;
 pub mod share;
 mod sweep;
+pub mod tier;
 pub(crate) mod topics;
 pub(crate) mod txn;
 
@@ -49,10 +50,11 @@ use self::shard::outbox::Outbox;
 use self::shard::subtransaction::Arrivals;
 use self::share::Shares;
 use self::sweep::{SWEEP_ROWS, Sweep};
+use self::tier::Manifest;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
 use crate::wire::ErrorCode;
-use crate::{Batch, BrokerChange, BrokerSettings, QueueError, Sequence, SharedLimits, tables};
+use crate::{Batch, BrokerChange, BrokerSettings, Bucket, QueueError, Sequence, SharedLimits, tables};
 
 /// Topics, their records and the state of idempotent producers.
 #[derive(Debug)]
@@ -65,6 +67,7 @@ pub struct Queue {
     partitions: Partitions,
     producers: Producers,
     isolation: Isolation,
+    manifest: Manifest,
     pub(crate) shares: Shares,
     quotas: Quotas,
     changed_quotas: BTreeSet<QuotaKey>,
@@ -113,8 +116,12 @@ pub struct QueueStats {
     pub producers: u64,
     /// Appended since the queue was created.
     pub records_total: u64,
-    /// The size of the batches of all existing topics.
+    /// The size of the batches of all existing topics, without those that are only in the bucket.
     pub stored_bytes: u64,
+    /// The size of their batches in the bucket.
+    pub tiered_bytes: u64,
+    /// In the bucket, including those that are being uploaded or wait for their deletion.
+    pub objects: u64,
     /// See [`Queue::unwritten_bytes`].
     pub unwritten_bytes: u64,
 }
@@ -169,7 +176,7 @@ impl Queue {
         let totals = totals.map_err(|_| rows::corrupt(tables::TOTALS))?;
         let broker_settings = BrokerSettings::decode(view.get(tables::TOTALS, BROKER_SETTINGS)?.unwrap_or_default());
         Ok(Self {
-            store: Store(store),
+            store: Store(store, None),
             totals,
             totals_taken: totals,
             day_offset_ms: 0,
@@ -182,6 +189,7 @@ impl Queue {
             are_broker_settings_changed: false,
             producers: Producers::load(&*view)?,
             isolation: Isolation::load(&*view)?,
+            manifest: Manifest::load(&*view)?,
             outbox: Outbox::load(&*view)?,
             arrivals: Arrivals::default(),
             marks: Marks::load(&*view)?,
@@ -199,6 +207,12 @@ impl Queue {
         self.isolation.check_invariants(|id| self.partitions.get(id).end_offset());
         self.producers.check_invariants(|id| self.partitions.get(id).end_offset());
         self.outbox.check_invariants();
+        tier::check_invariants(self);
+    }
+
+    /// Sets where records are read that have no local copy. Call it after loading.
+    pub fn set_bucket(&mut self, bucket: Option<Arc<dyn Bucket>>) {
+        self.store.1 = bucket;
     }
 
     /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
@@ -297,6 +311,7 @@ impl Queue {
         self.check_copies(&topic.name, 1)?;
         let NewTopic { name, partitions, settings } = topic.clone();
         let settings = self.broker_settings.for_new_topic(settings);
+        topics::check_tiering(None, &settings)?;
         Ok(TopicDescription { name, id: [0; 16], partitions, settings, placement: self.place(topic)? })
     }
 
@@ -341,6 +356,7 @@ impl Queue {
         let topic = self.topics.delete(name)?;
         self.partitions.delete_topic(topic.number);
         self.isolation.delete_topic(topic.number);
+        self.manifest.delete_topic(topic.number);
         self.shares.delete_topic(name);
         let dropped = self.producers.delete_topic(topic.number);
         // Any producer may have had state in another shard.
@@ -468,6 +484,7 @@ impl Queue {
         self.take_quota_rows(batch);
         self.producers.take_rows(batch);
         self.isolation.take_rows(batch);
+        self.manifest.take_rows(batch);
         self.outbox.take_rows(batch);
         self.marks.take_rows(batch);
     }
@@ -490,7 +507,10 @@ impl Queue {
 
     /// Takes constant time.
     pub fn stats(&self) -> QueueStats {
+        let (objects, tiered_bytes) = self.manifest.size();
         QueueStats {
+            objects,
+            tiered_bytes,
             topics: self.topics.iter().len() as u64,
             partitions: self.topics.partitions() as u64,
             producers: self.producers.len() as u64,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::Queue;
 use super::plan::{Plan, Store};
 use super::rows::PartitionId;
+use super::tier::Extents;
 use crate::QueueError;
 use crate::batch::BatchView;
 use crate::batch::record::RecordView;
@@ -30,6 +31,12 @@ pub struct OffsetQuery {
 pub enum OffsetTarget {
     /// The lowest offset.
     Earliest,
+    /// The lowest offset that has a local copy.
+    EarliestLocal,
+    /// The last offset in the bucket.
+    LatestTiered,
+    /// The lowest offset of a tiered topic that is not in the bucket.
+    EarliestPending,
     /// The high watermark.
     Latest,
     /// The last stable offset, where `read_committed` ends.
@@ -71,6 +78,9 @@ struct TimeSearch {
     /// What may match in the store. `chunks` follow it.
     stored: Range<i64>,
     chunks: Vec<Bytes>,
+    /// They replace the store below `local_start`.
+    extents: Extents,
+    local_start: i64,
     wants_highest: bool,
     /// The first record with the highest timestamp so far.
     best: Option<FoundOffset>,
@@ -90,11 +100,11 @@ impl Queue {
         Some(partition.start_offset()..partition.end_offset())
     }
 
-    /// Returns the size in bytes of each partition of a topic. Those of other shards are empty.
+    /// Returns the local size in bytes of each partition of a topic. Those of other shards are empty.
     pub fn sizes(&self, topic: &str) -> Vec<u64> {
         let Some(topic) = self.topics.get(topic) else { return Vec::new() };
         (0..topic.partitions)
-            .map(|index| topic.partition(index).map_or(0, |id| self.partitions.get(id).bytes()))
+            .map(|index| topic.partition(index).map_or(0, |id| self.partitions.get(id).local_bytes()))
             .collect()
     }
 
@@ -109,8 +119,16 @@ impl Queue {
     fn search(&mut self, query: &OffsetQuery) -> Result<Search, QueueError> {
         let id = self.topics.partition(&query.topic, query.partition)?;
         let partition = self.partitions.get(id);
+        let (start, local_start) = (partition.start_offset(), partition.progress().local_start);
+        let uploaded_end = self.manifest.last(id).map(|last| last.end_offset()).filter(|end| *end > start);
         let timestamp_ms = match query.target {
-            OffsetTarget::Earliest => return Ok(Search::Done { offset: partition.start_offset() }),
+            OffsetTarget::Earliest => return Ok(Search::Done { offset: start }),
+            OffsetTarget::EarliestLocal => return Ok(Search::Done { offset: start.max(local_start) }),
+            OffsetTarget::LatestTiered => return Ok(Search::Done { offset: uploaded_end.map_or(-1, |end| end - 1) }),
+            OffsetTarget::EarliestPending => {
+                let is_tiered = self.topics.by_number(id.topic).is_some_and(|topic| topic.settings.is_tiered());
+                return Ok(Search::Done { offset: if is_tiered { uploaded_end.unwrap_or(start) } else { -1 } });
+            }
             OffsetTarget::Latest => return Ok(Search::Done { offset: partition.end_offset() }),
             OffsetTarget::LastStable => return Ok(Search::Done { offset: self.last_stable_offset(id) }),
             OffsetTarget::MaxTimestamp => partition.end().max_timestamp_ms.unwrap_or(0),
@@ -119,7 +137,7 @@ impl Queue {
         if partition.end().max_timestamp_ms < Some(timestamp_ms) {
             return Ok(Search::Done { offset: -1 });
         }
-        let (start, evicted) = (partition.start_offset(), partition.evicted());
+        let evicted = partition.evicted();
         let in_store = evicted.max_timestamp_ms >= Some(timestamp_ms);
         // The plan can share a sealed chunk, but would have to copy the open one.
         self.partitions.seal(id);
@@ -129,6 +147,8 @@ impl Queue {
             offset: start,
             stored: start..if in_store { evicted.end_offset } else { start },
             chunks: self.partitions.get(id).chunks_from_time(timestamp_ms),
+            extents: self.manifest.extents(id),
+            local_start,
             wants_highest: query.target == OffsetTarget::MaxTimestamp,
             best: None,
             highest_ms: None,
@@ -142,6 +162,10 @@ impl Plan for OffsetsPlan {
 
     fn is_slow(&self) -> bool {
         self.searches.iter().flatten().any(|search| !matches!(search, Search::Done { .. }))
+    }
+
+    fn reads_bucket(&self) -> bool {
+        self.searches.iter().flatten().any(|search| matches!(search, Search::ByTime(it) if it.offset < it.local_start))
     }
 
     fn finish(self) -> Vec<Result<FoundOffset, QueueError>> {
@@ -162,10 +186,21 @@ impl TimeSearch {
     fn finish(mut self, store: &Store) -> Result<FoundOffset, QueueError> {
         if !self.stored.is_empty() {
             let from = store.offset_before(self.id, self.timestamp_ms)?.max(self.offset).min(self.stored.end - 1);
-            store.read_until(self.id, from, |chunk| self.visit(chunk) || self.offset >= self.stored.end)?;
+            self.search_stored(store, from)?;
         }
         let is_over = self.is_over() || std::mem::take(&mut self.chunks).iter().any(|chunk| self.visit(chunk));
         Ok(self.best.filter(|_| is_over || self.wants_highest).unwrap_or(FoundOffset { offset: -1, timestamp_ms: -1 }))
+    }
+
+    fn search_stored(&mut self, store: &Store, from: i64) -> Result<(), QueueError> {
+        let (id, extents, local_start) = (self.id, self.extents.clone(), self.local_start);
+        let mut visit = |chunk: &Bytes| self.visit(chunk) || self.offset >= self.stored.end;
+        for block in extents.blocks(from, local_start) {
+            if visit(&store.read_block(&block)?) {
+                return Ok(());
+            }
+        }
+        store.read_until(id, from.max(local_start), visit)
     }
 
     /// Returns whether the search is over.

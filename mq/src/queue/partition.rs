@@ -92,8 +92,17 @@ impl Partition {
 
     /// The size of the batches that remain.
     pub(super) fn bytes(&self) -> u64 {
-        let Progress { grown_bytes, removed_bytes, .. } = self.progress();
-        (self.end.bytes + grown_bytes).saturating_sub(removed_bytes)
+        self.total_bytes().saturating_sub(self.progress().removed_bytes)
+    }
+
+    /// The same without those that are only in the bucket.
+    pub(super) fn local_bytes(&self) -> u64 {
+        self.bytes().min(self.total_bytes().saturating_sub(self.progress().local_start_bytes))
+    }
+
+    /// What it would hold if nothing had been removed.
+    pub(super) fn total_bytes(&self) -> u64 {
+        self.end.bytes + self.progress().grown_bytes
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -104,9 +113,13 @@ impl Partition {
         self.schedule.as_deref().copied().unwrap_or_default()
     }
 
-    /// A client may have deleted more while a cleaner worked, so the start offset only rises.
+    /// A client or local retention may have removed more while a cleaner worked, so both starts only rise.
     pub(super) fn set_progress(&mut self, mut progress: Progress) {
         progress.start_offset = progress.start_offset.max(self.start_offset());
+        let Progress { local_start, local_start_bytes, .. } = self.progress();
+        if local_start > progress.local_start {
+            progress = progress.with_local_start(local_start, local_start_bytes);
+        }
         self.progress = Some(progress.into());
     }
 
@@ -210,6 +223,10 @@ impl Cursor {
         self.bytes_left
     }
 
+    pub(super) const fn has_room_for(&self, bytes: usize) -> bool {
+        self.at_least_one || bytes <= self.bytes_left
+    }
+
     pub(super) const fn is_done(&self) -> bool {
         self.offset >= self.end_offset || (self.bytes_left == 0 && !self.at_least_one)
     }
@@ -228,7 +245,7 @@ impl Cursor {
                 start += batch.len();
                 continue;
             }
-            if self.at_least_one || batch.len() <= self.bytes_left {
+            if self.has_room_for(batch.len()) {
                 // A batch that compaction has emptied is no progress for a consumer that advances only by records.
                 self.at_least_one &= batch.count() == 0;
                 len += batch.len();

@@ -87,7 +87,11 @@ impl Partitions {
             assert!(topics.contains(&id.topic), "a partition has outlived its topic");
             partition.check_invariants();
         }
-        assert_eq!(self.by_id.values().map(Partition::bytes).sum::<u64>(), self.stored_bytes, "the size is miscounted");
+        assert_eq!(
+            self.by_id.values().map(Partition::local_bytes).sum::<u64>(),
+            self.stored_bytes,
+            "the size is miscounted"
+        );
         let in_memory: usize = self.chunks.order.iter().map(|(_, cost)| cost).sum();
         assert_eq!(in_memory, self.chunks.bytes, "the memory of the chunks is miscounted");
         assert!(self.taken.chunks <= self.chunks.order.len(), "a chunk has left memory before it was committed");
@@ -147,9 +151,9 @@ impl Partitions {
 
     pub(super) fn set_progress(&mut self, id: PartitionId, progress: Progress) {
         let Some(partition) = self.by_id.get_mut(&id) else { return };
-        self.stored_bytes -= partition.bytes();
+        self.stored_bytes -= partition.local_bytes();
         partition.set_progress(progress);
-        self.stored_bytes += partition.bytes();
+        self.stored_bytes += partition.local_bytes();
         self.cleaned.entry(id).or_default();
         self.unswept.insert(id);
     }
@@ -176,7 +180,7 @@ impl Partitions {
 
     pub(super) fn delete_topic(&mut self, topic: u64) {
         for (id, partition) in self.by_id.extract_if(PartitionId::all_of(topic), |_, _| true) {
-            self.stored_bytes -= partition.bytes();
+            self.stored_bytes -= partition.local_bytes();
             self.cleaned.insert(id, None);
             self.dirty.insert(id);
             self.grown.remove(&id);

@@ -8,7 +8,7 @@ use triune_storage::{DiskError, OrderedStore, StoreError};
 
 use super::rows::{self, PartitionId, Prefix};
 use crate::batch::BatchView;
-use crate::{QueueError, tables};
+use crate::{Block, Bucket, QueueError, tables};
 
 /// A read whose result is decided but may still be on disk. It does not borrow the queue.
 pub trait Plan: Send + 'static {
@@ -18,13 +18,16 @@ pub trait Plan: Send + 'static {
     /// Returns whether [`Plan::finish`] reads the store or searches records.
     fn is_slow(&self) -> bool;
 
+    /// Returns whether it reads the bucket too, which can take seconds.
+    fn reads_bucket(&self) -> bool;
+
     /// Returns the results in the order of the request.
     fn finish(self) -> Vec<Result<Self::Item, QueueError>>;
 }
 
-/// The store that holds evicted chunks. It takes no part in comparing or printing plans.
+/// The store that holds evicted chunks, and the bucket. It takes no part in comparing or printing plans.
 #[derive(Clone)]
-pub(super) struct Store(pub(super) Arc<dyn OrderedStore>);
+pub(super) struct Store(pub(super) Arc<dyn OrderedStore>, pub(super) Option<Arc<dyn Bucket>>);
 
 impl Store {
     /// Like `read`, but running out of chunks is an error.
@@ -56,6 +59,15 @@ impl Store {
         let Ok(view) = self.0.view() else { return };
         let (from, below) = (series.key_with(offset + 1), series.key_with(i64::MAX));
         view.prefetch(tables::RECORDS, rows::between(&from, &below), bytes);
+    }
+
+    /// Returns verified batches from the bucket.
+    pub(super) fn read_block(&self, block: &Block) -> Result<Bytes, QueueError> {
+        block.read_from(self.1.as_deref().ok_or(QueueError::BucketUnavailable)?)
+    }
+
+    pub(super) fn prefetch_block(&self, block: &Block) {
+        self.1.iter().for_each(|bucket| bucket.prefetch(block));
     }
 
     /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true.

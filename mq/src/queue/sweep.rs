@@ -27,7 +27,13 @@ impl Sweep<'_> {
         let trimmed_end = partition.progress().trimmed_end;
         // A full disk may commit these removals alone, so the compacted chunks must be in the store already.
         let original_end = trimmed_end.max(partition.committed_compacted_end);
-        let ends = [(RECORDS, id, original_end), (RECORDS, id.compacted(), trimmed_end), (ORDER, id, original_end)];
+        // The time index and the marks still serve the records in the bucket.
+        let local_start = partition.progress().local_start;
+        let ends = [
+            (RECORDS, id, original_end.max(local_start)),
+            (RECORDS, id.compacted(), trimmed_end.max(local_start)),
+            (ORDER, id, original_end),
+        ];
         for (table, id, end) in ends {
             if !self.range(table, &id.key(), &id.key_with(end + 1))? {
                 return Ok(false);

@@ -252,6 +252,7 @@ impl Topics {
             _ => return Err(QueueError::DelayTargetFixed),
         };
         self.check_delay_topic(&old.name, &settings, partitions - old.partitions)?;
+        check_tiering(Some(&old.settings), &settings)?;
         Ok(Topic { partitions, settings, version: old.version + 1, ..old })
     }
 
@@ -316,6 +317,17 @@ impl Topics {
         if topic.settings.delay_target().is_some() {
             self.delay_partitions.resize(taker, old * partitions, new * partitions);
         }
+    }
+}
+
+/// Checks the settings that a topic is to get. The rules are Kafka's, except that it has no delay topics.
+pub(super) fn check_tiering(old: Option<&Settings>, new: &Settings) -> Result<(), QueueError> {
+    if new.is_tiered() && (new.compacts() || new.delay_target().is_some()) {
+        Err(QueueError::CannotBeTiered)
+    } else if old.is_some_and(Settings::is_tiered) && !new.is_tiered() && new.get(Setting::RemoteDeleteOnDisable) == 0 {
+        Err(QueueError::StillTiered)
+    } else {
+        Ok(())
     }
 }
 

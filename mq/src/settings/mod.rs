@@ -115,6 +115,11 @@ impl Setting {
 }
 
 impl SettingEdit {
+    /// Returns whether it sets `remote.storage.enable=true`.
+    pub fn enables_tiering(&self) -> bool {
+        (self.setting, self.value) == (Setting::RemoteStorageEnable as u32, Some(1))
+    }
+
     /// Returns the list that the edit makes of `old`. Elements beyond the size limit are dropped: no list has an effect.
     fn edited_list(&self, old: &str) -> String {
         let old = old.split(',').filter(|_| self.kept != 0);
@@ -254,6 +259,15 @@ impl Settings {
     /// One of the two limits of retention, if it applies.
     pub(crate) fn retention(&self, limit: Setting) -> Option<i64> {
         Some(self.get(limit)).filter(|limit| *limit >= 0 && self.deletes())
+    }
+
+    pub(crate) fn is_tiered(&self) -> bool {
+        self.get(Setting::RemoteStorageEnable) != 0
+    }
+
+    /// One of the two limits of local retention, if it applies.
+    pub(crate) fn local_retention(&self, limit: Setting) -> Option<i64> {
+        Some(self.get(limit)).filter(|limit| *limit >= 0 && self.is_tiered())
     }
 
     pub(crate) fn is_dirty_enough(&self, dirty_bytes: u64, compacted_bytes: u64) -> bool {

@@ -70,7 +70,9 @@ table! {
     ThrottledFollowers = 21, "follower.replication.throttled.replicas", "", Replicas, 0;
     IndexIntervalBytes = 22, "index.interval.bytes", "log.index.interval.bytes", Int(0, i32::MAX), 4096;
     ThrottledLeaders = 23, "leader.replication.throttled.replicas", "", Replicas, 0;
+    /// Like [`Setting::RetentionBytes`], for the local copy of records that are in the bucket. A negative value keeps all.
     LocalRetentionBytes = 24, "local.retention.bytes", "log.local.retention.bytes", Long(-2), -2;
+    /// The same by time.
     LocalRetentionMs = 25, "local.retention.ms", "log.local.retention.ms", Long(-2), -2;
     /// New records are compacted after this time, however few they are.
     MaxCompactionLagMs = 10, "max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Long(1), i64::MAX;
@@ -97,19 +99,21 @@ table! {
     Preallocate = 28, "preallocate", "log.preallocate", Boolean, 0;
     RemoteCopyLagBytes = 30, "remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Long(-1), -1;
     RemoteCopyLagMs = 31, "remote.copy.lag.ms", "log.remote.copy.lag.ms", Long(-1), 0;
+    /// Stops the uploads. What is in the bucket stays readable.
     RemoteCopyDisable = 32, "remote.log.copy.disable", "", Boolean, 0;
+    /// Allows [`Setting::RemoteStorageEnable`] to be turned off, which deletes the records that are only in the bucket.
     RemoteDeleteOnDisable = 33, "remote.log.delete.on.disable", "", Boolean, 0;
-    /// Only `false` is accepted: there is no tiered storage.
+    /// Copies the records to the [bucket](crate::tier).
     RemoteStorageEnable = 34, "remote.storage.enable", "", Boolean, 0;
     /// The oldest batches of a partition are deleted as long as this much remains. A negative value keeps all.
     RetentionBytes = 6, "retention.bytes", "log.retention.bytes", Long(i64::MIN), -1;
     /// Older batches are deleted. -1 keeps all.
     RetentionMs = 7, "retention.ms", "log.retention.ms", Long(-1), -1;
-    /// Compaction waits until a partition has this much that is new, or for [`Setting::SegmentMs`].
+    /// Compaction and uploads wait until there is this much that is new, or for [`Setting::SegmentMs`].
     SegmentBytes = 8, "segment.bytes", "log.segment.bytes", Int(1, i32::MAX), 1 << 30;
     SegmentIndexBytes = 35, "segment.index.bytes", "log.index.size.max.bytes", Int(4, i32::MAX), 10 << 20;
     SegmentJitterMs = 36, "segment.jitter.ms", "log.roll.jitter.ms", Long(0), 0;
-    /// The time between two compactions of a partition that stays below [`Setting::SegmentBytes`].
+    /// The time between two compactions or uploads of a partition that stays below [`Setting::SegmentBytes`].
     SegmentMs = 9, "segment.ms", "log.roll.ms", Long(1), 7 * DAY_MS;
     /// The topic to which a [`Scheduler`](crate::Scheduler) moves each record when it is due, or empty. It is fixed when
     /// the topic is created.
@@ -162,7 +166,6 @@ impl Setting {
             Kind::Replicas => are_replicas(text).then_some(0),
         };
         match (self, value) {
-            (Self::RemoteStorageEnable, Some(1)) => Err(self.expects("false, because there is no tiered storage")),
             (Self::GzipLevel, Some(0) | None) => Err(self.expects("an integer from 1 to 9, or -1")),
             _ => value.ok_or_else(|| self.expects(self.kind().expected())),
         }

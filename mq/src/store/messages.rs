@@ -1,15 +1,16 @@
 //! What an API sends to the queue and gets back. Lists of results are in the order of the request.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use triune_member::api::Time;
 
 use super::ShareQuery;
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, BrokerSettings, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery,
+    Appended, BrokerSettings, Bucket, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, NewTopic, OffsetQuery,
     OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, Shard, TopicChange, TopicDefaults, TopicDescription, group,
-    share, transaction,
+    share, tier, transaction,
 };
 
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
@@ -42,6 +43,13 @@ pub enum Query {
     Due {
         /// The time of day.
         now_ms: u64,
+    },
+    /// Finds the work for tiered storage.
+    Tier {
+        /// The log time.
+        now_ms: u64,
+        /// How long a retired object stays in the bucket.
+        delete_delay_ms: u64,
     },
     /// Finds the order in which the next records of these partitions were appended.
     Order(Vec<OrderQuery>),
@@ -88,6 +96,10 @@ pub enum QueueReply {
     Due(Box<Due>),
     /// Each release was applied, or skipped as outdated.
     Released,
+    /// The caller does it and logs its steps.
+    TierWork(tier::Work),
+    /// See [`tier::apply`].
+    Tiered(Option<String>),
     /// The API finishes the plan.
     Order(Result<OrderPlan, QueueError>),
     /// As this member sees it.
@@ -139,7 +151,7 @@ pub enum Event {
 }
 
 /// The queue's local settings.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Limits {
     /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
     pub partitions_default: i32,
@@ -153,6 +165,8 @@ pub struct Limits {
     pub recent_bytes_max: usize,
     /// No records are accepted while all topics together hold this much. By default there is no limit.
     pub quota_bytes: u64,
+    /// Where tiered records are read. By default there is none.
+    pub bucket: Option<Arc<dyn Bucket>>,
 }
 
 impl Limits {
@@ -184,6 +198,7 @@ impl Default for Limits {
             unwritten_bytes_max: 64 << 20,
             recent_bytes_max: 32 << 20,
             quota_bytes: u64::MAX,
+            bucket: None,
         }
     }
 }

@@ -48,6 +48,7 @@ use crate::group::Coordinator;
 use crate::transaction::{self, Participants};
 use crate::{
     Polls, Queue, QueueError, QueueStats, SHARDS_MAX, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
+    tier,
 };
 
 /// The queue as a store of a member. Add it with [`crate::tasks::add_store`].
@@ -97,6 +98,8 @@ impl Engine for MqStore {
         tables::SHARES,
         tables::ORDER,
         tables::QUOTAS,
+        tables::EXTENTS,
+        tables::OBJECTS,
     ];
     /// After a timeout, a producer without idempotence stores its records twice. Waiting longer is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
@@ -123,14 +126,15 @@ impl Engine for MqStore {
         ))
     }
 
-    fn new((queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+    fn new((mut queue, coordinator, transactions): Self::Stored, limits: &Limits, setup: &Setup) -> Self {
+        queue.set_bucket(limits.bucket.clone());
         let shards = Shards::new(setup);
         let groups = ConsumerGroups::new(coordinator);
         Self {
             queue,
             groups,
             transactions: Transactions { coordinator: transactions, timers: None },
-            limits: limits.shared_by(shards.count as usize),
+            limits: limits.clone().shared_by(shards.count as usize),
             shared_limits: SharedLimits::default(),
             shards,
             relay: Relay::default(),
@@ -144,6 +148,7 @@ impl Engine for MqStore {
 
     fn install(&mut self, cx: &mut Context<Self>, (queue, coordinator, transactions): Self::Stored) {
         self.queue = queue;
+        self.queue.set_bucket(self.limits.bucket.clone());
         cx.emit(Event::TopicsChanged);
         self.groups.install(cx, coordinator);
         self.transactions.install(cx.now, transactions);
@@ -276,6 +281,7 @@ impl Engine for MqStore {
                 queue.alter_brokers(change);
                 QueueReply::BrokerSettings(queue.broker_settings().clone().into())
             }
+            Op::Tier(op) => QueueReply::Tiered(tier::apply(queue, &op, stamp_ms, seed)),
             Op::InitProducer => QueueReply::Producer(queue.init_producer()),
             Op::Txn(txn) => {
                 QueueReply::Txn(queue.execute_txn(&mut self.groups.coordinator, &txn, held, stamp_ms, seed))
@@ -311,6 +317,7 @@ impl Engine for MqStore {
                 QueueReply::Cleaner(queue.cleaner(&first_topic, time.log_ms, time.day_ms()).into())
             }
             Query::Due { now_ms } => QueueReply::Due(queue.due(now_ms).into()),
+            Query::Tier { now_ms, delete_delay_ms } => QueueReply::TierWork(tier::work(queue, now_ms, delete_delay_ms)),
             Query::Order(queries) => QueueReply::Order(queue.total_order(&queries)),
             Query::Lag => QueueReply::Lag(
                 self.groups
@@ -422,6 +429,8 @@ impl Engine for MqStore {
         all.producers += own.producers;
         all.records_total = all.records_total.wrapping_add(own.records_total);
         all.stored_bytes += own.stored_bytes;
+        all.tiered_bytes += own.tiered_bytes;
+        all.objects += own.objects;
         all.unwritten_bytes += own.unwritten_bytes;
         let mut used = SharedLimits::used(&self.queue, &self.groups.coordinator, &self.transactions.coordinator);
         for ((limit, used), (_, max)) in rows_of(&mut used).into_iter().zip(rows_of(&mut { self.shared_limits })) {

@@ -8,13 +8,14 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_member::ClusterVersion;
 use triune_member::store::{Body, CommandError, Operation, Payload, Space, Weight, take_field};
 
 use super::txn_format::LoggedTxn;
 use crate::transaction::{self, Sender};
 use crate::{
     Append, Batch, BrokerChange, Cleanup, DeleteRecords, Delivery, Fence, NewTopic, Positions, QuotaChange, Release,
-    Step, TopicChange, Txn, group, share,
+    SettingEdit, Step, TopicChange, Txn, group, share, tier,
 };
 
 /// A change to the queue.
@@ -51,6 +52,8 @@ pub enum Op {
     Clean(Vec<Cleanup>),
     /// Moves due records out of delay topics.
     Release(Vec<Release>),
+    /// One step of tiered storage. It is accepted on a full disk, which it helps to empty.
+    Tier(tier::Op),
     /// Issues an id for an idempotent producer.
     InitProducer,
     /// The only operation that may share an entry with other stores. The member fills in the defaults for new topics.
@@ -173,6 +176,10 @@ impl Operation for Op {
                 body.put_field(RELEASE, &());
                 body.sections.push(Releases(releases).encode_to_vec().into());
             }
+            Self::Tier(op) => {
+                body.put_field(TIER, &());
+                body.sections.push(op.to_bytes());
+            }
             Self::AlterQuotas(changes) => body.put_field(ALTER_QUOTAS, &QuotaChanges(changes)),
             Self::AlterBrokers(change) => body.put_field(ALTER_BROKERS, &change),
             Self::InitProducer => body.put_field(INIT_PRODUCER, &()),
@@ -223,6 +230,7 @@ impl Operation for Op {
             DELETE_RECORDS => Self::DeleteRecords(Deletions::decode(field)?.0),
             CLEAN => Self::Clean(Cleanups::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
             RELEASE => Self::Release(Releases::decode(payload.next().ok_or(CommandError::Malformed)?)?.0),
+            TIER => Self::Tier(payload.next().and_then(tier::Op::from_bytes).ok_or(CommandError::Malformed)?),
             ALTER_QUOTAS => Self::AlterQuotas(QuotaChanges::decode(field)?.0),
             ALTER_BROKERS => Self::AlterBrokers(BrokerChange::decode(field)?),
             INIT_PRODUCER => Self::InitProducer,
@@ -244,11 +252,20 @@ impl Operation for Op {
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
             Self::Transaction(_) | Self::Share(_) | Self::Txn(_) if self.appends_records() => Weight::Growing,
-            Self::Share(_) | Self::Txn(_) | Self::AlterBrokers(_) => Weight::Neutral,
+            Self::Share(_) | Self::Txn(_) | Self::AlterBrokers(_) | Self::Tier(_) => Weight::Neutral,
             Self::Clean(_) | Self::AlterTopics(_) | Self::DeleteRecords(_) | Self::AlterQuotas(_) => Weight::Neutral,
             Self::Produce(_) | Self::ProduceAs(..) | Self::CreateTopics(_) => Weight::Growing,
             Self::DeleteTopics(_) | Self::InitProducer | Self::Group(_) | Self::Transaction(_) => Weight::Neutral,
         }
+    }
+
+    fn since(&self) -> ClusterVersion {
+        let is_tiered = match self.unfenced() {
+            Self::CreateTopics(topics) => topics.iter().any(|topic| topic.settings.is_tiered()),
+            Self::AlterTopics(changes) => changes.iter().flat_map(|it| &it.edits).any(SettingEdit::enables_tiering),
+            op => matches!(op, Self::Tier(_)),
+        };
+        if is_tiered { ClusterVersion::TIERED_STORAGE } else { ClusterVersion::OLDEST }
     }
 
     fn space(&self) -> Space {
@@ -308,3 +325,4 @@ const SHARE: u32 = 115;
 const FENCED: u32 = 116;
 const DELIVER_WHOLE: u32 = 117;
 const ALTER_BROKERS: u32 = 118;
+const TIER: u32 = 126;

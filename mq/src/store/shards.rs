@@ -91,6 +91,7 @@ impl MqStore {
             }
             // `check_txn` decides for a transaction, because it depends on the branch.
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Hold { .. } => false,
+            Op::Tier(_) => false,
             _ if queue.is_held(origin.stamp_ms) => true,
             Op::Deliver(_) => false,
             _ if !is_first && queue.shard().count == 1 => true,

@@ -45,7 +45,7 @@ async fn clean(bridge: &Bridge, group: GroupId, mut cleaner: Box<Cleaner>) {
     }
 }
 
-async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<QueueReply> {
+pub(super) async fn call_if_leader(bridge: &Bridge, group: GroupId, call: Call) -> Option<QueueReply> {
     let node = bridge.topology().borrow().node;
     if bridge.topology().borrow().leader_of(group) != Some(node) {
         return None;

@@ -6,6 +6,8 @@ use crate::{FetchPlan, Fetched, Plan, QueueError};
 
 /// Bounds the threads and open files that consumers of old records take in this process.
 static READERS: Semaphore = Semaphore::const_new(8);
+/// The same for the bucket, so that a slow one holds up no local read.
+static BUCKET_READERS: Semaphore = Semaphore::const_new(32);
 /// The same for reading ahead, which is skipped when all are busy.
 static PREFETCHERS: Semaphore = Semaphore::const_new(4);
 
@@ -17,7 +19,7 @@ pub async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }
-    blocking(&READERS, || plan.finish()).await
+    blocking(readers(&plan), || plan.finish()).await
 }
 
 /// Like [`finish`], and starts to read what the consumer will probably fetch next.
@@ -25,7 +27,7 @@ pub async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }
-    let (results, prefetch) = blocking(&READERS, || plan.finish_with_prefetch()).await;
+    let (results, prefetch) = blocking(readers(&plan), || plan.finish_with_prefetch()).await;
     if let (Some(prefetch), Ok(permit)) = (prefetch, PREFETCHERS.try_acquire()) {
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -33,6 +35,10 @@ pub async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
         });
     }
     results
+}
+
+fn readers(plan: &impl Plan) -> &'static Semaphore {
+    if plan.reads_bucket() { &BUCKET_READERS } else { &READERS }
 }
 
 /// Runs `work` on a thread that may block. It holds a permit of `threads` until it ends.

@@ -18,7 +18,7 @@ use crate::{AnySegmentStore, RepairMessage, RepairStats, Repairer, SHARDS_MAX, S
 
 /// The repair of one member's damaged records. A clone shares it.
 #[derive(Clone, Debug)]
-pub struct Repair {
+pub(super) struct Repair {
     /// Locked only on the store thread.
     repairer: Arc<Mutex<Repairer>>,
     stats: Arc<Mutex<RepairStats>>,
@@ -35,7 +35,7 @@ impl Repair {
     }
 
     /// Returns what it has found and repaired so far.
-    pub fn stats(&self) -> RepairStats {
+    pub(super) fn stats(&self) -> RepairStats {
         *self.stats.lock()
     }
 

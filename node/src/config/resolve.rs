@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
 use triune_listener::HostPort;
 use triune_member::host::{ConsensusSettings, StorageSettings};
@@ -222,12 +223,18 @@ impl Dev {
                 ("node.data_dir", data_dir),
                 ("node.initial_cluster", cluster.clone()),
                 ("cache.memory_databases", "8-15".to_owned()),
+                ("mq.bucket", Self::bucket_under(root).display().to_string()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
             Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
         Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
+    }
+
+    /// Returns the folder that is the members' bucket by default.
+    pub(crate) fn bucket_under(root: &str) -> PathBuf {
+        std::path::absolute(Path::new(root).join("bucket")).unwrap_or_default()
     }
 }
 

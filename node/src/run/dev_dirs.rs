@@ -15,9 +15,9 @@ use tokio::sync::watch;
 use triune_member::host::{End, lock};
 use triune_storage::layout::{DEV_MARK, GROUPS, IDENTITY, LOCK};
 
-use crate::config::Dev;
+use crate::config::{Dev, Origin, Resolved, Setting};
 
-/// Creates and marks the members' directories. With `--fresh`, empties them first.
+/// Creates and marks the members' directories and the default bucket. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
     if Path::new(&dev.root).join(GROUPS).is_dir() {
         return Err(End::refused(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
@@ -31,7 +31,10 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         dirs.extend(unused.map(|n| first.node.data_dir.with_file_name(format!("m{n}"))).filter(|dir| is_marked(dir)));
     }
     let members = mark_text(dev);
-    let check_all = || dirs.iter().try_for_each(|dir| check(dir, &members, dev.fresh)).map_err(End::Refused);
+    let is_default = |it: &Setting| it.key == "mq.bucket" && it.origin == Origin::Default;
+    let bucket = dev.members.iter().flat_map(Resolved::settings).any(is_default).then(|| Dev::bucket_under(&dev.root));
+    let check_all =
+        || dirs.iter().chain(&bucket).try_for_each(|dir| check(dir, &members, dev.fresh)).map_err(End::Refused);
 
     // Check twice: locking creates a file, and another process can write until the lock is held.
     check_all()?;
@@ -40,8 +43,8 @@ pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(
         locks.push(lock(dir, stop).await?);
     }
     check_all()?;
-    for dir in locks.iter().map(triune_storage::FileDisk::root) {
-        let claimed = claim(dir, &members, dev.fresh);
+    for dir in locks.iter().map(triune_storage::FileDisk::root).chain(bucket.as_deref()) {
+        let claimed = fs::create_dir_all(dir).and_then(|()| claim(dir, &members, dev.fresh));
         claimed.with_context(|| format!("cannot prepare data directory {}", dir.display())).map_err(End::Refused)?;
     }
     Ok(())

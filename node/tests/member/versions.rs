@@ -8,6 +8,7 @@ use triune_member::api::{Call, Fatal, Refusal};
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
 use triune_member::{ClusterVersion, MemberError, MemberLimits};
+use triune_mq::{NewTopic, Setting, Settings, TopicChange, store as mq, tier};
 use triune_transport::{Channel, NodeId};
 
 use super::kit::{Cluster, get, put, value_of};
@@ -16,6 +17,7 @@ use crate::typed::Reply;
 
 const OLD: ClusterVersion = ClusterVersion::OLDEST;
 const NEW: ClusterVersion = ClusterVersion::NEWEST;
+const TIERED: ClusterVersion = ClusterVersion::TIERED_STORAGE;
 const TOO_OLD: Fatal = Fatal::TooOld { mine: OLD, cluster: NEW };
 
 #[test]
@@ -82,6 +84,24 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
 }
 
 #[test]
+fn no_topic_is_tiered_until_the_version_is_raised() {
+    let mut c = old_cluster("raft", 10_000);
+    (0..3).for_each(|n| restart(&mut c, n, NEW));
+    let edits = vec![Setting::RemoteStorageEnable.set("true").unwrap()];
+    let ops = [
+        mq::Op::CreateTopics(vec![NewTopic { settings: Settings::default().with(&edits), ..NewTopic::new("t", 1) }]),
+        mq::Op::AlterTopics(vec![TopicChange { name: "t".into(), partitions: None, edits }]),
+        mq::Op::Tier(tier::Op::Expire(())),
+    ];
+    for op in ops.clone() {
+        assert!(refusal(c.call(0, Call::write(op))).contains("version 12, but the cluster has 9;"));
+    }
+    c.call(0, Call::RaiseVersion).unwrap();
+    ops.into_iter().for_each(|op| _ = c.call(0, Call::write(op)).unwrap());
+    c.check_digests();
+}
+
+#[test]
 fn an_old_binary_refuses_the_data_and_leaves_it_to_a_new_one() {
     let mut c = Cluster::ready(3);
     c.call(0, put("k", "v")).unwrap();
@@ -118,8 +138,8 @@ fn every_new_operation_and_table_has_a_cluster_version() {
     const OLDEST_OPERATIONS: [RangeInclusive<u32>; 8] =
         [17..=25, 32..=38, 48..=49, 64..=73, 96..=106, 108..=118, 130..=130, 134..=136];
     const OLDEST_TABLES: [RangeInclusive<u8>; 4] = [1..=5, 8..=32, 40..=40, 41..=43];
-    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME)];
-    const LATER_TABLES: &[(u8, ClusterVersion)] = &[];
+    const LATER_OPERATIONS: &[(u32, ClusterVersion)] = &[(31, ClusterVersion::CLUSTER_NAME), (126, TIERED)];
+    const LATER_TABLES: &[(u8, ClusterVersion)] = &[(38, TIERED), (39, TIERED)];
 
     let stores = [
         operations::<SystemStore>,

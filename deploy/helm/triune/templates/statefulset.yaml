@@ -52,9 +52,16 @@ spec:
             - --tls-cert=/etc/triune/tls/tls.crt
             - --tls-key=/etc/triune/tls/tls.key
             - --root-password-file=/etc/triune/root/password
+            {{- with (.Values.bucket).url }}
+            - "--mq-bucket={{ . }}"
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
+          {{- with (.Values.bucket).secret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -66,6 +73,12 @@ spec:
                   name: {{ include "triune.name" . }}
                   key: members
             {{- include "triune.login" . | nindent 12 }}
+            {{- with (.Values.bucket).endpoint }}
+            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+            {{- end }}
+            {{- with (.Values.bucket).region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -65,7 +65,9 @@ impl Job {
         let has_waited =
             dirty_bytes.cast_signed() >= settings.get(Setting::SegmentBytes) || self.has_waited(Setting::SegmentMs);
         let is_dirty = has_waited && settings.is_dirty_enough(dirty_bytes, progress.compacted_bytes);
-        settings.compacts() && (is_dirty || self.is_overdue(dirty_bytes) || self.are_tombstones_due())
+        settings.compacts()
+            && self.extents.is_empty()
+            && (is_dirty || self.is_overdue(dirty_bytes) || self.are_tombstones_due())
     }
 
     fn is_overdue(&self, dirty_bytes: u64) -> bool {

@@ -12,6 +12,7 @@
 //!    So any replica may run a cleaner, however far it lags.
 //! 2. A cleaner does not pass the last stable offset, except to free what a client has deleted.
 //! 3. Chunks below `trimmed_end`, and original chunks below `compacted_end`, are left to [`Queue::sweep`].
+//! 4. A cleaner never reads the bucket. Below `local_start`, it removes whole extents by their rows.
 
 mod compaction;
 mod retention;
@@ -28,6 +29,7 @@ use super::Queue;
 use super::isolation::AbortedRanges;
 use super::plan::Store;
 use super::rows::{self, PartitionId};
+use super::tier::Extents;
 use super::topics::Topic;
 use crate::tables::CLEANUPS;
 use crate::{QueueError, Setting, Settings};
@@ -113,11 +115,21 @@ pub(super) struct Progress {
     /// What compaction has added, where it compressed worse than the producer.
     #[prost(uint64, tag = "13")]
     pub(super) grown_bytes: u64,
+    /// The records below this offset have no local copy. It was the end of an extent.
+    #[prost(int64, tag = "14")]
+    pub(super) local_start: i64,
+    /// What `removed_bytes` would be at that offset.
+    #[prost(uint64, tag = "15")]
+    pub(super) local_start_bytes: u64,
 }
 
 impl Progress {
     pub(super) const fn with_start(self, start_offset: i64) -> Self {
         Self { start_offset, ..self }
+    }
+
+    pub(super) const fn with_local_start(self, local_start: i64, local_start_bytes: u64) -> Self {
+        Self { local_start, local_start_bytes, ..self }
     }
 }
 
@@ -142,6 +154,7 @@ struct Job {
     stable_end: i64,
     /// Those that compaction has not passed yet.
     aborted: AbortedRanges,
+    extents: Extents,
     now_ms: i64,
     /// The time of day, which is compared with the records' timestamps.
     day_ms: i64,
@@ -192,8 +205,10 @@ impl Queue {
         let (topic, progress) = (self.topics.get(&cleanup.topic)?, cleanup.progress);
         let id = topic.partition(cleanup.partition).ok()?;
         let current = (topic.number, topic.version, self.partitions.get(id).progress().version + 1);
+        let is_detached = !topic.settings.is_tiered() && progress.trimmed_end >= progress.local_start;
         (current == (cleanup.topic_number, cleanup.topic_version, progress.version)).then(|| {
             self.partitions.clean(id, cleanup);
+            self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });
             self.isolation.forget_aborted((id, i64::MIN)..(id, progress.trimmed_end));
             self.chain([id.topic, id.index as u64, progress.removed_bytes, crc32c::crc32c(&cleanup.chunk).into()]);
         })
@@ -213,6 +228,7 @@ impl Queue {
             appended_bytes: partition.end().bytes,
             stable_end: self.last_stable_offset(id),
             aborted: AbortedRanges::default(),
+            extents: self.manifest.extents(id),
             now_ms,
             day_ms,
         };
@@ -309,7 +325,7 @@ pub(crate) fn needed_offsets(view: &dyn StoreView, key: &[u8]) -> Result<Option<
     let Some((id, end_offset)) = PartitionId::from_key_with(key) else { return Ok(None) };
     let Some(row) = view.get(CLEANUPS, &id.key())? else { return Ok(None) };
     let progress = Progress::decode(row).map_err(|_| rows::corrupt(CLEANUPS))?;
-    Ok(Some(progress.trimmed_end.max(progress.compacted_end)..end_offset))
+    Ok(Some(progress.trimmed_end.max(progress.compacted_end).max(progress.local_start)..end_offset))
 }
 
 const PARTITIONS_PER_CLEANER: i32 = 1_000;

@@ -6,6 +6,7 @@
 use super::{Cleanup, Job, Progress, STEP_READ_BYTES};
 use crate::batch::BatchView;
 use crate::queue::rows::Prefix;
+use crate::queue::tier::Extents;
 use crate::{QueueError, Setting};
 
 impl Job {
@@ -13,6 +14,7 @@ impl Job {
         let Progress { start_offset, trimmed_end, removed_bytes, oldest_ms, .. } = self.progress;
         let needs_age = self.settings().compacts() || self.settings().retention(Setting::RetentionMs).is_some();
         start_offset > trimmed_end
+            || self.must_leave_bucket()
             || self.leaves_enough(removed_bytes + self.progress.first_bytes.max(1))
             || oldest_ms.map_or(needs_age, |oldest_ms| self.is_expired(oldest_ms))
     }
@@ -22,21 +24,47 @@ impl Job {
             return Ok(None);
         }
         let mut next = Progress { oldest_ms: None, first_bytes: 0, ..self.progress };
-        self.skip_by_index(&mut next)?;
-        let (mut bytes, read_bytes_max) = (next.removed_bytes, *read_bytes + STEP_READ_BYTES);
-        self.store.read(self.id, next.trimmed_end, &mut |chunk| {
-            *read_bytes += chunk.len();
-            BatchView::all(chunk).any(|batch| self.visit(batch, &mut bytes, &mut next)) || *read_bytes >= read_bytes_max
-        })?;
+        self.skip_extents(&mut next);
+        if next.trimmed_end >= next.local_start {
+            self.skip_by_index(&mut next)?;
+            let (mut bytes, read_bytes_max) = (next.removed_bytes, *read_bytes + STEP_READ_BYTES);
+            self.store.read(self.id, next.trimmed_end, &mut |chunk| {
+                *read_bytes += chunk.len();
+                BatchView::all(chunk).any(|batch| self.visit(batch, &mut bytes, &mut next))
+                    || *read_bytes >= read_bytes_max
+            })?;
+        }
         if next.first_bytes > 0 {
             // If no timestamp was found, look again after the retention time.
             next.oldest_ms.get_or_insert(self.day_ms);
-            // The start offset may lie inside the first batch.
+            // The start offset may lie inside the first batch or extent.
             next.trimmed_end = next.trimmed_end.max(next.start_offset);
         }
         next.start_offset = next.start_offset.max(next.trimmed_end);
         next.compacted_bytes = next.compacted_bytes.saturating_sub(next.removed_bytes - self.progress.removed_bytes);
-        Ok((next != self.progress).then(|| self.advance(next)))
+        let leaves_bucket = self.must_leave_bucket();
+        if leaves_bucket {
+            self.extents = Extents::default();
+        }
+        Ok((next != self.progress || leaves_bucket).then(|| self.advance(next)))
+    }
+
+    /// Tiered storage was turned off. Any cleanup then drops the extents.
+    fn must_leave_bucket(&self) -> bool {
+        !self.extents.is_empty() && !self.settings().is_tiered()
+    }
+
+    /// Passes the records that have no local copy.
+    fn skip_extents(&self, next: &mut Progress) {
+        let local_start = next.local_start;
+        for extent in self.extents.above(next.trimmed_end).take_while(|extent| extent.end_offset() <= local_start) {
+            let (end_offset, bytes, max_timestamp_ms) = (extent.end_offset(), extent.end_bytes, Some(extent.time_ms));
+            if !self.must_leave_bucket() && !self.is_removable(Prefix { end_offset, bytes, max_timestamp_ms }) {
+                (next.first_bytes, next.oldest_ms) = (bytes - next.removed_bytes, max_timestamp_ms);
+                return;
+            }
+            (next.trimmed_end, next.removed_bytes) = (end_offset, bytes);
+        }
     }
 
     fn skip_by_index(&self, next: &mut Progress) -> Result<(), QueueError> {

@@ -152,6 +152,10 @@ impl Plan for OfferPlan {
         self.fetch.is_slow()
     }
 
+    fn reads_bucket(&self) -> bool {
+        self.fetch.reads_bucket()
+    }
+
     fn finish(self) -> Vec<Result<Offer, QueueError>> {
         let mut left = self.records_max as i64;
         let results = self.fetch.finish().into_iter().zip(&self.vacancies);
@@ -241,6 +245,10 @@ impl Plan for CopyPlan {
     /// It may have to decompress batches.
     fn is_slow(&self) -> bool {
         true
+    }
+
+    fn reads_bucket(&self) -> bool {
+        self.fetch.reads_bucket()
     }
 
     fn finish(self) -> Vec<Result<Copies, QueueError>> {

@@ -16,6 +16,7 @@ mod settings;
 mod share;
 mod spread;
 mod storage;
+mod tiered;
 mod transactions;
 mod write_once;
 

@@ -15,7 +15,7 @@ const BAD_CONFIG: ErrorCode = ErrorCode::INVALID_CONFIG;
 const BAD_REQUEST: ErrorCode = ErrorCode::INVALID_REQUEST;
 const ALL_BROKERS: Resource = (RESOURCE_BROKER, "");
 
-type Resource = (i8, &'static str);
+pub(super) type Resource = (i8, &'static str);
 
 #[test]
 fn settings_are_set_described_and_applied() {
@@ -48,7 +48,7 @@ fn create(client: &mut Client, name: &str, settings: &str) -> ErrorCode {
 }
 
 /// An edit is `name=value`, `name+value`, `name/value` to subtract, `name!` to set null, or `name` to delete.
-fn alter(client: &mut Client, (resource_type, name): Resource, edits: &str) -> ErrorCode {
+pub(super) fn alter(client: &mut Client, (resource_type, name): Resource, edits: &str) -> ErrorCode {
     let configs = edits.split_whitespace().map(|edit| {
         let (name, rest) = edit.split_at(edit.find(['=', '+', '/', '!']).unwrap_or(edit.len()));
         let (config_operation, value) = match rest.split_at_checked(1) {

@@ -48,7 +48,7 @@ impl Consumer {
         Ok(partition.acquired_records.iter().flat_map(each).collect())
     }
 
-    fn next(&mut self, max_records: i32) -> Vec<(i64, i16)> {
+    pub(super) fn next(&mut self, max_records: i32) -> Vec<(i64, i16)> {
         eventually("records arrive", || self.fetch(max_records, 1_000).ok().filter(|records| !records.is_empty()))
     }
 

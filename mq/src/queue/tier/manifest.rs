@@ -1,0 +1,220 @@
+//! The rows that say which objects exist, and which records they hold.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_storage::{StoreBatch, StoreError, StoreView, Table};
+
+use crate::Block;
+use crate::queue::rows::{self, PartitionId};
+use crate::tables::{EXTENTS, OBJECTS};
+
+#[derive(Debug, Default)]
+pub(in crate::queue) struct Manifest {
+    extents: BTreeMap<PartitionId, Extents>,
+    objects: BTreeMap<String, Object>,
+    /// The keys of the objects without extents.
+    unused: BTreeSet<String>,
+    /// The size of all extents.
+    bytes: u64,
+    changed_rows: BTreeMap<(Table, Bytes), Option<Bytes>>,
+}
+
+/// The extents of one partition, in order and without gaps. A clone takes constant time.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::queue) struct Extents(Arc<VecDeque<Arc<Extent>>>);
+
+/// The batches that one object holds of one partition. A row of [`EXTENTS`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(in crate::queue) struct Extent {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    #[prost(int32, tag = "2")]
+    pub(super) partition: i32,
+    /// Where the first block begins in the object.
+    #[prost(uint64, tag = "3")]
+    pub(super) position: u64,
+    /// It may lie inside the first batch.
+    #[prost(int64, tag = "4")]
+    pub(super) start_offset: i64,
+    /// What the partition counts as removed once this extent is gone.
+    #[prost(uint64, tag = "5")]
+    pub(in crate::queue) end_bytes: u64,
+    /// The highest timestamp. A batch without one counts with the time of its upload.
+    #[prost(int64, tag = "6")]
+    pub(in crate::queue) time_ms: i64,
+    #[prost(message, repeated, tag = "7")]
+    pub(super) blocks: Vec<BlockRow>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct BlockRow {
+    #[prost(int64, tag = "1")]
+    pub(super) end_offset: i64,
+    #[prost(uint32, tag = "2")]
+    pub(super) len: u32,
+    #[prost(fixed32, tag = "3")]
+    pub(super) crc: u32,
+}
+
+/// A row of [`OBJECTS`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+struct Object {
+    #[prost(uint32, tag = "1")]
+    extents: u32,
+    /// In log time.
+    #[prost(uint64, optional, tag = "2")]
+    retired_ms: Option<u64>,
+}
+
+impl Manifest {
+    pub(in crate::queue) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
+        let mut all = Self::default();
+        rows::load(view, OBJECTS, |key, object: Object| {
+            all.put_object(str::from_utf8(key).ok()?, Object { extents: 0, ..object });
+            Some(())
+        })?;
+        rows::load(view, EXTENTS, |key, extent: Extent| all.add(PartitionId::from_key(key)?, extent))?;
+        all.changed_rows.clear();
+        Ok(all)
+    }
+
+    pub(in crate::queue) fn extents(&self, id: PartitionId) -> Extents {
+        self.extents.get(&id).cloned().unwrap_or_default()
+    }
+
+    pub(in crate::queue) fn last(&self, id: PartitionId) -> Option<&Extent> {
+        self.extents.get(&id)?.0.back().map(|extent| &**extent)
+    }
+
+    pub(super) fn partitions(&self) -> impl Iterator<Item = (PartitionId, &Extents)> {
+        self.extents.iter().map(|(id, extents)| (*id, extents))
+    }
+
+    /// Returns the number of objects, used or not, and the size of the extents.
+    pub(in crate::queue) fn size(&self) -> (u64, u64) {
+        (self.objects.len() as u64, self.bytes)
+    }
+
+    /// Lists the objects without extents, each with the time when it was retired.
+    pub(super) fn unused(&self) -> impl Iterator<Item = (&String, Option<u64>)> {
+        self.unused.iter().filter_map(|key| Some((key, self.objects.get(key)?.retired_ms)))
+    }
+
+    /// Returns false if the key is taken.
+    pub(super) fn reserve(&mut self, key: &str) -> bool {
+        let is_free = !self.objects.contains_key(key);
+        if is_free {
+            self.put_object(key, Object::default());
+        }
+        is_free
+    }
+
+    /// Returns `None` if the object is retired or unknown.
+    pub(super) fn add(&mut self, id: PartitionId, extent: Extent) -> Option<()> {
+        let object = *self.objects.get(&extent.key).filter(|object| object.retired_ms.is_none())?;
+        self.put_object(&extent.key, Object { extents: object.extents + 1, ..object });
+        self.bytes += extent.bytes();
+        self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), Some(rows::encode(&extent)));
+        Arc::make_mut(&mut self.extents.entry(id).or_default().0).push_back(extent.into());
+        Some(())
+    }
+
+    /// Drops the extents that end at or below `offset`.
+    pub(in crate::queue) fn trim(&mut self, id: PartitionId, offset: i64) {
+        let Some(Extents(mut extents)) = self.extents.remove(&id) else { return };
+        while let Some(extent) = Arc::make_mut(&mut extents).pop_front_if(|extent| extent.end_offset() <= offset) {
+            let object = *self.objects.get(&extent.key).expect("an object outlives its extents");
+            self.put_object(&extent.key, Object { extents: object.extents - 1, ..object });
+            self.bytes -= extent.bytes();
+            self.changed_rows.insert((EXTENTS, id.key_with(extent.end_offset())), None);
+        }
+        self.extents.extend((!extents.is_empty()).then_some((id, Extents(extents))));
+    }
+
+    pub(in crate::queue) fn delete_topic(&mut self, topic: u64) {
+        let ids: Vec<_> = self.extents.range(PartitionId::all_of(topic)).map(|(id, _)| *id).collect();
+        ids.into_iter().for_each(|id| self.trim(id, i64::MAX));
+    }
+
+    pub(super) fn retire_unused(&mut self, now_ms: u64) {
+        let keys: Vec<_> = self.unused().filter(|(_, ms)| ms.is_none()).map(|(key, _)| key.clone()).collect();
+        keys.iter().for_each(|key| self.put_object(key, Object { extents: 0, retired_ms: Some(now_ms) }));
+    }
+
+    /// Has no effect unless the object is retired.
+    pub(super) fn forget(&mut self, key: &str) {
+        if self.objects.get(key).is_some_and(|object| object.retired_ms.is_some()) {
+            self.objects.remove(key);
+            self.unused.remove(key);
+            self.changed_rows.insert((OBJECTS, key.to_owned().into()), None);
+        }
+    }
+
+    pub(in crate::queue) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        batch
+            .ops
+            .extend(std::mem::take(&mut self.changed_rows).into_iter().map(|((table, key), row)| (table, key, row)));
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let mut counts = BTreeMap::<_, u32>::new();
+        for Extents(extents) in self.extents.values() {
+            let mut pairs = extents.iter().zip(extents.iter().skip(1));
+            assert!(pairs.all(|(a, b)| a.end_offset() == b.start_offset), "the extents have a gap");
+            extents.iter().for_each(|extent| *counts.entry(&extent.key).or_default() += 1);
+        }
+        for (key, object) in &self.objects {
+            assert_eq!(counts.remove(key).unwrap_or(0), object.extents, "the extents of an object are miscounted");
+            assert_eq!(self.unused.contains(key), object.extents == 0, "the list of unused objects is wrong");
+            assert!(object.extents == 0 || object.retired_ms.is_none(), "a retired object is in use");
+        }
+        assert!(counts.is_empty(), "an extent has outlived its object");
+    }
+
+    fn put_object(&mut self, key: &str, object: Object) {
+        _ = if object.extents == 0 { self.unused.insert(key.into()) } else { self.unused.remove(key) };
+        self.objects.insert(key.into(), object);
+        self.changed_rows.insert((OBJECTS, key.to_owned().into()), Some(rows::encode(&object)));
+    }
+}
+
+impl Extents {
+    pub(in crate::queue) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Lists the extents that end above `offset`.
+    pub(in crate::queue) fn above(&self, offset: i64) -> impl Iterator<Item = &Extent> {
+        self.0.range(self.0.partition_point(|extent| extent.end_offset() <= offset)..).map(|extent| &**extent)
+    }
+
+    /// Lists the blocks that end above `offset`, up to the extent that ends at `end_offset`.
+    pub(in crate::queue) fn blocks(&self, offset: i64, end_offset: i64) -> impl Iterator<Item = Block> {
+        self.above(offset).take_while(move |extent| extent.end_offset() <= end_offset).flat_map(move |extent| {
+            let mut end = extent.position;
+            extent.blocks.iter().filter_map(move |&BlockRow { end_offset, len, crc }| {
+                end += u64::from(len);
+                (end_offset > offset).then(|| Block {
+                    key: extent.key.clone(),
+                    bytes: end - u64::from(len)..end,
+                    partition: extent.partition,
+                    object_end_offset: extent.end_offset(),
+                    crc,
+                })
+            })
+        })
+    }
+}
+
+impl Extent {
+    pub(in crate::queue) fn end_offset(&self) -> i64 {
+        self.blocks.last().map_or(self.start_offset, |block| block.end_offset)
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.blocks.iter().map(|block| u64::from(block.len)).sum()
+    }
+}

@@ -1,0 +1,63 @@
+//! A folder as the bucket. A key is a path in it.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::{Backend, Fault};
+
+pub(super) struct Folder(pub(super) PathBuf);
+
+impl Folder {
+    /// The folder itself is never created. If it is missing, its volume may not be mounted.
+    fn with_path<T>(&self, key: &str, action: impl FnOnce(&Path) -> io::Result<T>) -> Result<T, Fault> {
+        let root = self.0.display();
+        if !self.0.is_dir() {
+            return Err(Fault::Failed(format!("{root} is not a folder; create or mount it, or correct --mq-bucket")));
+        }
+        // A key from a backup could otherwise name any file.
+        if key.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            return Err(Fault::Missing);
+        }
+        action(&self.0.join(key)).map_err(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::UnexpectedEof => Fault::Missing,
+            _ => Fault::Failed(format!("{error}; check the space and the permissions of {root}")),
+        })
+    }
+}
+
+impl Backend for Folder {
+    /// No one reads an object before it is committed, so it needs no temporary name.
+    fn put(&self, key: &str, object: Bytes) -> Result<(), Fault> {
+        self.with_path(key, |path| {
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.0))?;
+            let mut file = File::create(path)?;
+            if let Err(error) = file.write_all(&object).and_then(|()| file.sync_all()) {
+                let _deleted_later = fs::remove_file(path);
+                return Err(error);
+            }
+            let mut parents = path.ancestors().skip(1).take_while(|dir| dir.starts_with(&self.0));
+            parents.try_for_each(|dir| File::open(dir)?.sync_all())
+        })
+    }
+
+    fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        self.with_path(key, |path| File::open(path)?.read_exact_at(&mut bytes, range.start))?;
+        Ok(bytes.into())
+    }
+
+    fn delete(&self, key: &str) -> Result<(), Fault> {
+        self.with_path(key, |path| {
+            fs::remove_file(path)?;
+            let dir = path.parent().unwrap_or(&self.0);
+            File::open(dir)?.sync_all()?;
+            let _not_empty = fs::remove_dir(dir);
+            Ok(())
+        })
+    }
+}

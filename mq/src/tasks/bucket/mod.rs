@@ -1,0 +1,282 @@
+//! One member's access to the bucket: a cache of blocks, the counters, and the log messages.
+//!
+//! Each request has a thread of its own. So a bucket that hangs holds up neither the member's runtime nor its shutdown,
+//! and a download continues after its reader has given up.
+
+mod folder;
+#[cfg(feature = "s3")]
+mod s3;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::oneshot;
+
+use crate::config::BucketUrl;
+use crate::{Block, Bucket, QueueError};
+
+/// One member's traffic with the bucket since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BucketStats {
+    /// The size of the objects that it has put.
+    pub uploaded_bytes: u64,
+    /// The size of the blocks that it has read.
+    pub downloaded_bytes: u64,
+    /// Requests that have failed, and reads that were too slow.
+    pub errors: u64,
+    /// Reads that found their object missing or damaged.
+    pub lost_reads: u64,
+}
+
+/// A clone shares everything.
+#[derive(Clone)]
+pub(super) struct Client(Arc<Shared>);
+
+struct Shared {
+    /// Without one, every request fails with this text.
+    backend: Result<Box<dyn Backend>, String>,
+    state: Mutex<State>,
+    downloaded: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// By key and position.
+    blocks: BTreeMap<(String, u64), Download>,
+    stats: BucketStats,
+    /// When each kind of message was last logged.
+    logged: BTreeMap<&'static str, Instant>,
+}
+
+struct Download {
+    size: usize,
+    /// When it began. Once it has a result, when it ended or was last read.
+    at: Instant,
+    result: Option<Result<Bytes, QueueError>>,
+    was_read: bool,
+}
+
+/// Makes requests, and waits for their results.
+trait Backend: Send + Sync {
+    /// The object is durable when it returns.
+    fn put(&self, key: &str, object: Bytes) -> Result<(), Fault>;
+    fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault>;
+    fn delete(&self, key: &str) -> Result<(), Fault>;
+}
+
+enum Fault {
+    /// The object does not exist, or is too short.
+    Missing,
+    /// The cause and what to do. It is logged, so it must not contain credentials.
+    Failed(String),
+}
+
+impl Client {
+    pub(super) fn new(url: Option<&BucketUrl>) -> Self {
+        let backend = match url {
+            None => Err("this member has no bucket; start it with --mq-bucket".into()),
+            Some(BucketUrl::Folder(root)) => Ok(Box::new(folder::Folder(root.clone())) as _),
+            #[cfg(feature = "s3")]
+            Some(BucketUrl::S3 { name, prefix }) => s3::S3::new(name, prefix).map(|s3| Box::new(s3) as _),
+            #[cfg(not(feature = "s3"))]
+            Some(BucketUrl::S3 { .. }) => Err("this binary was built without the feature s3".into()),
+        };
+        if let (Some(_), Err(cause)) = (url, &backend) {
+            tracing::error!(cause, "cannot use the bucket");
+        }
+        Self(Arc::new(Shared { backend, state: Mutex::default(), downloaded: Condvar::new() }))
+    }
+
+    pub(super) fn stats(&self) -> BucketStats {
+        self.0.state.lock().stats
+    }
+
+    /// Returns `None` after a failure, which is logged. The object may then exist or not.
+    pub(super) async fn put(&self, key: String, object: Bytes) -> Option<()> {
+        const FAILED: &str = "cannot upload records to the bucket; they stay on the members' disks";
+        let bytes = object.len() as u64;
+        self.request(FAILED, key, |backend, key| backend.put(key, object)).await?;
+        self.0.state.lock().stats.uploaded_bytes += bytes;
+        Some(())
+    }
+
+    /// Like [`Self::put`]. The object need not exist.
+    pub(super) async fn delete(&self, key: String) -> Option<()> {
+        let delete = |backend: &dyn Backend, key: &str| match backend.delete(key) {
+            Err(Fault::Missing) => Ok(()),
+            result => result,
+        };
+        self.request("cannot delete an object from the bucket; it will be retried", key, delete).await
+    }
+
+    pub(super) fn free_idle_blocks(&self) {
+        self.0.state.lock().blocks.retain(|_, download| download.result.is_none() || download.at.elapsed() < IDLE_MAX);
+    }
+
+    async fn request(
+        &self,
+        message: &'static str,
+        key: String,
+        request: impl FnOnce(&dyn Backend, &str) -> Result<(), Fault> + Send + 'static,
+    ) -> Option<()> {
+        let (shared, (done, is_done)) = (Arc::clone(&self.0), oneshot::channel());
+        spawn(move || {
+            let result = shared.backend().and_then(|backend| request(backend, &key));
+            let _dropped = done.send(result.map_err(|fault| shared.state.lock().fail(message, &key, &fault)).ok());
+        });
+        is_done.await.ok()?
+    }
+
+    /// Starts a download, unless the block has one or too many are under way. Returns whether it has one now.
+    fn download(&self, state: &mut State, block: &Block, downloads_max: usize) -> bool {
+        let is_usable = |it: &Download| !matches!(it.result, Some(Err(_))) || it.at.elapsed() < RETRY_PAUSE;
+        if state.blocks.get(&place(block)).is_some_and(is_usable) {
+            return true;
+        } else if state.blocks.values().filter(|it| it.result.is_none()).count() >= downloads_max {
+            return false;
+        }
+        state.make_room(block.size());
+        let (shared, wanted) = (Arc::clone(&self.0), block.clone());
+        let has_begun = spawn(move || {
+            let result = shared.backend().and_then(|backend| backend.get(&wanted.key, wanted.bytes.clone()));
+            shared.state.lock().finish(&wanted, result);
+            shared.downloaded.notify_all();
+        });
+        let download = Download { size: block.size(), at: Instant::now(), result: None, was_read: false };
+        state.blocks.extend(has_begun.then(|| (place(block), download)));
+        has_begun
+    }
+}
+
+impl Bucket for Client {
+    fn read(&self, block: &Block) -> Result<Bytes, QueueError> {
+        let (mut state, mut deadline) = (self.0.state.lock(), Instant::now() + READ_WAIT_MAX);
+        loop {
+            if !self.download(&mut state, block, DOWNLOADS_MAX) && state.blocks.values().any(Download::is_overdue) {
+                deadline = Instant::now();
+            }
+            match state.blocks.get_mut(&place(block)) {
+                Some(Download { result: Some(Err(error)), .. }) => return Err(*error),
+                Some(Download { result: Some(Ok(bytes)), at, was_read, .. }) => {
+                    (*at, *was_read) = (Instant::now(), true);
+                    return Ok(bytes.clone());
+                }
+                // A consumer that comes back does not wait again, so its other partitions continue.
+                Some(download) => deadline = deadline.min(download.at + READ_WAIT_MAX),
+                None => {}
+            }
+            if self.0.downloaded.wait_until(&mut state, deadline).timed_out() {
+                let cause = format!("no answer within {READ_WAIT_MAX:?}; check the server and the network");
+                state.fail(READ_FAILED, &block.key, &Fault::Failed(cause));
+                return Err(QueueError::BucketUnavailable);
+            }
+        }
+    }
+
+    fn prefetch(&self, block: &Block) {
+        self.download(&mut self.0.state.lock(), block, DOWNLOADS_MAX / 2);
+    }
+
+    fn reject(&self, block: &Block) {
+        let mut state = self.0.state.lock();
+        let error = state.lose(block, "an object in the bucket is damaged");
+        state.blocks.entry(place(block)).and_modify(|download| download.result = Some(Err(error)));
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Client")
+    }
+}
+
+impl Shared {
+    fn backend(&self) -> Result<&dyn Backend, Fault> {
+        self.backend.as_deref().map_err(|cause| Fault::Failed(cause.clone()))
+    }
+}
+
+impl State {
+    /// Blocks that were read go before those that wait for their reader.
+    fn make_room(&mut self, size: usize) {
+        while self.blocks.len() >= CACHE_BLOCKS_MAX
+            || self.blocks.values().map(|it| it.size).sum::<usize>() + size > CACHE_BYTES
+        {
+            let ended = self.blocks.iter().filter(|(_, it)| it.result.is_some());
+            let awaits_reader = |it: &Download| !it.was_read && it.at.elapsed() < READ_WAIT_MAX;
+            let Some((oldest, _)) = ended.min_by_key(|(_, it)| (awaits_reader(it), it.at)) else { return };
+            self.blocks.remove(&oldest.clone());
+        }
+    }
+
+    fn finish(&mut self, block: &Block, result: Result<Bytes, Fault>) {
+        self.stats.downloaded_bytes += result.as_ref().map_or(0, Bytes::len) as u64;
+        let result = result.map_err(|fault| match fault {
+            Fault::Missing => self.lose(block, "an object is missing from the bucket, or too short"),
+            Fault::Failed(_) => {
+                self.fail(READ_FAILED, &block.key, &fault);
+                QueueError::BucketUnavailable
+            }
+        });
+        self.blocks.entry(place(block)).and_modify(|it| (it.at, it.result) = (Instant::now(), Some(result)));
+    }
+
+    fn fail(&mut self, message: &'static str, key: &str, fault: &Fault) {
+        self.stats.errors += 1;
+        let cause = if let Fault::Failed(cause) = fault { cause } else { "not found; check --mq-bucket" };
+        if self.may_log(message) {
+            tracing::error!(key, cause, "{message}");
+        }
+    }
+
+    fn lose(&mut self, Block { key, partition, object_end_offset, .. }: &Block, message: &'static str) -> QueueError {
+        self.stats.lost_reads += 1;
+        if self.may_log(message) {
+            tracing::error!(
+                key,
+                "{message}; put a good copy back, or move the consumers of partition {partition} to offset \
+                 {object_end_offset}"
+            );
+        }
+        QueueError::ObjectLost
+    }
+
+    /// Consumers retry several times a second.
+    fn may_log(&mut self, message: &'static str) -> bool {
+        let is_due = self.logged.get(message).is_none_or(|at| at.elapsed() >= LOG_PAUSE);
+        self.logged.extend(is_due.then(|| (message, Instant::now())));
+        is_due
+    }
+}
+
+impl Download {
+    fn is_overdue(&self) -> bool {
+        self.result.is_none() && self.at.elapsed() >= READ_WAIT_MAX
+    }
+}
+
+fn place(block: &Block) -> (String, u64) {
+    (block.key.clone(), block.bytes.start)
+}
+
+/// Returns false if the system has no thread left.
+fn spawn(work: impl FnOnce() + Send + 'static) -> bool {
+    std::thread::Builder::new().name("bucket".into()).spawn(work).is_ok()
+}
+
+const READ_FAILED: &str = "cannot read records from the bucket; consumers will retry";
+/// Far below the request timeout of common clients.
+const READ_WAIT_MAX: Duration = Duration::from_secs(5);
+/// A failed download answers the reads of its block for this long.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+const DOWNLOADS_MAX: usize = 32;
+const CACHE_BYTES: usize = 128 << 20;
+/// Each new download visits them all.
+const CACHE_BLOCKS_MAX: usize = 512;
+const IDLE_MAX: Duration = Duration::from_secs(30);

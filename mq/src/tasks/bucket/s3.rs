@@ -1,0 +1,165 @@
+//! A bucket on a service that speaks S3.
+//!
+//! It uses only PutObject, GetObject with a range, and DeleteObject. The servers disagree on conditional puts, multipart
+//! uploads and the order of listings.
+
+use std::error::Error;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::{env, fs, io};
+
+use bytes::Bytes;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::path::Path;
+use object_store::{Certificate, ClientOptions, ObjectStoreExt as _, RetryConfig};
+use tokio::runtime::Runtime;
+
+use super::{Backend, Fault};
+
+pub(super) struct S3 {
+    store: AmazonS3,
+    prefix: String,
+}
+
+/// Runs the connections, so that TLS takes no time from the member's runtime.
+static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name("s3").enable_all().build()
+});
+
+impl S3 {
+    /// Makes no request. The error says what is wrong with the configuration.
+    pub(super) fn new(name: &str, prefix: &str) -> Result<Self, String> {
+        #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
+        let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        let build = |options: ClientOptions| {
+            let builder =
+                AmazonS3Builder::new().with_client_options(options.with_allow_http(true).with_timeout(PUT_TIMEOUT));
+            let builder =
+                configuration().into_iter().fold(builder, |builder, (key, value)| builder.with_config(key, value));
+            let retry = RetryConfig { max_retries: 2, retry_timeout: GET_TIMEOUT, ..RetryConfig::default() };
+            builder.with_bucket_name(name).with_disable_bulk_delete(true).with_retry(retry).build()
+        };
+        // The container image has no certificates of its own.
+        let bundled = webpki_root_certs::TLS_SERVER_ROOT_CERTS.iter().flat_map(|der| Certificate::from_der(der));
+        let store = build(ClientOptions::new())
+            .or_else(|_| build(bundled.fold(ClientOptions::new(), ClientOptions::with_root_certificate)))
+            .map_err(|error| format!("{error}; check the AWS variables and files"))?;
+        Ok(Self { store, prefix: prefix.into() })
+    }
+
+    fn request<T>(
+        &self,
+        key: &str,
+        timeout: Duration,
+        request: impl AsyncFnOnce(&Path) -> object_store::Result<T>,
+    ) -> Result<T, Fault> {
+        let runtime = RUNTIME.as_ref().map_err(|error| Fault::Failed(error.to_string()))?;
+        let path = Path::from(format!("{}{key}", self.prefix));
+        match runtime.block_on(async { tokio::time::timeout(timeout, request(&path)).await }) {
+            Ok(result) => result.map_err(|error| fault(&error)),
+            Err(_) => Err(Fault::Failed(format!("no answer within {timeout:?}; {CHECK_SERVER}"))),
+        }
+    }
+}
+
+impl Backend for S3 {
+    fn put(&self, key: &str, object: Bytes) -> Result<(), Fault> {
+        self.request(key, PUT_TIMEOUT, async |path| self.store.put(path, object.into()).await.map(drop))
+    }
+
+    fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault> {
+        self.request(key, GET_TIMEOUT, async |path| self.store.get_range(path, range).await)
+    }
+
+    fn delete(&self, key: &str) -> Result<(), Fault> {
+        self.request(key, GET_TIMEOUT, async |path| self.store.delete(path).await)
+    }
+}
+
+/// Reads the profile in AWS's two files, which `object_store` does not know, and then the variables. Later values count.
+fn configuration() -> Vec<(Key, String)> {
+    let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".into());
+    let files = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
+    let paths =
+        files.map(|(name, path)| env::var_os(name).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(path))));
+    let texts: Vec<_> = paths.iter().flatten().flat_map(fs::read_to_string).collect();
+    let variables =
+        env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let variables =
+        variables.filter(|(name, _)| name.starts_with("AWS_")).map(|(name, value)| (name.to_lowercase(), value));
+    merge(texts.iter().flat_map(|text| profile_in(text, &profile)), variables)
+}
+
+fn merge(
+    of_files: impl Iterator<Item = (String, String)>,
+    variables: impl Iterator<Item = (String, String)>,
+) -> Vec<(Key, String)> {
+    let parse =
+        |(name, value): (String, String)| Some((name.parse::<Key>().ok()?, value)).filter(|(_, it)| !it.is_empty());
+    let variables: Vec<_> = variables.filter_map(parse).collect();
+    // A key, its secret and its token belong together.
+    let has_key = variables.iter().any(|(key, _)| *key == Key::AccessKeyId);
+    let is_replaced = |key: &Key| has_key && matches!(key, Key::SecretAccessKey | Key::Token);
+    of_files.filter_map(parse).filter(|(key, _)| !is_replaced(key)).chain(variables).collect()
+}
+
+fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
+    let (mut is_inside, mut found) = (false, Vec::new());
+    for line in text.lines().map(str::trim) {
+        if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            is_inside = section.trim_start_matches("profile ").trim() == profile;
+        } else if let Some((name, value)) = line.split_once('=').filter(|_| is_inside) {
+            found.push((name.trim().into(), value.trim().into()));
+        }
+    }
+    found
+}
+
+/// The text of an error has the server's response, which can repeat the access key and the session token. So only its
+/// status and its code are kept.
+fn fault(error: &object_store::Error) -> Fault {
+    let text = error.to_string();
+    let between = |before, after| Some(text.split_once(before)?.1.split_once(after)?.0);
+    let code = between("<Code>", "</Code>").filter(|code| code.bytes().all(|byte| byte.is_ascii_alphabetic()));
+    let (status, code) = (between("status code: ", " ").and_then(|it| it.parse::<u16>().ok()), code.unwrap_or(""));
+    let advice = match (status, code) {
+        (_, "NoSuchBucket" | "InvalidBucketName") => "create the bucket, or correct --mq-bucket",
+        (Some(404 | 416), _) => return Fault::Missing,
+        (Some(507), _) => "the bucket is full; make room in it",
+        (Some(_), _) if between("<Message>", "</Message>").is_some_and(|it| it.contains("quota")) => {
+            "the bucket is full; raise its quota"
+        }
+        (Some(300..500), _) => "check the access key and its rights, AWS_REGION, and this machine's clock",
+        (Some(_), _) => CHECK_SERVER,
+        (None, _) if text.contains("/latest/api/token") => {
+            return Fault::Failed("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into());
+        }
+        (None, _) => {
+            let causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
+            let cause = causes.filter(|cause| cause.is::<io::Error>()).last().map(ToString::to_string);
+            return Fault::Failed(format!("{}; {CHECK_SERVER}", cause.as_deref().unwrap_or("no valid answer")));
+        }
+    };
+    Fault::Failed(format!("the server answers {} {code}; {advice}", status.unwrap_or(0)))
+}
+
+const CHECK_SERVER: &str = "check the server, AWS_ENDPOINT_URL and the network";
+/// It lets the largest object pass at 2 Mbit/s.
+const PUT_TIMEOUT: Duration = Duration::from_secs(300);
+const GET_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_in_the_variables_replaces_the_whole_key_of_the_profile() {
+        let file = "[default]\nregion = a\n[profile p]\n# region = b\nregion=c\naws_session_token = t\n[q]\nregion = d";
+        let with = |name: &str| merge(profile_in(file, "p").into_iter(), [(name.into(), "v".into())].into_iter());
+        let [region, token] = [(Key::Region, "c".to_owned()), (Key::Token, "t".to_owned())];
+        assert_eq!(with("aws_unknown"), [region.clone(), token]);
+        assert_eq!(with("aws_access_key_id"), [region, (Key::AccessKeyId, "v".to_owned())]);
+    }
+}

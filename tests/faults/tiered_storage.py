@@ -1,0 +1,366 @@
+"""Usage: tiered_storage.py minio|garage MIB KILLS
+
+Three members with three groups keep a topic in a bucket. Each partition has a local retention of MIB / 32.
+
+1. Every record is read back, and each byte is uploaded at most 1.1 times.
+2. A bucket that hangs, is down, is full or refuses the key fails no producer. A damaged object yields no record.
+3. A new member votes after it has received at most 1.2 times the local records.
+4. After KILLS killed leaders and the delay, the bucket has as many objects as the rows, and in the end none.
+5. No log, backup or page contains a credential.
+
+The speeds depend on the machine, so they are printed and not judged. `scripts/tiered-storage` runs it.
+"""
+
+import io
+import os
+import random
+import signal
+import statistics
+import sys
+import threading
+import time
+from contextlib import contextmanager, suppress
+from subprocess import PIPE, Popen, run
+
+from cluster import HOST, MEMBERS, PATIENCE_SECONDS, Cluster
+from confluent_kafka import Consumer, Producer, TopicPartition
+from minio import Minio
+from minio.error import MinioException
+from urllib3.exceptions import HTTPError
+
+PARTITIONS, RECORD_BYTES, BUCKET, REGION = range(3), 16 << 10, "records", "local"
+KEY, SECRET = "GK" + "5ca1ab1e" * 3, "c0ffee42" * 8
+WRONG_KEY, TOKEN = "GK" + "deadbeef" * 3, "session-" + "7e57" * 8
+NOISE = random.Random(0).randbytes(2 * RECORD_BYTES)
+DELAY_SECONDS = 5
+# The bucket and the reader of a backlog stand for other machines, so in measurements they get only the CPU time that is left.
+ELSEWHERE = ["chrt", "--idle", "0"]
+QUIET = {"log_level": 0}
+
+
+def value_of(partition, offset):
+    start = (offset * 31 + partition) % RECORD_BYTES
+    return b"%8d" % offset + NOISE[start : start + RECORD_BYTES - 8]
+
+
+def consumer_at(brokers, topic, starts):
+    # By default librdkafka pauses for a second whenever its buffer is full.
+    config = {"group.id": "reader", "enable.auto.commit": False, "fetch.queue.backoff.ms": 5, "auto.offset.reset": "error"}
+    consumer = Consumer({"bootstrap.servers": brokers} | config | QUIET)
+    consumer.assign([TopicPartition(topic, partition, start) for partition, start in starts.items()])
+    return consumer
+
+
+def read(brokers, topic, starts, end, verifies=True):
+    """Reads each partition up to `end`, and returns the MiB per second from the first record on."""
+    consumer, next_offsets, began = consumer_at(brokers, topic, starts), dict(starts), None
+    total = left = sum(end - start for start in starts.values())
+    while left:
+        messages = consumer.consume(min(left, 200) if began else 1, PATIENCE_SECONDS)
+        assert messages, f"{topic} stops at {next_offsets}"
+        began = began or time.monotonic()
+        for message in messages:
+            partition, offset = message.partition(), message.offset()
+            assert not message.error() and offset == next_offsets[partition], (message.error(), partition, offset)
+            assert not verifies or message.value() == value_of(partition, offset), (partition, offset)
+            next_offsets[partition] += 1
+            left -= offset < end
+    seconds = time.monotonic() - began
+    consumer.close()
+    return total * RECORD_BYTES / seconds / (1 << 20)
+
+
+class Server:
+    """MinIO or Garage, with one bucket."""
+
+    def __init__(self, cluster, kind):
+        self.cluster, self.kind, self.folder = cluster, kind, cluster.directory / kind
+        self.address, self.other_address = (f"{HOST}:{next(cluster.free_ports)}" for _ in range(2))
+        self.client = Minio(self.address, access_key=KEY, secret_key=SECRET, secure=False, region=REGION)
+        self.folder.mkdir()
+        (self.folder / "garage.toml").write_text(f"""
+            metadata_dir = "{self.folder}/meta"
+            data_dir = "{self.folder}/data"
+            replication_factor = 1
+            compression_level = "none"
+            rpc_bind_addr = "{self.other_address}"
+            rpc_public_addr = "{self.other_address}"
+            rpc_secret = "{"0" * 64}"
+            s3_api = {{ s3_region = "{REGION}", api_bind_addr = "{self.address}" }}""")
+
+    def create(self):
+        self.start()
+        if self.kind == "minio":
+            return self.cluster.until("the bucket exists", lambda: self.tries(self.client.make_bucket, BUCKET))
+        self.cluster.until("Garage runs", lambda: self.garage("status", check=False))
+        self.garage("layout", "assign", "-z", "z", "-c", "100G", self.garage("node", "id", "-q")[:16])
+        self.garage("layout", "apply", "--version", "1")
+        self.garage("key", "import", "--yes", KEY, SECRET)
+        self.garage("bucket", "create", BUCKET)
+        self.garage("bucket", "allow", "--read", "--write", BUCKET, "--key", KEY)
+
+    def start(self, wrapper=()):
+        commands = {
+            "minio": ["minio", "server", "--address", self.address, "--certs-dir", self.folder / "certs", self.folder / "data"],
+            "garage": ["garage", "-c", self.folder / "garage.toml", "server"],
+        }
+        env = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_REGION": REGION, "RUST_LOG": "warn"}
+        env |= {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
+        self.cluster.spawn("bucket", [*wrapper, *commands[self.kind]], env=os.environ | env)
+
+    def restart(self, wrapper=()):
+        self.cluster.stop("bucket")
+        self.start(wrapper)
+        self.cluster.until("the bucket answers", lambda: self.tries(self.keys))
+
+    def garage(self, *words, check=True):
+        return run(["garage", "-c", self.folder / "garage.toml", *words], capture_output=True, text=True, check=check).stdout
+
+    def tries(self, function, *arguments):
+        with suppress(HTTPError, MinioException):
+            function(*arguments)
+            return True
+
+    def keys(self):
+        return sorted(found.object_name for found in self.client.list_objects(BUCKET, recursive=True))
+
+    def put(self, key, content):
+        self.client.put_object(BUCKET, key, io.BytesIO(content), len(content))
+
+
+class Check:
+    def __init__(self, cluster, server, mib):
+        self.cluster, self.server, self.local_bytes = cluster, server, (mib << 20) // 32
+        # Counts of records in each partition.
+        self.backlog, self.ends = (mib << 20) // RECORD_BYTES // len(PARTITIONS), {}
+
+    @property
+    def brokers(self):
+        return ",".join(self.cluster.addresses("kafka"))
+
+    def triune(self, *words):
+        endpoints = ",".join(self.cluster.addresses("etcd"))
+        done = run([self.cluster.binary, *words, f"--endpoints={endpoints}"], capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+
+    def total(self, name):
+        return sum(self.cluster.metric(member, f"triune_mq_{name}") or 0 for member in MEMBERS)
+
+    def write(self, topic, count, goes_on=lambda: False):
+        config = {"enable.idempotence": True, "linger.ms": 20, "queue.buffering.max.kbytes": 32 << 10}
+        producer, errors = Producer({"bootstrap.servers": self.brokers} | config | QUIET), []
+        offset, end = self.ends.get(topic, 0), self.ends.get(topic, 0) + count
+        while offset < end or goes_on():
+            for partition in PARTITIONS:
+                while len(producer) > 1000:
+                    producer.poll(0.01)
+                value = value_of(partition, offset)
+                producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error))
+            offset += 1
+            producer.poll(0.01 if offset > end else 0)
+        assert producer.flush(PATIENCE_SECONDS) == 0 and not any(errors), set(map(str, errors))
+        self.ends[topic] = offset
+
+    def read(self, topic, start=0):
+        return read(self.brokers, topic, dict.fromkeys(PARTITIONS, start), self.ends[topic])
+
+    def await_uploads(self):
+        """A partition keeps its local retention, the rest of that object, and as much again that is not uploaded."""
+        bytes_max = len(PARTITIONS) * (self.local_bytes + (64 << 20))
+        waiting_max = len(PARTITIONS) * min(self.local_bytes, 64 << 20) * 1.01
+        written = self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES
+        has_moved = lambda member: (
+            (self.cluster.metric(member, "triune_mq_tiered_bytes") or 0) >= written - waiting_max
+            and self.cluster.metric(member, "triune_mq_stored_bytes") <= bytes_max
+        )
+        self.cluster.until("the records are in the bucket", lambda: all(map(has_moved, MEMBERS)))
+
+    def await_log(self, text):
+        self.cluster.until(f"a member logs: {text}", lambda: any(text in self.cluster.log(f"m{n}") for n in MEMBERS))
+
+    def restart(self):
+        self.cluster.stop(*(f"m{member}" for member in MEMBERS))
+        self.cluster.start_all()
+
+    def upload_and_read(self):
+        limit = f"--set=local.retention.bytes={self.local_bytes}"
+        self.triune("topic", "create", "tiered", "--partitions=3", "--set=remote.storage.enable=true", limit)
+        self.write("tiered", self.backlog)
+        self.await_uploads()
+        ratio = self.total("bucket_uploaded_bytes_total") / (self.ends["tiered"] * len(PARTITIONS) * RECORD_BYTES)
+        # The members then have no records in memory.
+        self.restart()
+        self.read("tiered")
+        files = (self.cluster.directory / "m0" / "mq").rglob("*.log")
+        disk_mib = sum({stat.st_ino: stat.st_blocks for stat in map(os.stat, files)}.values()) >> 11
+        print(f"all records read back; each byte uploaded {ratio:.3f} times; {disk_mib} MiB remain in a member's files")
+        assert ratio <= 1.1 and self.total("bucket_downloaded_bytes_total") > 0
+
+    def replace_a_member(self):
+        self.cluster.replace(2)
+        self.cluster.await_service()
+        tails = self.cluster.metric(0, "triune_mq_stored_bytes")
+        self.cluster.until("it has all groups", lambda: self.cluster.metric(2, "triune_mq_stored_bytes") == tails)
+        received = self.cluster.metric(2, "etcd_network_peer_received_bytes_total")
+        print(f"a new member received {received / tails:.3f} times the local records of {tails / (1 << 20):.0f} MiB")
+        assert received <= 1.2 * tails
+
+    def measure(self):
+        """Both readers stop where the tiered topic becomes local. A small backlog fits into the members' caches."""
+        self.triune("topic", "create", "local", "--partitions=3")
+        self.triune("topic", "create", "probe")
+        self.write("local", self.backlog)
+        self.cluster.until("all is flushed", lambda: self.total("unwritten_bytes") == 0)
+        count = self.backlog - int(self.cluster.metric(0, "triune_mq_stored_bytes") / RECORD_BYTES / 3 - self.backlog)
+        producer = Producer({"bootstrap.servers": self.brokers, "linger.ms": 0} | QUIET)
+        rates, latencies = {"local": [], "tiered": []}, {"local": [], "tiered": [], None: []}
+        self.server.restart(ELSEWHERE)
+        self.probe(producer, lambda: False)
+        for _ in range(3):
+            until = time.monotonic() + 5
+            latencies[None] += self.probe(producer, lambda: time.monotonic() < until)
+            for topic in rates:
+                command = [*ELSEWHERE, sys.executable, "-B", __file__, "read", self.brokers, topic, str(count)]
+                with Popen(command, stdout=PIPE) as reader:
+                    latencies[topic] += self.probe(producer, lambda: reader.poll() is None)
+                    rates[topic].append(float(reader.stdout.read()))
+        local, tiered = (statistics.median(found) for found in rates.values())
+        beside_local, beside_tiered, alone = (statistics.quantiles(found, n=100)[-1] * 1000 for found in latencies.values())
+        print(f"a backlog is read at {tiered:.0f} MiB/s from the bucket, {local:.0f} from the disk: {tiered / local:.2f} times")
+        print(f"a producer's p99 is {beside_tiered:.1f} ms meanwhile, {alone:.1f} alone: {beside_tiered / alone:.2f} times")
+        print(f"it is {beside_local:.1f} ms while the backlog is read from the disk")
+        self.server.restart()
+        self.triune("topic", "delete", "local")
+        self.triune("topic", "delete", "probe")
+
+    def probe(self, producer, goes_on):
+        """Sends one small record at a time, and returns their latencies."""
+        latencies = []
+        while not latencies or goes_on():
+            began = time.monotonic()
+            producer.produce("probe", b"x" * 100)
+            assert producer.flush(PATIENCE_SECONDS) == 0
+            latencies.append(time.monotonic() - began)
+            time.sleep(0.002)
+        return latencies
+
+    @contextmanager
+    def outage(self, message):
+        """Producers and the consumers of new records continue, and the uploads catch up afterwards."""
+        start = self.ends["tiered"]
+        self.write("tiered", self.local_bytes // RECORD_BYTES + 10)
+        self.read("tiered", start)
+        self.await_log(message)
+        yield
+        self.await_uploads()
+        print(f"producers continued while the log said: {message}")
+
+    def break_the_bucket(self):
+        self.restart()
+        self.cluster.processes["bucket"].send_signal(signal.SIGSTOP)
+        waiting = consumer_at(self.brokers, "tiered", {0: 0})
+        with self.outage("no answer within 5s"):
+            self.cluster.processes["bucket"].send_signal(signal.SIGCONT)
+        assert waiting.poll(PATIENCE_SECONDS).value() == value_of(0, 0)
+        waiting.close()
+
+        self.cluster.stop("bucket")
+        with self.outage("Connection refused"):
+            self.server.start()
+
+        usual = self.cluster.env
+        self.cluster.env = usual | {"AWS_ACCESS_KEY_ID": WRONG_KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_SESSION_TOKEN": TOKEN}
+        self.restart()
+        with self.outage("check the access key"):
+            self.cluster.env = usual
+            self.restart()
+
+        if self.server.kind == "garage":
+            self.server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "1")
+            with self.outage("the bucket is full"):
+                self.server.garage("bucket", "set-quotas", BUCKET, "--max-objects", "none")
+
+    def damage_an_object(self):
+        get = lambda key, **part: self.server.client.get_object(BUCKET, key, **part).read()
+        key = next(key for key in self.server.keys() if value_of(0, 0)[:100] in get(key, length=1000))
+        intact = get(key)
+        for message, content in ("is damaged", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]), ("is missing", None):
+            self.server.put(key, content) if content else self.server.client.remove_object(BUCKET, key)
+            self.restart()
+            consumer = consumer_at(self.brokers, "tiered", {0: 0})
+            self.await_log(message)
+            assert consumer.poll(1) is None
+            self.server.put(key, intact)
+            assert consumer.poll(PATIENCE_SECONDS).value() == value_of(0, 0)
+            consumer.close()
+        print("a flipped bit and a missing object stopped a consumer until the object was put back")
+
+    def kill_leaders(self, kills):
+        """Small objects and a total retention keep uploads and deletions under way."""
+        self.triune("topic", "alter", "tiered", "--set=segment.bytes=1", f"--set=retention.bytes={4 * self.local_bytes}")
+        done, start = threading.Event(), self.ends["tiered"]
+        writer = threading.Thread(target=self.write, args=("tiered", 1, lambda: not done.is_set()), daemon=True)
+        writer.start()
+        for _ in self.cluster.faults(kills, groups=3, kinds=[("kill", "leader")], seconds_range=(0.3, 2.0)):
+            uploaded = self.total("bucket_uploaded_bytes_total")
+            self.cluster.until("the uploads continue", lambda: self.total("bucket_uploaded_bytes_total") > uploaded)
+        done.set()
+        writer.join()
+        assert self.ends["tiered"] > start, "the producer has failed"
+
+        def has_settled():
+            before = self.server.keys()
+            time.sleep(DELAY_SECONDS + 2)
+            return self.server.keys() == before and self.total("tiered_objects") == len(before) * len(MEMBERS)
+
+        self.cluster.until("the bucket equals the rows", has_settled)
+        consumer = consumer_at(self.brokers, "tiered", {})
+        starts = {index: consumer.get_watermark_offsets(TopicPartition("tiered", index))[0] for index in PARTITIONS}
+        consumer.close()
+        read(self.brokers, "tiered", starts, self.ends["tiered"])
+        print(f"after {kills} killed leaders, the bucket and the rows have {len(self.server.keys())} objects")
+
+    def find_no_credentials(self):
+        backup = self.cluster.directory / "backup"
+        self.triune("backup", backup)
+        pages = [self.cluster.page(0, path) for path in ("/", "/metrics", "/topic?name=tiered")]
+        texts = [backup.read_bytes(), *(text.encode() for text in pages + [self.cluster.log(f"m{n}") for n in MEMBERS])]
+        assert not any(secret.encode() in text for secret in (KEY, SECRET, WRONG_KEY, TOKEN) for text in texts)
+
+    def delete_the_topic(self):
+        self.triune("topic", "delete", "tiered")
+        self.cluster.until("no rows remain", lambda: self.total("tiered_objects") == 0)
+        assert self.server.keys() == []
+
+
+def main(kind, mib, kills):
+    flags = ["--listeners=etcd,kafka,admin", "--groups=3", "--mq-cleanup-interval-ms=500", "--mq-disk-free-bytes-min=0"]
+    flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay-ms={DELAY_SECONDS * 1000}"]
+    # A new member replays the log as long as it is whole. With 2 GiB, this is the default.
+    flags += [f"--consensus-log-bytes-max={int(mib) // 4}MiB"]
+    # The libraries must not log credentials either.
+    flags += ["--log-level=info,object_store=trace,reqwest=trace,hyper_util::client=trace"]
+    with Cluster(flags, proxied=False) as cluster:
+        server = Server(cluster, kind)
+        server.create()
+        credentials = cluster.directory / "credentials"
+        credentials.write_text(f"[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n")
+        cluster.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
+        cluster.env["AWS_SHARED_CREDENTIALS_FILE"] = credentials
+        cluster.start_all()
+        check = Check(cluster, server, int(mib))
+        check.upload_and_read()
+        check.replace_a_member()
+        check.measure()
+        check.break_the_bucket()
+        check.damage_an_object()
+        check.kill_leaders(int(kills))
+        check.find_no_credentials()
+        check.delete_the_topic()
+        print(f"ok: {mib} MiB on {kind}")
+
+
+if sys.argv[1] == "read":
+    print(read(sys.argv[2], sys.argv[3], dict.fromkeys(PARTITIONS, 0), int(sys.argv[4]), verifies=False))
+else:
+    main(*sys.argv[1:])

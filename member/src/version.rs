@@ -24,8 +24,10 @@ impl ClusterVersion {
     pub const CLUSTER_NAME: Self = Self(11);
     /// The cluster can have data groups, and with them a placement table.
     pub const PLACEMENT: Self = Self(12);
+    /// Topics can keep their records in a bucket.
+    pub const TIERED_STORAGE: Self = Self(12);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::PLACEMENT;
+    pub const NEWEST: Self = Self::TIERED_STORAGE;
 }
 
 impl Default for ClusterVersion {

@@ -65,9 +65,16 @@ spec:
             - --tls-cert=/etc/triune/tls/tls.crt
             - --tls-key=/etc/triune/tls/tls.key
             - --root-password-file=/etc/triune/root/password
+            {{- with (.Values.bucket).url }}
+            - "--mq-bucket={{ . }}"
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
+          {{- with (.Values.bucket).secret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -90,6 +97,12 @@ spec:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
             {{- end }}
             {{- include "triune.login" . | nindent 12 }}
+            {{- with (.Values.bucket).endpoint }}
+            - {name: AWS_ENDPOINT_URL, value: {{ quote . }}}
+            {{- end }}
+            {{- with (.Values.bucket).region }}
+            - {name: AWS_REGION, value: {{ quote . }}}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

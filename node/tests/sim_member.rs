@@ -50,6 +50,8 @@ mod redis;
 mod shares;
 #[path = "sim_member/spanning.rs"]
 mod spanning;
+#[path = "sim_member/tier.rs"]
+mod tier;
 #[path = "sim_member/transactions.rs"]
 mod transactions;
 #[path = "sim_member/typed.rs"]
@@ -99,6 +101,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&shares::SOMETIMES).unwrap();
         summary.counters.require(&spanning::SOMETIMES).unwrap();
         summary.counters.require(&delays::SOMETIMES).unwrap();
+        summary.counters.require(&tier::SOMETIMES).unwrap();
         summary.counters.require(&transactions::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
             summary.counters.require(&world::OF_SLEEP).unwrap();

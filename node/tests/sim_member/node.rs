@@ -50,6 +50,7 @@ pub struct Node {
     /// Its advertised peer address.
     pub addr: String,
     pub drained: bool,
+    pub bucket: Option<Arc<dyn triune_mq::Bucket>>,
     /// The term and the end of the lease under which its cache would serve.
     pub leases: BTreeMap<GroupId, Option<(u64, Nanos)>>,
     /// Voters the table named when it was looked at last, and whether it named any.
@@ -106,6 +107,7 @@ impl Node {
             gone: false,
             addr: format!("{name}:2380"),
             drained: false,
+            bucket: None,
             leases: BTreeMap::new(),
             voting: 0,
             voting_known: false,
@@ -177,6 +179,7 @@ impl Node {
         let limits = MemberLimits { waiting_max: 64, flush_every, flush_bytes: 4 << 10, ..MemberLimits::default() };
         let mut list = StoreLimits::default();
         (list.mq.unwritten_bytes_max, list.mq.recent_bytes_max) = (400, 2_000);
+        list.mq.bucket.clone_from(&self.bucket);
         if boot % 5 < 2 {
             // With these, a handful of keys makes a long read or a large write.
             (list.kv.slice_work, list.kv.chunk_bytes) = (8, 150);

@@ -68,6 +68,8 @@ impl World {
         let alive: Vec<usize> = (0..self.nodes.len()).filter(|n| self.nodes[*n].member.is_some()).collect();
         let next = if self.rng.coin() || !self.queue.is_ready() {
             self.queue.call(id, &alive)
+        } else if self.next_request.is_multiple_of(2) {
+            self.tier.call(id, &alive)
         } else {
             self.cleanup.call(id, &alive)
         };

@@ -98,6 +98,7 @@ impl World {
             result if self.cleanup.waits_for(id) => {
                 self.cleanup.answered(id, result, &mut self.counters)?;
             }
+            result if self.tier.waits_for(id) => self.tier.answered(id, result, &mut self.counters)?,
             result if self.queue.waits_for(id) => {
                 self.queue.expects_damage = self.damage.has_begun() || self.nodes[n].has_just_replaced_rows();
                 self.queue.answered(id, result, &mut self.counters)?;

@@ -30,6 +30,7 @@ impl World {
             return Ok(());
         }
         self.boots += 1;
+        self.nodes[n].bucket = Some(self.tier.bucket.clone());
         let (now, boot) = (self.now, self.boots);
         let formed = self.formed.clone();
         // A fault that was armed before may hit the start itself; in the quiet it hits once at most.
@@ -134,6 +135,7 @@ impl World {
         self.cache.member_stopped(n);
         self.queue.member_stopped(n);
         self.cleanup.member_stopped(n);
+        self.tier.member_stopped(n);
         self.shares.member_stopped(n);
         self.delays.member_stopped(n);
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();

@@ -41,6 +41,7 @@ use crate::queue::QueueClients;
 use crate::redis::RedisClients;
 use crate::shares::ShareClients;
 use crate::spanning::SpanningClients;
+use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 40] = [
@@ -168,6 +169,7 @@ struct World {
     spanning: Option<SpanningClients>,
     queue: QueueClients,
     cleanup: CleanupClients,
+    tier: TierClients,
     shares: ShareClients,
     delays: DelayClients,
     clocks: ClockChecker,
@@ -243,6 +245,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         redis: RedisClients::default(),
         queue: QueueClients::new(&rng),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
+        tier: TierClients::new(&rng, GroupId(groups - 1)),
         shares: ShareClients::new(&rng),
         delays: DelayClients::new(&rng),
         clocks: ClockChecker::default(),

@@ -88,7 +88,7 @@ impl World {
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
-            Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle)
+            Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle && w.tier.is_idle())
         })?;
         // Leases that still run would go on changing revisions: let them end first.
         self.expect("all come to one state", Nanos::from_secs(60), |w| {
@@ -207,6 +207,7 @@ impl World {
         })?;
         let stores = self.nodes.iter().filter(|node| !node.gone).map(Node::stores);
         self.cleanup.judge(stores.clone().filter_map(|mut all| all.pop()))?;
+        self.tier.judge(stores.clone().filter_map(|mut all| all.pop()))?;
         let members: Vec<_> = stores.clone().collect();
         self.shares.judge(&members, &mut self.counters)?;
         self.delays.judge(&members, &mut self.counters)?;

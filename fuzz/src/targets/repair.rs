@@ -14,7 +14,7 @@ use super::cap::Cap;
 pub(super) fn message(input: &[u8]) -> bool {
     let Ok(message) = Cap::BINARY.check(input.len(), || RepairMessage::decode(input)) else { return false };
     let (store, rows, mut repairer, _) = damaged();
-    Cap::BINARY.check(input.len(), || repairer.receive(&[&store], message));
+    Cap::BINARY.check(input.len(), || repairer.receive(&[(0, &store as _)].into(), message));
     for (_, key, chunk) in rows.ops.into_iter().filter(|(table, ..)| *table == RECORDS) {
         assert!(store.get(RECORDS, &key).ok().is_none_or(|read| read == chunk));
     }
@@ -23,7 +23,7 @@ pub(super) fn message(input: &[u8]) -> bool {
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let ((.., request), (peer, ..)) = (damaged(), store());
-    let answer = Repairer::new(None).receive(&[&peer], request.clone()).unwrap();
+    let answer = Repairer::new(None).receive(&[(0, &peer as _)].into(), request.clone()).unwrap();
     vec![request.encode_to_vec(), answer.encode_to_vec()]
 }
 
@@ -42,6 +42,6 @@ fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
 fn damaged() -> (SegmentStore<MemStore>, StoreBatch, Repairer, RepairMessage) {
     let ((store, rows, disk), mut repairer) = (store(), Repairer::new(Some(Nanos::MAX)));
     assert!(disk.flip("mq/000000-0000000000.log", 30, 1));
-    let (_, request) = repairer.tick(Nanos::ZERO, &[&store], &[NodeId(1)]).remove(0);
+    let (_, request) = repairer.tick(Nanos::ZERO, &[(0, &store as _)].into(), |_| vec![NodeId(1)]).remove(0);
     (store, rows, repairer, request)
 }

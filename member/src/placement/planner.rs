@@ -90,12 +90,12 @@ impl<'a> Plan<'a> {
         let position_of = hosts.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
         let targets = groups.iter().map(|group| group.target.clone()).collect();
         let mut plan = Self { hosts, position_of, before: groups, targets, changed: Vec::new() };
-        for group in 0..groups.len() {
+        for (group, Group { incoming, bytes, .. }) in groups.iter().enumerate() {
             for host in plan.members_of(group) {
                 let load = &mut plan.hosts[host];
                 load.groups.insert(group);
-                if groups[group].incoming.contains(&load.host.disk) {
-                    load.spare_bytes = load.spare_bytes.saturating_sub(groups[group].bytes);
+                if incoming.contains(&load.host.disk) {
+                    load.spare_bytes = load.spare_bytes.saturating_sub(*bytes);
                 }
             }
         }

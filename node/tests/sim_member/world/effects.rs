@@ -74,7 +74,7 @@ impl World {
     fn reply(&mut self, n: usize, id: RequestId, header: Header, result: Result<Reply, Refusal>) -> Result<(), String> {
         self.counters.add(OF_MOVES[5], matches!(result, Err(Refusal::NotHosted(_))).into());
         match result {
-            result if self.moves.waits_for(id) => self.move_answered(id, &result),
+            result if self.moves.waits_for(id) => self.move_answered(n, id, &result),
             result if self.joins.contains_key(&id) => {
                 let (node, disk) = self.joins.remove(&id).expect("just seen");
                 let unknown = matches!(result, Err(Refusal::NotAdded | Refusal::DiskIsGone | Refusal::MemberNotFound));
@@ -103,6 +103,7 @@ impl World {
             result if self.cleanup.waits_for(id) => {
                 self.cleanup.answered(id, result, &mut self.counters)?;
             }
+            result if self.tier.waits_for(id) => self.tier.answered(id, result, &mut self.counters)?,
             result if self.queue.waits_for(id) => {
                 self.queue.expects_damage = self.damage.has_begun() || self.nodes[n].has_just_replaced_rows();
                 self.queue.answered(id, result, &mut self.counters)?;

@@ -45,6 +45,7 @@ use crate::queue::QueueClients;
 use crate::redis::RedisClients;
 use crate::shares::ShareClients;
 use crate::spanning::SpanningClients;
+use crate::tier::TierClients;
 
 /// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 40] = [
@@ -173,6 +174,7 @@ struct World {
     spanning: Option<SpanningClients>,
     queue: QueueClients,
     cleanup: CleanupClients,
+    tier: TierClients,
     shares: ShareClients,
     delays: DelayClients,
     clocks: ClockChecker,
@@ -254,6 +256,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         redis: RedisClients::default(),
         queue: QueueClients::new(&rng, awaits_data),
         cleanup: CleanupClients::new(&rng, GroupId(groups - 1)),
+        tier: TierClients::new(&rng, GroupId(groups - 1)),
         shares: ShareClients::new(&rng),
         delays: DelayClients::new(&rng),
         clocks: ClockChecker::default(),

@@ -95,10 +95,13 @@ impl World {
         self.input(n, MachineInput::Request(Request::Call { id, within: None, needs_leader: false, call }))
     }
 
-    pub(super) fn move_answered(&mut self, id: RequestId, result: &Result<Reply, Refusal>) {
+    pub(super) fn move_answered(&mut self, n: usize, id: RequestId, result: &Result<Reply, Refusal>) {
         let event = self.moves.calls.remove(&id).expect("the caller checked");
         self.counters.add(event, result.is_ok().into());
-        if let Ok(Reply::Other(api::Reply::Placement(status))) = result {
+        // Another member's table may be behind.
+        if let Ok(Reply::Other(api::Reply::Placement(status))) = result
+            && status.groups[0].leader == Some(self.nodes[n].id)
+        {
             self.moves.is_balanced = status.is_balanced && !status.pace.is_paused;
         }
     }

@@ -36,8 +36,11 @@ impl World {
             self.expect("every errand ends", Nanos::from_secs(60), |w| {
                 Ok(w.operators.iter().all(|operator| operator.task.is_none()))
             })?;
-            self.await_balance()?;
-            self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
+            // A member that joins late changes the plan, and the planner changes the voters.
+            for _ in 0..2 {
+                self.await_balance()?;
+                self.expect("the configuration is what the table says", Nanos::from_secs(60), |w| Ok(w.agrees()))?;
+            }
             self.expect("removed members know of their removal", Nanos::from_secs(30), |w| Ok(w.removed_know()))?;
             self.set_members();
         }
@@ -91,7 +94,7 @@ impl World {
         self.expect("every delayed record arrives", Nanos::from_secs(20), |w| Ok(w.delays.has_finished()))?;
         self.expect("every call is answered", Nanos::from_secs(20), |w| {
             let queue_is_idle = w.queue.is_idle() && w.cleanup.is_idle() && w.shares.is_idle() && w.delays.is_idle();
-            Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle)
+            Ok(w.open.is_empty() && w.cache.is_idle() && w.redis.calls() == 0 && queue_is_idle && w.tier.is_idle())
         })?;
         self.await_balance()?;
         // Leases that still run would go on changing revisions: let them end first.
@@ -215,7 +218,9 @@ impl World {
                 }))
         })?;
         let members = self.shards();
-        self.cleanup.judge(members.iter().map(|all| all[&(self.groups - 1)].clone()))?;
+        let last_groups = || members.iter().map(|all| all[&(self.groups - 1)].clone());
+        self.cleanup.judge(last_groups())?;
+        self.tier.judge(last_groups())?;
         self.shares.judge(&members, &mut self.counters)?;
         self.delays.judge(&members, &mut self.counters)?;
         self.queue.judge(members)

@@ -162,9 +162,7 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
     }
 
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId> {
-        std::iter::successors(self.0.next_hosted(FIRST_DATA_GROUP), |last| {
-            self.0.next_hosted(GroupId(last.0 + 1))
-        })
+        std::iter::successors(self.0.next_hosted(FIRST_DATA_GROUP), |last| self.0.next_hosted(GroupId(last.0 + 1)))
     }
 
     fn other<O: Engine>(&self, group: GroupId) -> Option<&O> {

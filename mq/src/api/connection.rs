@@ -150,6 +150,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 let software = [request.client_software_name, request.client_software_version];
                 self.session.is_librdkafka =
                     software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
+                self.session.merges_brokers = is_before_2_10(&software[1]);
                 self.is_new = false;
                 out.response(&header, &api_versions(code));
                 ErrorCode::NONE
@@ -297,9 +298,7 @@ async fn dispatch<'a>(
         Request::AlterUserScramCredentials(request) => {
             out.response(header, &kafka.admin_api().alter_credentials(rights, &session.principal, request).await)
         }
-        Request::Metadata(request) => {
-            out.response(header, &kafka.metadata(rights, request, version, session.is_librdkafka).await?)
-        }
+        Request::Metadata(request) => out.response(header, &kafka.metadata(rights, request, version, session).await?),
         Request::FindCoordinator(request) => out.response(header, &kafka.find_coordinator(rights, request).await),
         Request::CreateTopics(request) => out.response(header, &kafka.create_topics(rights, request).await),
         Request::DeleteTopics(request) => out.response(header, &kafka.delete_topics(rights, request).await),
@@ -480,6 +479,13 @@ async fn share_fetch<'a>(
         response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
     }
     response
+}
+
+/// A binding of librdkafka sends a version such as `2.3.0-rdkafka-2.3.0`.
+fn is_before_2_10(version: &str) -> bool {
+    let version = version.rsplit("rdkafka-").next().unwrap_or(version).trim_start_matches('v');
+    let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|release| release < (2, 10))
 }
 
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Rights, Closed> {

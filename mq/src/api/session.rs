@@ -29,6 +29,8 @@ pub(super) struct Session<'a> {
     pub(super) principal: Principal,
     /// As the client says in ApiVersions.
     pub(super) is_librdkafka: bool,
+    /// librdkafka before 2.10 takes two brokers with one address for one. It also keeps brokers that have disappeared.
+    pub(super) merges_brokers: bool,
     /// When its last AddPartitionsToTxn failed, if no EndTxn has followed.
     pub(super) failed_to_add: Option<crate::store::fencing::Progress>,
     /// It has sent a TxnOffsetCommit.
@@ -63,6 +65,7 @@ impl<'a> Session<'a> {
             connection: ConnectionId::new(),
             principal,
             is_librdkafka: false,
+            merges_brokers: false,
             failed_to_add: None,
             has_sent_offsets: false,
             logins,

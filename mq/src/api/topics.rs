@@ -9,6 +9,7 @@ use super::errors::{Kind, Rejection, Results, lookup_name, merge, topics_of};
 use super::frames::Closed;
 use super::replicas::Replicas;
 use super::rights::{Need, Rights};
+use super::session::Session;
 use super::{KafkaApi, configs, unexpected};
 use crate::store::{Op, Query, QueueReply};
 use crate::wire::{
@@ -23,7 +24,7 @@ impl KafkaApi {
         rights: &Rights,
         request: MetadataRequest,
         version: i16,
-        is_librdkafka: bool,
+        &Session { is_librdkafka, merges_brokers, .. }: &Session<'_>,
     ) -> Result<MetadataResponse, Closed> {
         // If the leader answers, this also brings the local replica up to date.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
@@ -32,7 +33,7 @@ impl KafkaApi {
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
         // It sends such a request itself when its new coordinator is a broker that it does not know yet.
         let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
-        let removed = if keeps_removed { self.removed_brokers(&brokers).await } else { Vec::new() };
+        let removed = if keeps_removed && !merges_brokers { self.removed_brokers(&brokers).await } else { Vec::new() };
         let describe = |topic: &TopicDescription| MetadataResponseTopic {
             topic_authorized_operations: if request.include_topic_authorized_operations {
                 rights.topic_operations(&topic.name)

@@ -104,6 +104,9 @@ pub enum Call {
     AddDataGroups { total: u32 },
     /// Begins to move a group to these disks; the first should lead. Unless it is paused, the planner may undo that.
     MoveGroup { group: GroupId, target: Vec<NodeId> },
+    /// Continues a data group whose majority is lost for good from its surviving replica. Unless `allow_empty`, it is
+    /// refused with [`Refusal::Invalid`] if no voter is left. Make a linearizable read first.
+    RecoverGroup { group: GroupId, allow_empty: bool },
     /// Sets how fast groups move.
     SetPace(Pace),
     /// Sends a command without effect through a group's log.

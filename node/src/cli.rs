@@ -13,6 +13,8 @@ mod credentials;
 mod dev;
 #[cfg(feature = "all-stores")]
 mod group;
+#[cfg(feature = "all-stores")]
+mod group_recovery;
 #[cfg(feature = "mq")]
 mod listing;
 #[cfg(feature = "kv")]
@@ -260,13 +262,16 @@ struct RecoverOptions {
     /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Continue with empty partitions in the data groups that the directory lacks
+    #[arg(long)]
+    allow_empty: bool,
 }
 
 impl RecoverOptions {
     fn resolve(self) -> Recover {
-        let Self { force_new_cluster, data_dir, name, dry_run } = self;
+        let Self { force_new_cluster, data_dir, name, dry_run, allow_empty } = self;
         debug_assert!(force_new_cluster, "clap requires it");
-        Recover { data_dir, name, dry_run }
+        Recover { data_dir, name, dry_run, allow_empty }
     }
 }
 
@@ -338,7 +343,7 @@ mod tests {
         let Ok(Action::Recover(options)) = parse("triune recover --force-new-cluster --data-dir d --dry-run") else {
             panic!("recover parses")
         };
-        assert_eq!(options.resolve(), Recover { data_dir: "d".into(), name: None, dry_run: true });
+        assert_eq!(options.resolve(), Recover { data_dir: "d".into(), name: None, dry_run: true, allow_empty: false });
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! 2. After an interruption, the directory either still belongs to the old cluster, or does not start until the command
 //!    is run again. A damaged log is rejected before the identity changes.
 //! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
+//! 4. The logs of data groups are only checked. The member becomes their [heir](crate::placement) when it starts.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,8 +20,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
-    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, OpenError, RecoveredStream, StreamId, Wal, WalConfig,
-    layout,
+    Disk, DiskMode, FileDisk, Forcing, Identity, OpenError, RecoveredStream, StreamId, Wal, WalConfig, layout,
 };
 use triune_transport::{ClusterId, GroupId, NodeId};
 
@@ -30,9 +30,11 @@ use crate::api::FIRST_GROUP;
 use crate::format::mark::applied_mark;
 use crate::formation::protocols;
 use crate::list::StoreList;
+use crate::machine::data_log::{DataLog, Owner};
 use crate::machine::forced_context;
+use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
-use crate::system::MemberRecord;
+use crate::system::{MemberRecord, System};
 
 /// The options of `triune recover`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,13 +45,17 @@ pub struct Recover {
     pub name: Option<String>,
     /// Report what would be done without changing anything.
     pub dry_run: bool,
+    /// Go on although the directory has no complete replica of some data groups.
+    pub allow_empty: bool,
 }
 
 /// Recovers the directory of a member that has these `stores`, and returns what was done.
 ///
 /// # Errors
-/// If the directory is in use, is damaged, or holds no member of a cluster.
-pub fn recover(Recover { data_dir, name, dry_run }: &Recover, stores: &StoreList) -> anyhow::Result<Report> {
+/// If the directory is in use, is damaged, or holds no member of a cluster. Also if it lacks a data group,
+/// unless that is allowed.
+pub fn recover(options: &Recover, stores: &StoreList) -> anyhow::Result<Report> {
+    let Recover { data_dir, dry_run, .. } = options;
     let dir = data_dir.display();
     if !data_dir.is_dir() {
         bail!("there is no data directory {dir}: check --data-dir");
@@ -61,17 +67,12 @@ pub fn recover(Recover { data_dir, name, dry_run }: &Recover, stores: &StoreList
         disk = DiskMode { lossy: true, nosync: true, fail_sync: None }.wrap(disk);
     }
     let new_ids = Forcing { disk: data_dir::random_id()?, cluster: data_dir::random_id()? };
-    force(&disk, stores, name.as_deref(), new_ids, *dry_run).with_context(|| format!("data directory {dir}"))
+    force(&disk, stores, options, new_ids).with_context(|| format!("data directory {dir}"))
 }
 
 /// Performs the recovery with `new_ids`, or with the IDs of an interrupted earlier attempt.
-fn force(
-    disk: &Arc<dyn Disk>,
-    stores: &StoreList,
-    name: Option<&str>,
-    new_ids: Forcing,
-    dry_run: bool,
-) -> anyhow::Result<Report> {
+fn force(disk: &Arc<dyn Disk>, stores: &StoreList, options: &Recover, new_ids: Forcing) -> anyhow::Result<Report> {
+    let (name, dry_run) = (options.name.as_deref(), options.dry_run);
     let Some(identity) = Identity::load(&**disk)? else {
         bail!("it holds no member, so there is nothing to recover");
     };
@@ -85,30 +86,68 @@ fn force(
     }
     let forcing = identity.forcing.unwrap_or(new_ids);
     let begun = identity.forcing.is_some();
-    let begin = || {
+    let begin = |found: &Found| {
         if begun || dry_run {
             return Ok(());
         }
-        Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)
+        let lacking = found.data.iter().filter(|group| !group.is_complete).map(|group| format!("\n  {group}"));
+        let lacking = String::from_iter(lacking);
+        if !lacking.is_empty() && !options.allow_empty {
+            bail!(
+                "nothing was changed, because records would be lost:{lacking}\nRestore a backup, recover another \
+                 member, or pass --allow-empty to continue without these records"
+            );
+        }
+        Ok(Identity { forcing: Some(forcing), ..identity.clone() }.save(&**disk)?)
     };
-    let (groups, members) = force_log(disk, stores, &identity, NodeId(forcing.disk), begin)?;
+    let found = force_log(disk, stores, &identity, NodeId(forcing.disk), begin)?;
     if !dry_run {
         identity.forced(forcing).save(&**disk)?;
     }
-    Ok(Report { identity, forcing, groups, members, begun, dry_run })
+    Ok(Report { identity, forcing, found, begun, dry_run })
 }
 
-/// What was forced in each group.
-type Groups = Vec<(GroupId, Forced)>;
+/// What the directory holds.
+#[derive(Debug)]
+struct Found {
+    /// What is forced in each global group.
+    groups: Vec<(GroupId, Forced)>,
+    data: Vec<DataGroup>,
+    members: Vec<MemberRecord>,
+}
 
-/// Makes `node` the only voter of every group, in one write. Calls `begin` after all checks and before that write.
+#[derive(Debug)]
+struct DataGroup {
+    id: GroupId,
+    /// Those that the directory has.
+    entries: u64,
+    /// Whether the member was one of its voters.
+    is_complete: bool,
+    /// Their names.
+    voters: Vec<String>,
+}
+
+impl fmt::Display for DataGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { id, entries, .. }, voters) = (self, self.voters.join(", "));
+        match (self.is_complete, entries) {
+            (true, _) => write!(f, "group {id}: all {entries} entries stay"),
+            (false, 0) => write!(f, "group {id}: its partitions become EMPTY; its records are on {voters}"),
+            (false, _) => {
+                write!(f, "group {id}: only an unfinished copy of {entries} entries stays; all are on {voters}")
+            }
+        }
+    }
+}
+
+/// Makes `node` the only voter of every global group, in one write. Calls `begin` after all checks and before that write.
 fn force_log(
     disk: &Arc<dyn Disk>,
     stores: &StoreList,
     identity: &Identity,
     node: NodeId,
-    begin: impl FnOnce() -> Result<(), DiskError>,
-) -> anyhow::Result<(Groups, Vec<MemberRecord>)> {
+    begin: impl FnOnce(&Found) -> anyhow::Result<()>,
+) -> anyhow::Result<Found> {
     data_dir::check_stores(identity, stores)?;
     let config = WalConfig { segment_bytes: SEGMENT_BYTES, salt: identity.log_salt(), ..WalConfig::default() };
     let opened = Wal::open(Arc::clone(disk), layout::WAL, config);
@@ -121,36 +160,52 @@ fn force_log(
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
     // This checks the files of every group, because the only member of the new cluster could not start without them.
-    let files = StateFiles::open(disk, stores, found.streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1))
-        .context("the state cannot be opened; restore a copy of the directory, or recover another member")?;
+    let mut streams = found.streams;
+    let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
+    let mut files = StateFiles::open(disk, stores, streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1))
+        .context(UNREADABLE)?;
     let (_, members) = data_dir::read_state(&**files.get(FIRST_GROUP))?;
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
         marks.extend(applied_mark(&*file.view()?)?.map(|mark| (group, mark)));
     }
-    let mut streams = found.streams;
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
+    let force = |group, from| {
+        let context = forced_context(&identity.name, NodeId(identity.disk));
+        let forced = protocols.of(group).force_sole_voter(group, from, node, context).map_err(|error| match error {
+            RecoverError::Faulty { .. } => anyhow::anyhow!("{error}: {DAMAGED}"),
+            error => error.into(),
+        });
+        forced.with_context(|| format!("group {group}"))
+    };
     let mut groups = Vec::new();
     for (stream, recovered) in &streams {
         let group = GroupId(stream.0);
         let from =
             Recovered { applied: marks.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
-        let context = forced_context(&identity.name, NodeId(identity.disk));
-        let forced = protocols.of(group).force_sole_voter(group, from, node, context);
-        let forced = forced.map_err(|error| match error {
-            RecoverError::Faulty { .. } => anyhow::anyhow!("{error}: {DAMAGED}"),
-            error => error.into(),
-        });
-        groups.push((group, forced.with_context(|| format!("group {group}"))?));
+        groups.push((group, force(group, from)?));
     }
-    begin()?;
-    let batches: Vec<_> = groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
+    let (table, mut data) = (System::read(&*files.get(FIRST_GROUP).view()?)?.placement, Vec::new());
+    for (id, row) in table.data_rows() {
+        let log = DataLog::from(data_logs.get(&StreamId(id.0)).map(Recovered::from_log).unwrap_or_default());
+        let (is_here, mut entries) = (row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased, 0);
+        if is_here {
+            let applied = applied_mark(&*files.add(id).context(UNREADABLE)?.view()?)?;
+            entries = force(id, Recovered { applied, ..log.recovered() })?.at.index.0 - 1;
+        }
+        let voters = members.iter().filter(|member| row.voters().any(|disk| disk == member.node()));
+        let is_complete = is_here && row.voters().any(|disk| disk.0 == identity.disk);
+        data.push(DataGroup { id, entries, is_complete, voters: voters.map(|member| member.name.clone()).collect() });
+    }
+    let found = Found { groups, data, members };
+    begin(&found)?;
+    let batches: Vec<_> = found.groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
     if !batches.is_empty() {
         wal.append_reserved(&batches)?;
         wal.sync()?;
     }
     wal.close()?;
-    Ok((groups, members))
+    Ok(found)
 }
 
 /// What was done, or would be. Its `Display` is a text for the operator.
@@ -159,15 +214,14 @@ pub struct Report {
     /// The identity before the recovery.
     identity: Identity,
     forcing: Forcing,
-    groups: Groups,
-    members: Vec<MemberRecord>,
+    found: Found,
     begun: bool,
     dry_run: bool,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { identity, forcing, groups, members, .. } = self;
+        let Self { identity, forcing, found: Found { groups, data, members }, .. } = self;
         let name = &identity.name;
         if self.dry_run {
             writeln!(f, "dry run: nothing was written. This would be done:")?;
@@ -192,6 +246,7 @@ impl fmt::Display for Report {
                 forced.at.index.0 - 1,
             )?;
         }
+        data.iter().try_for_each(|group| writeln!(f, "{group}"))?;
         // An unstarted member has neither a name nor a directory.
         let others = members.iter().map(|member| member.name.as_str());
         let gone: Vec<_> = others.filter(|other| other != name && !other.is_empty()).collect();
@@ -209,6 +264,7 @@ impl fmt::Display for Report {
     }
 }
 
+const UNREADABLE: &str = "the state cannot be opened; restore a copy of the directory, or recover another member";
 const DAMAGED: &str = "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
 
 /// The size of a segment that the recovery creates. Later segments use the member's own setting.
@@ -229,7 +285,8 @@ mod tests {
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
     fn force(disk: &Arc<dyn Disk>, name: Option<&str>, ids: Forcing, dry_run: bool) -> anyhow::Result<Report> {
-        super::force(disk, &StoreList::default(), name, ids, dry_run)
+        let options = Recover { data_dir: PathBuf::new(), name: name.map(str::to_owned), dry_run, allow_empty: false };
+        super::force(disk, &StoreList::default(), &options, ids)
     }
 
     /// The directory of m1, one of three, that holds `ENTRIES` entries of its leader.

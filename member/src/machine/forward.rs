@@ -76,6 +76,9 @@ pub(crate) struct News {
     /// Whether it refuses the writes that need `Space::Spare`.
     #[prost(bool, tag = "6")]
     pub(crate) is_short: bool,
+    /// The ID of the sender's replica.
+    #[prost(fixed64, tag = "7")]
+    pub(crate) replica: u64,
 }
 
 /// Whether a member can take groups and leaderships.

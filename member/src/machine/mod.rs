@@ -16,12 +16,14 @@
 //! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says.
 
 mod config;
+pub(crate) mod data_log;
 mod edge;
 pub(crate) mod forward;
 mod order;
 mod queues;
 mod state;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -42,6 +44,7 @@ use crate::system::op::{ConfigContext, FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, first_records};
 use crate::users::{Accounts, UserStore};
 pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+use data_log::DataLog;
 use edge::{Edge, EdgeConfig};
 use forward::Forward;
 use order::{Clocks, Factory, Order};
@@ -115,8 +118,10 @@ impl Member {
         stored.iter().try_for_each(|group| local.require(group.mark.version)).map_err(MemberError::Settings)?;
         let setup = Setup { group: FIRST_GROUP, groups, now, election_min, election_max };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
-        let logs = others.streams.iter().filter(|(group, _)| is_data_group(**group));
-        logs.for_each(|(group, log)| state.found_log(*group, order::is_erased(log)));
+        let mut streams = others.streams;
+        let data_logs = streams.extract_if(.., |group, _| is_data_group(*group));
+        let data_logs: BTreeMap<_, _> = data_logs.map(|(group, log)| (group, DataLog::from(log))).collect();
+        data_logs.iter().for_each(|(group, log)| state.found_log(*group, log.owner()));
         let mut queues = Queues::default();
         state
             .follow_members(&mut Turn { now, queues: &mut queues, out: &mut Vec::new() })
@@ -150,7 +155,8 @@ impl Member {
             groups,
             protocols,
             config: first.replica,
-            streams: others.streams,
+            streams,
+            data_logs,
             formed,
         };
         let order = Order::new(node, boot, replica, factory, Clocks::new(node, now, wall_ms, stamp_ms));

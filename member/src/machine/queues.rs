@@ -18,6 +18,7 @@ use triune_consensus::{
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
+use super::data_log::Owner;
 use super::forward::{self, Forward, News, Rejection, Vitals};
 use crate::accounts::Principal;
 use crate::api::{
@@ -111,6 +112,14 @@ pub(super) enum ToOrder {
     },
     /// Stop the replica of a data group if it runs, empty its log, and answer with `ToState::Erased`.
     Erase(GroupId),
+    /// Stop it, keep its log, and answer with `ToState::Closed`.
+    Close(GroupId),
+    /// Make `replica` the only voter in the log of a data group that is not running, and answer with `ToState::Closed`.
+    Force {
+        group: GroupId,
+        replica: NodeId,
+        applied: Option<SnapshotMark>,
+    },
     /// Whether this peer is shutting down.
     PeerStopping(NodeId, bool),
     Drain,
@@ -199,6 +208,8 @@ pub(super) enum ToState {
     },
     Opened(GroupId, Box<StoredState>),
     Erased(GroupId),
+    /// The log of a data group is durable, and has no running replica.
+    Closed(GroupId, Owner),
     Deleted(GroupId),
     /// What the leader of a data group has published.
     News(GroupId, Bytes),
@@ -278,6 +289,7 @@ pub(super) enum ToEdge {
 /// A part of the news of a data group that has a replica here.
 #[derive(Debug)]
 pub(super) enum Fact {
+    Replica(NodeId),
     StoredBytes(u64),
     Transferred(Option<Transferred>),
     Published(Bytes),

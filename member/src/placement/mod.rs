@@ -18,6 +18,8 @@
 //!    replica never returns without its promises. This is CockroachDB's `ReplicaID`.
 //! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never takes it back.
 //! 4. A member is removed only when no row names it.
+//! 5. A *forced recovery* leaves one disk in the row of a data group, under a new ID. This *heir* takes over whatever
+//!    replica it has, and makes itself the only voter. No earlier ID is in any later row, so no other replica counts again.
 
 pub(crate) mod op;
 pub mod planner;
@@ -84,13 +86,32 @@ pub struct Row {
     /// The first configuration, which no log entry records.
     #[prost(fixed64, repeated, tag = "6")]
     founders: Vec<u64>,
+    /// The `version` of the last forced recovery, or 0.
+    #[prost(uint64, tag = "7")]
+    recovered_at: u64,
 }
 
 impl Row {
     /// The row of a group that begins on these disks. They vote under their disk IDs.
     pub(crate) fn founded_by(disks: Vec<u64>) -> Self {
         let since = disks.iter().map(|disk| (*disk, 0)).collect();
-        Self { version: 0, voters: disks.clone(), target: disks.clone(), is_moving: false, since, founders: disks }
+        Self { voters: disks.clone(), target: disks.clone(), since, founders: disks, ..Self::default() }
+    }
+
+    /// The row after a forced recovery at `index` of group 0's log.
+    pub(crate) fn left_to(&self, heir: u64, index: u64) -> Self {
+        let (since, founders) = ([(heir, index)].into(), self.founders.clone());
+        Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![heir]) }
+    }
+
+    /// Whether this disk's replica has got its ID from a forced recovery.
+    pub(crate) fn is_heir(&self, disk: NodeId) -> bool {
+        self.recovered_at != 0 && self.since.get(&disk.0) == Some(&self.recovered_at)
+    }
+
+    /// Whether this replica may be from before a forced recovery. Two of those could still elect a leader.
+    pub(crate) fn disowns(&self, disk: NodeId, replica: NodeId) -> bool {
+        self.recovered_at != 0 && self.replica_id(disk) != Some(replica)
     }
 
     /// Lists the disks that voted when the last move ended.

@@ -7,7 +7,7 @@ use super::Pace;
 /// One change of the placement table.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PlacementOp {
-    #[prost(oneof = "Change", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "Change", tags = "1, 2, 3, 4, 9")]
     pub(crate) change: Option<Change>,
 }
 
@@ -24,6 +24,9 @@ pub(crate) enum Change {
     Placed(Target),
     #[prost(message, tag = "4")]
     Pace(Pace),
+    /// Leaves a data group to its one disk, if the row still has this version.
+    #[prost(message, tag = "9")]
+    Recover(Target),
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -361,6 +361,11 @@ pub enum Notice {
         /// As in [`Origin`].
         stamp_ms: u64,
     },
+    /// A data group was recovered by force, so it may have lost any of its entries. In group 0, and equal on all members.
+    GroupRecovered {
+        /// As in [`Origin`].
+        stamp_ms: u64,
+    },
 }
 
 /// The result of an operation.

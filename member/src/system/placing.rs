@@ -35,6 +35,16 @@ impl System {
                     rows.push((GroupId(group), row));
                 }
             }
+            Change::Recover(Target { group, version, disks }) => {
+                let group = GroupId(group);
+                let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
+                let heir = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
+                let Some((row, heir)) = row.zip(heir) else {
+                    return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
+                };
+                rows.push((group, row.left_to(*heir, index)));
+                self.recovered_at = Index(index);
+            }
             Change::Pace(pace) => {
                 self.dirty.insert(Bytes::from_static(PACE_KEY), Some(pace.encode_to_vec().into()));
                 Arc::make_mut(&mut self.placement).pace = pace;

@@ -14,7 +14,7 @@ use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
 use crate::error::{Refusal, StateError};
 use crate::format::mark::{MARK_KEY, MARK_TABLE, Mark};
-use crate::placement::{Pace, Placement, Row};
+use crate::placement::{Pace, Placement, Row, is_data_group};
 use crate::rng::mix;
 use crate::status::AlarmKind;
 
@@ -77,6 +77,8 @@ pub struct System {
     pub(super) name: String,
     /// The same `Arc` for as long as the table does not change.
     pub(crate) placement: Arc<Placement>,
+    /// The last entry that has recovered a data group. It is not stored, and matters only while that entry is applied.
+    pub(crate) recovered_at: Index,
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -243,8 +245,10 @@ impl System {
         let disk = node.0;
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
         self.put_member(MemberRecord { former_disks, ..known });
-        for group in Vec::from_iter(self.placement.rows.keys().copied()) {
-            self.put_row(group, Row::founded_by(vec![disk]));
+        // The command has forced the logs of the global groups. The member does that for the data groups.
+        for (group, row) in self.placement.rows.clone() {
+            let row = if is_data_group(group) { row.left_to(disk, index.0) } else { Row::founded_by(vec![disk]) };
+            self.put_row(group, row);
         }
     }
 

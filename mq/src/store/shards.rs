@@ -122,6 +122,11 @@ impl MqStore {
         all.resynchronize(&mut self.transactions.coordinator);
     }
 
+    pub(super) fn on_group_recovered(&mut self, stamp_ms: u64) {
+        let mut all = Participants { queue: &mut self.queue, groups: &mut self.groups.coordinator, stamp_ms };
+        all.resynchronize_data_shards(&mut self.transactions.coordinator);
+    }
+
     /// The Kafka API repeats an operation that is refused as `Busy`.
     pub(super) fn check_shard(&self, origin: &Origin, op: &Op) -> Result<(), Refusal> {
         let (queue, is_first) = (&self.queue, self.shards.is_first);

@@ -3,6 +3,8 @@
 //! Each has then lost the end of its log, at a different point. A receiver may lack messages that its sender has trimmed,
 //! or have messages that its sender has forgotten. So every stream skips ahead, and continues with messages that do not
 //! depend on earlier ones.
+//!
+//! A data shard can also be recovered alone, or lose everything. So it learns of either kind of recovery from shard 0.
 
 use super::coordinator::Coordinator;
 use super::participants::Participants;
@@ -21,6 +23,7 @@ impl Delivery {
                     subtransaction.arrive(all.queue, all.groups, position, all.stamp_ms)
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
+                Some(Message::Recovered) => all.on_recovered(transactions),
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),
                 Some(_) => unreachable!("the queue takes its own messages"),
@@ -32,12 +35,27 @@ impl Delivery {
 }
 
 impl Participants<'_> {
-    /// Call it in every shard, at the first entry after the loss. Open transactions are aborted, because they may lack
-    /// records. Shard 0's topic table replaces the copies. A queue without other shards only skips producer ids.
+    /// Call it in every shard but the data shards, at the first entry after the loss.
+    ///
+    /// Open transactions are aborted, because they may lack records. Shard 0's topic table replaces the copies. A queue
+    /// without other shards only skips producer ids.
     pub fn resynchronize(&mut self, transactions: &mut Coordinator) {
         if self.queue.skip_ahead() {
             transactions.abort_all(self);
             transactions.replace_producers(self);
         }
+    }
+
+    /// Call it in shard 0 when a data shard has lost entries, before that shard gets another message.
+    pub fn resynchronize_data_shards(&mut self, transactions: &mut Coordinator) {
+        if self.queue.shard().data_count > 0 {
+            self.queue.announce_again();
+            self.on_recovered(transactions);
+        }
+    }
+
+    fn on_recovered(&mut self, transactions: &mut Coordinator) {
+        transactions.abort_all(self);
+        self.queue.on_recovered();
     }
 }

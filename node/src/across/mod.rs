@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster_name;
 mod commit;
+pub(crate) mod group_recovery;
 pub(crate) mod groups;
 pub(crate) mod read_through;
 pub(crate) mod slots;
@@ -89,7 +90,15 @@ impl Extension for AllStores {
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH, cluster_name::PATH, groups::PATH]
+        &[
+            slots::PATH,
+            sources::PATH,
+            status::PATH,
+            upgrade::PATH,
+            cluster_name::PATH,
+            groups::PATH,
+            group_recovery::PATH,
+        ]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
@@ -99,6 +108,7 @@ impl Extension for AllStores {
             upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
             cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
             groups::PATH => groups::serve(etcd, &self.console, decode(request)?).await.and_then(unary),
+            group_recovery::PATH => group_recovery::serve(etcd, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

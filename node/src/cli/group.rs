@@ -58,6 +58,8 @@ pub(super) enum Action {
         #[command(flatten)]
         target: Target,
     },
+    /// Continue a data group after most of its voters are permanently lost
+    Recover(super::group_recovery::Options),
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
@@ -81,6 +83,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             ask(&mut target.session(), request).await?.summary()
         }
         Action::Move { group, to, no_wait, target } => move_group(&target, group, to, no_wait).await?,
+        Action::Recover(options) => super::group_recovery::run(options).await?,
     });
     Ok(ExitCode::SUCCESS)
 }

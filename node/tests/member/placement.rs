@@ -17,7 +17,7 @@ use super::kit::*;
 use crate::typed::{Reply, read_call};
 
 /// Partition n of the topic `t` is in the nth data group.
-fn placed(protocol: ProtocolKind, members: usize, zones: usize, (global, data): (u32, u32)) -> Cluster {
+pub(super) fn placed(protocol: ProtocolKind, members: usize, zones: usize, (global, data): (u32, u32)) -> Cluster {
     let mut c = Cluster::with_protocols(3, global, MemberLimits::default(), 20, protocol.into());
     c.zones = zones;
     (0..3).for_each(|n| c.stop(n));
@@ -32,7 +32,7 @@ fn placed(protocol: ProtocolKind, members: usize, zones: usize, (global, data): 
     c
 }
 
-fn join(c: &mut Cluster) {
+pub(super) fn join(c: &mut Cluster) {
     let (via, number) = (c.leader().unwrap(), c.nodes.len() + 1);
     let (name, peer_addr) = (format!("m{number}"), format!("m{number}:2380"));
     c.call(via, Call::MemberAdd { peer_addr: peer_addr.clone(), name: name.clone(), learner: false }).unwrap();
@@ -49,7 +49,7 @@ fn status(c: &mut Cluster) -> PlacementStatus {
 }
 
 /// Waits until nothing moves and every group has its preferred leader.
-fn balance(c: &mut Cluster) -> PlacementStatus {
+pub(super) fn balance(c: &mut Cluster) -> PlacementStatus {
     for _ in 0..120 {
         c.run_for(Nanos::from_secs(1));
         let now = status(c);
@@ -60,26 +60,26 @@ fn balance(c: &mut Cluster) -> PlacementStatus {
     panic!("not balanced: {:#?}", status(c))
 }
 
-fn group_of(partition: i32) -> GroupId {
+pub(super) fn group_of(partition: i32) -> GroupId {
     GroupId(FIRST_DATA_GROUP.0 + partition as u32)
 }
 
-fn holders(c: &Cluster, group: GroupId) -> Vec<usize> {
+pub(super) fn holders(c: &Cluster, group: GroupId) -> Vec<usize> {
     let holds = |n: &usize| c.nodes[*n].member.iter().flat_map(|member| member.groups()).any(|(id, ..)| id == group);
     (0..c.nodes.len()).filter(holds).collect()
 }
 
-fn append(partition: i32, bytes: usize) -> Call {
+pub(super) fn append(partition: i32, bytes: usize) -> Call {
     let batch = Batch::build(&[Record { value: Some(vec![7; bytes].into()), ..Record::default() }], None);
     Call::write(Op::Produce(vec![Append { topic: "t".into(), partition, batch }])).in_group(group_of(partition))
 }
 
-fn produce(c: &mut Cluster, partition: i32, bytes: usize) {
+pub(super) fn produce(c: &mut Cluster, partition: i32, bytes: usize) {
     let answer = c.call(holders(c, group_of(partition))[0], append(partition, bytes));
     assert!(matches!(&answer, Ok(Reply::Mq(QueueReply::Produce(all))) if all[0].is_ok()), "{answer:?}");
 }
 
-fn end_offset(c: &mut Cluster, n: usize, partition: i32) -> i64 {
+pub(super) fn end_offset(c: &mut Cluster, n: usize, partition: i32) -> i64 {
     let query = Query::Offsets(vec![OffsetQuery { topic: "t".into(), partition, target: OffsetTarget::LastStable }]);
     let answer = c.call(n, read_call(query, true).in_group(group_of(partition)));
     let Ok(Reply::Mq(QueueReply::Offsets(plan))) = answer else { panic!("{answer:?}") };
@@ -90,7 +90,7 @@ fn member_id(c: &Cluster, n: usize) -> u64 {
     c.member(c.leader().unwrap()).members().find(|record| record.node() == c.nodes[n].id).unwrap().member_id
 }
 
-fn begin_removal(c: &mut Cluster, n: usize) {
+pub(super) fn begin_removal(c: &mut Cluster, n: usize) {
     let (via, member) = (c.leader().unwrap(), member_id(c, n));
     c.ask(via, Call::MemberRemove { member });
     c.run_until(|c| c.member(via).members().all(|record| record.member_id != member || record.is_leaving()));

@@ -16,6 +16,7 @@ mod news;
 mod overview;
 mod placing;
 mod reads;
+mod recovery;
 mod steps;
 mod timing;
 mod window;
@@ -153,7 +154,9 @@ impl Edge {
             ToEdge::Vitals(peer, vitals) => self.bulletin.set_spare_bytes(peer, vitals.spare_bytes),
             ToEdge::Report(group, fact) => self.bulletin.on_fact(group, fact),
             ToEdge::News(group, from, news) => {
-                if self.bulletin.on_news(turn, group, from, news) {
+                let row = self.state.placement.rows.get(&group);
+                let is_disowned = row.is_some_and(|row| row.disowns(from, NodeId(news.replica)));
+                if !is_disowned && self.bulletin.on_news(turn, group, from, news) {
                     self.set_heard_leader(turn, group, Some(from));
                 }
             }

@@ -39,6 +39,7 @@ impl Bulletin {
     pub(super) fn on_fact(&mut self, group: GroupId, fact: Fact) {
         let (news, is_urgent) = self.own.entry(group).or_default();
         match fact {
+            Fact::Replica(replica) => news.replica = replica.0,
             Fact::StoredBytes(bytes) => news.stored_bytes = bytes,
             Fact::Transferred(transferred) => news.transferred = transferred,
             Fact::Published(published) => (news.published, *is_urgent, self.is_urgent) = (published, true, true),

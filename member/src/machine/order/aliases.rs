@@ -23,6 +23,11 @@ impl Aliases {
         Self { own: Some(own), disks: [(own, disk)].into() }
     }
 
+    /// The ID of the replica, in a data group.
+    pub(super) const fn own(&self) -> Option<NodeId> {
+        self.own
+    }
+
     pub(super) fn learn(&mut self, row: &Row) {
         if self.own.is_some() {
             self.disks.extend(row.replicas());

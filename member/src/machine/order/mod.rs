@@ -5,6 +5,7 @@
 
 mod aliases;
 mod clock;
+mod closing;
 mod handover;
 mod pacing;
 mod placement;
@@ -34,8 +35,8 @@ use crate::rng::{Rng, mix};
 use aliases::Aliases;
 pub(super) use clock::Clocks;
 use pacing::Pacing;
+pub(super) use placement::Factory;
 use placement::Placement;
-pub(super) use placement::{Factory, is_erased};
 use propose::Proposals;
 use retention::Retention;
 use space::Space;
@@ -148,6 +149,8 @@ impl Order {
             }
             ToOrder::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
             ToOrder::Erase(group) => self.erase_group(turn, group),
+            ToOrder::Close(group) => self.close_group(turn, group),
+            ToOrder::Force { group, replica, applied } => self.force_group(turn, group, replica, applied),
             ToOrder::Placement { index, config, table } => {
                 for (group, row) in table.data_rows() {
                     self.slots.entry(group).and_modify(|slot| slot.aliases.learn(row));
@@ -225,7 +228,7 @@ impl Order {
     fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
         let Some(slot) = self.slots.get_mut(&group) else {
             if let ToReplica::Persisted(seq) = message {
-                self.on_erased(turn, group, seq);
+                self.on_closed_write(turn, group, seq);
             }
             return;
         };
@@ -371,8 +374,11 @@ impl Order {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
             match effect {
-                Effect::Persist(batch) => {
+                Effect::Persist(mut batch) => {
                     self.slots.entry(group).and_modify(|slot| slot.written = batch.seq);
+                    if let Some(replica) = self.slots.get(&group).and_then(|slot| slot.aliases.own()) {
+                        self.factory.data_logs.entry(group).or_default().write(replica, &mut batch);
+                    }
                     turn.out.push(MachineEffect::Persist(batch));
                 }
                 Effect::Send { to, channel, mut msg, after: _ } => {

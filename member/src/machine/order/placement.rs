@@ -16,16 +16,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, MachineEffect, Position, RecoverError,
-    Recovered, Role, RoleChange, SnapshotMark, View,
+    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, RecoverError, Recovered, SnapshotMark, View,
 };
-use triune_storage::{Epoch, IoSeq, StreamBatch, StreamId};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Aliases, Order, Slot};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
-use crate::machine::queues::{ToState, Turn};
+use crate::machine::data_log::DataLog;
+use crate::machine::queues::Turn;
 use crate::placement;
 use crate::protocols::Protocols;
 
@@ -39,8 +38,9 @@ pub(crate) struct Factory {
     pub(crate) free_bytes_min: u64,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
-    /// The logs of the groups that have no running replica.
+    /// The logs of the global groups that have no running replica yet.
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
+    pub(crate) data_logs: BTreeMap<GroupId, DataLog>,
     /// The founding configuration. `None` on a disk that joined later.
     pub(crate) formed: Option<Configuration>,
 }
@@ -53,7 +53,7 @@ pub(super) struct Placement {
     pub(super) table: Arc<placement::Placement>,
     pub(super) table_index: Index,
     /// Each group has at most one request in flight.
-    in_flight: BTreeMap<GroupId, AdminId>,
+    pub(super) in_flight: BTreeMap<GroupId, AdminId>,
     last_admin: u64,
     pub(super) draining: bool,
     /// The peers that are shutting down, and so take no leadership.
@@ -119,8 +119,9 @@ impl Order {
         node: NodeId,
         applied: Option<SnapshotMark>,
     ) {
-        let Factory { groups, protocols, config, streams, formed, .. } = &mut self.factory;
-        let mut recovered = Recovered { applied, formed: formed.clone(), ..streams.remove(&group).unwrap_or_default() };
+        let Factory { groups, protocols, config, streams, data_logs, formed, .. } = &mut self.factory;
+        let log = streams.remove(&group).or_else(|| data_logs.get(&group).map(DataLog::recovered));
+        let mut recovered = Recovered { applied, formed: formed.clone(), ..log.unwrap_or_default() };
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
         let mut config = Config { group, node, cache_bytes_max, sleep_after: SLEEP_AFTER, ..config.clone() };
         let (mut aliases, written) = (Aliases::default(), recovered.last_seq);
@@ -145,30 +146,6 @@ impl Order {
         }
         for (peer, session) in self.links.clone() {
             self.input_about(turn, group, peer, |peer| Input::Link { peer, session, up: true });
-        }
-    }
-
-    /// Replaces the log and the hard state of a data group with a tombstone. The numbers of its writes go on.
-    pub(super) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
-        let slot = self.slots.remove(&group);
-        self.deadlines.retain(|(_, other)| *other != group);
-        self.placement.in_flight.remove(&group);
-        self.beat.awake(group);
-        self.pacing.forget(group);
-        self.retention.forget(group);
-        let log = self.factory.streams.entry(group).or_default();
-        let seq = slot.map_or(log.last_seq, |slot| slot.written).next();
-        *log = Recovered { last_seq: seq, ..Recovered::default() };
-        let (stream, state) = (StreamId(group.0), Some(Bytes::from_static(TOMBSTONE)));
-        let batch = StreamBatch { stream, seq, reset: Some(Position::ZERO), state, ..StreamBatch::default() };
-        turn.out.push(MachineEffect::Persist(batch));
-    }
-
-    /// A write of a group without a replica is durable.
-    pub(super) fn on_erased(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
-        if self.factory.streams.get(&group).is_some_and(|log| log.last_seq == seq) {
-            turn.queues.state.push_back(ToState::Erased(group));
         }
     }
 
@@ -274,11 +251,6 @@ impl Order {
     }
 }
 
-/// Whether this is what [`Order::erase_group`] has left of a log.
-pub(crate) fn is_erased(log: &Recovered) -> bool {
-    log.state.as_deref() == Some(TOMBSTONE)
-}
-
 /// The next change towards the goal, or `None` if it is reached or a change is in progress.
 fn step_towards(from: &Configuration, to: &Configuration) -> Option<ConfigChange> {
     if from.is_joint() || to.voters.is_empty() || from.voters.is_empty() {
@@ -314,8 +286,6 @@ const CACHE_BYTES_MIN: usize = 64 << 10;
 const DATA_CACHE_BYTES: usize = 64 << 20;
 /// Election timeouts between two transfers to a preferred leader. One that fails stops the group for one timeout.
 const TRANSFER_PAUSE: u64 = 5;
-/// No protocol's hard state begins with this byte.
-const TOMBSTONE: &[u8] = &[0];
 
 #[cfg(test)]
 mod tests {

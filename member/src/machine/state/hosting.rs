@@ -5,6 +5,9 @@
 //!   ▲                                                          │ the row no longer names this replica
 //!   └────── rows deleted ── erasing: first the log ◀───────────┘
 //! ```
+//! The heir of a forced recovery takes a detour: it closes the old replica, reads the rows, forces the log, and then
+//! opens the group as after a start.
+//!
 //! 1. Only a durable table counts. After a crash, an older one could revive a replica that was erased, or erase a new one.
 //! 2. A start that finds an erased log deletes the rows again, so a replica never begins with half of an earlier one.
 //! 3. Nothing is erased by a table that does not know this disk, as after a forced recovery.
@@ -15,6 +18,7 @@ use std::sync::Arc;
 use triune_consensus::Index;
 use triune_transport::{GroupId, NodeId};
 
+use crate::machine::data_log::Owner;
 use crate::placement::Placement;
 
 #[derive(Debug, Default)]
@@ -28,26 +32,34 @@ pub(super) struct Hosting {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Its log was on disk at the start.
-    Found {
-        is_erased: bool,
-    },
+    /// Its log is on disk, and no replica runs.
+    Found(Owner),
     /// With the ID of the replica.
     Open(NodeId),
-    Opening(NodeId),
-    Erasing,
+    Opening(Opening),
+    /// Waits for its log to be closed, forced or erased.
+    Closing,
+}
+
+/// Why the rows of a group are read. Each has the ID of the replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Opening {
+    Start(NodeId),
+    Force(NodeId),
 }
 
 /// What the state machine must do for a group.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Action {
     Open,
+    Close,
     Erase,
 }
 
 impl Hosting {
-    pub(super) fn found_log(&mut self, group: GroupId, is_erased: bool) {
-        self.phases.insert(group, Phase::Found { is_erased });
+    pub(super) fn found_log(&mut self, group: GroupId, owner: Owner) {
+        self.phases.insert(group, Phase::Found(owner));
+        self.needs_review = true;
     }
 
     /// Returns whether the table is new, and so needs a flush.
@@ -58,12 +70,12 @@ impl Hosting {
         is_new
     }
 
-    /// Returns the ID of the replica.
-    pub(super) fn on_opened(&mut self, group: GroupId) -> Option<NodeId> {
-        let Some(&Phase::Opening(replica)) = self.phases.get(&group) else { return None };
-        self.phases.insert(group, Phase::Open(replica));
+    pub(super) fn on_opened(&mut self, group: GroupId) -> Option<Opening> {
+        let Some(&Phase::Opening(opening)) = self.phases.get(&group) else { return None };
+        self.phases
+            .insert(group, if let Opening::Start(replica) = opening { Phase::Open(replica) } else { Phase::Closing });
         self.needs_review = true;
-        Some(replica)
+        Some(opening)
     }
 
     pub(super) fn on_deleted(&mut self, group: GroupId) {
@@ -81,11 +93,16 @@ impl Hosting {
         };
         let mut actions = Vec::new();
         for (group, row) in table.data_rows() {
-            let (phase, action) = match (self.phases.get(&group), row.replica_id(disk)) {
-                (None | Some(Phase::Found { is_erased: false }), Some(id)) => (Phase::Opening(id), Action::Open),
-                (Some(Phase::Open(id)), wanted) if wanted != Some(*id) => (Phase::Erasing, Action::Erase),
-                (Some(Phase::Found { .. }), _) => (Phase::Erasing, Action::Erase),
-                _ => continue,
+            let (open, is_heir) = (|opening| (Phase::Opening(opening), Action::Open), row.is_heir(disk));
+            let (phase, action) = match (self.phases.get(&group).copied(), row.replica_id(disk)) {
+                (Some(Phase::Opening(_) | Phase::Closing), _) | (None, None) => continue,
+                (Some(Phase::Open(id)), wanted) if wanted == Some(id) => continue,
+                (Some(Phase::Open(_)), _) if is_heir => (Phase::Closing, Action::Close),
+                (Some(Phase::Open(_) | Phase::Found(Owner::Erased)), _) => (Phase::Closing, Action::Erase),
+                (Some(Phase::Found(Owner::Replica(owner))), Some(id)) if owner == id => open(Opening::Start(id)),
+                (_, Some(id)) if is_heir => open(Opening::Force(id)),
+                (None | Some(Phase::Found(Owner::Nobody)), Some(id)) => open(Opening::Start(id)),
+                (Some(Phase::Found(_)), _) => (Phase::Closing, Action::Erase),
             };
             self.phases.insert(group, phase);
             actions.push((group, action));

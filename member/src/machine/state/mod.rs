@@ -20,7 +20,8 @@ use triune_consensus::Index;
 use triune_transport::{GroupId, Nanos};
 
 use super::config::MemberLimits;
-use super::queues::{ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
+use super::data_log::Owner;
+use super::queues::{Fact, ToEdge, ToGroup, ToLane, ToOrder, ToReplica, ToState, Turn};
 use crate::api::{Call, FIRST_GROUP, Fatal, Flush, Output, Refusal, StoreFile};
 use crate::list::{StoreList, StoredState};
 use crate::store::{Notice, Setup};
@@ -29,7 +30,7 @@ use crate::version::ClusterVersion;
 use flusher::Flusher;
 pub(super) use group::Local;
 use group::{Group, Urgency};
-use hosting::{Action, Hosting};
+use hosting::{Action, Hosting, Opening};
 use maintenance::Maintenance;
 use roster::Roster;
 
@@ -117,6 +118,7 @@ impl State {
             ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
             // This follows all flushes of the group, because they come from here too.
             ToState::Erased(id) => turn.output(Output::DeleteGroup(id)),
+            ToState::Closed(id, owner) => self.found_log(id, owner),
             ToState::Deleted(id) => self.hosting.on_deleted(id),
             ToState::News(id, news) => self.run(turn, FIRST_GROUP, |first, _| first.stores.hear(id, &news)),
             ToState::Defragment(id) => self.on_defragment(turn, id),
@@ -233,8 +235,8 @@ impl State {
     }
 
     /// Notes that the disk has a log of this data group.
-    pub(super) fn found_log(&mut self, group: GroupId, is_erased: bool) {
-        self.hosting.found_log(group, is_erased);
+    pub(super) fn found_log(&mut self, group: GroupId, owner: Owner) {
+        self.hosting.found_log(group, owner);
     }
 
     fn group(&self, id: GroupId) -> &Group {
@@ -245,18 +247,31 @@ impl State {
         for (id, action) in self.hosting.review(self.first().local.node, self.first().rows.durable) {
             match action {
                 Action::Open => turn.output(Output::OpenGroup(id)),
-                Action::Erase => self.erase(turn, id),
+                Action::Close => self.close(turn, id, ToOrder::Close(id)),
+                Action::Erase => {
+                    if self.groups.contains_key(&id) {
+                        tracing::info!(group = %id, "erasing a replica that has moved to another member");
+                    }
+                    self.close(turn, id, ToOrder::Erase(id));
+                }
             }
         }
     }
 
     fn on_opened(&mut self, turn: &mut Turn<'_>, id: GroupId, mut stored: StoredState) {
         let table = Arc::clone(&self.system().tables.placement);
-        let (Some(replica), Some(row)) = (self.hosting.on_opened(id), table.rows.get(&id)) else { return };
+        let (Some(opening), Some(row)) = (self.hosting.on_opened(id), table.rows.get(&id)) else { return };
         if !self.require(stored.mark.version) {
             return;
         }
         let applied = (stored.mark.position.index > Index::ZERO).then(|| stored.mark.snapshot_mark());
+        let replica = match opening {
+            Opening::Start(replica) => replica,
+            Opening::Force(replica) => {
+                return turn.queues.order.push_back(ToOrder::Force { group: id, replica, applied });
+            }
+        };
+        turn.queues.edge.push_back(ToEdge::Report(id, Fact::Replica(replica)));
         if applied.is_none() {
             stored.mark.config = Arc::new(row.founding_configuration());
         }
@@ -270,16 +285,15 @@ impl State {
         self.run(turn, id, |group, turn| group.set_row(turn, Some(row)));
     }
 
-    fn erase(&mut self, turn: &mut Turn<'_>, id: GroupId) {
+    fn close(&mut self, turn: &mut Turn<'_>, id: GroupId, next: ToOrder) {
         if let Some(mut group) = self.groups.remove(&id) {
-            tracing::info!(group = %id, "erasing a replica that has moved to another member");
             group.run(turn, |group, turn| group.stop(turn, &Refusal::NotHosted(id)));
             self.touched.remove(&id);
             self.deadlines.remove(&id);
             turn.push_lane(id, ToLane::Hosted(false));
             turn.push_lane(id, ToLane::Session(None));
         }
-        turn.queues.order.push_back(ToOrder::Erase(id));
+        turn.queues.order.push_back(next);
     }
 
     /// Whether another thread works on the paused entry. Nothing is due until it has finished.

@@ -11,7 +11,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 use super::message::{Delivery, Message, is_about_transaction};
 use crate::queue::rows;
 use crate::wire::{from_stored, to_stored};
-use crate::{NewTopic, Queue, tables};
+use crate::{FIRST_DATA_SHARD, NewTopic, Queue, tables};
 
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
@@ -177,15 +177,41 @@ impl Queue {
         let Some(shard) = self.totals.shard else { return false };
         if shard.index == 0 {
             self.totals.next_topic += SKIP;
-            self.outbox.trim(TOPICS, u64::MAX);
-            self.outbox.skip_ahead(TOPICS);
-            self.announce_all();
+            self.announce_again();
         }
         for other in shard.others() {
             self.outbox.skip_ahead(other);
             self.send(other, &Message::AbortAll);
         }
         true
+    }
+
+    /// Replaces the changes of topics that are on their way with the whole table. Call it in shard 0.
+    pub(crate) fn announce_again(&mut self) {
+        self.outbox.trim(TOPICS, u64::MAX);
+        self.outbox.skip_ahead(TOPICS);
+        self.announce_all();
+        if self.shard().data_count > 0 {
+            self.broadcast(&Message::Recovered);
+        }
+    }
+
+    /// This shard's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
+    pub(crate) fn on_recovered(&mut self) {
+        let shard = self.shard();
+        if shard.index < FIRST_DATA_SHARD {
+            // The data shard may have lost the end of an earlier transaction.
+            let data_shards = shard.all().filter(|other| *other >= FIRST_DATA_SHARD);
+            return data_shards.for_each(|other| _ = self.send(other, &Message::AbortAll));
+        }
+        self.totals.remembered_from = self.totals.remembered_from.max(self.totals.next_producer_id);
+        // An emptied shard has forgotten its earlier skips. The stream of topics has made as many.
+        let skipped = self.outbox.received(TOPICS);
+        for other in shard.others() {
+            let stream = self.outbox.streams.entry(other).or_default();
+            stream.end = stream.end.max(skipped) + SKIP;
+            self.outbox.changed_rows.extend([stream.row(other)]);
+        }
     }
 
     /// Does nothing unless this is the first of several shards.

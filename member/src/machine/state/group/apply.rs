@@ -148,6 +148,9 @@ impl Group {
                 self.begin(&mut entry, principal, ops)
             }
         };
+        if self.stores.get::<SystemStore>().is_some_and(|system| system.tables.recovered_at == index) {
+            self.notice(Notice::GroupRecovered { stamp_ms: self.mark.stamp_ms });
+        }
         self.proceed(turn, entry, outcome)
     }
 

@@ -1,0 +1,50 @@
+//! Chooses the heir of a data group that has lost its majority. See [`crate::placement`].
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::Edge;
+use super::lane::Lane;
+use crate::error::Refusal;
+use crate::placement::is_data_group;
+use crate::placement::op::{Change, Target};
+use crate::placement::planner::HostState;
+
+impl Edge {
+    pub(super) fn plan_recovery(&self, now: Nanos, group: GroupId, allow_empty: bool) -> Result<Change, Refusal> {
+        let refusal = |text: &str| Refusal::Invalid(format!("cannot recover group {group}: {text}").into());
+        let row = self.state.placement.rows.get(&group).filter(|_| is_data_group(group));
+        let row = row.ok_or_else(|| refusal("it is not a data group; see `triune group list`"))?;
+        let runs = |disk: &NodeId| self.is_reachable(*disk);
+        let has_majority = |disks: Vec<NodeId>| 2 * disks.iter().filter(|disk| runs(disk)).count() > disks.len();
+        if has_majority(row.voters().collect()) && has_majority(row.target().collect()) {
+            return Err(refusal("most of its voters are running, so it needs no recovery"));
+        }
+        let is_recent = |disk| {
+            let since = self.down_since.get(&disk).or(self.started_at.as_ref());
+            !runs(&disk) && since.is_none_or(|since| now < since.after(SILENCE_MIN))
+        };
+        if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(is_recent) {
+            return Err(refusal("it has a leader, or its voters have only just stopped; try again in a few seconds"));
+        }
+        // A voter that is moving away may have left the group already.
+        let survivor = row.voters().filter(runs).max_by_key(|disk| row.target().any(|it| it == *disk));
+        let heir = match survivor {
+            Some(survivor) => survivor,
+            None if allow_empty => {
+                let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
+                let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();
+                let heir = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));
+                heir.ok_or_else(|| refusal("no member can take it"))?
+            }
+            None => {
+                return Err(refusal(
+                    "none of its voters is running. Start one, or pass --allow-empty to continue without its records",
+                ));
+            }
+        };
+        Ok(Change::Recover(Target { group: group.0, version: row.version, disks: vec![heir.0] }))
+    }
+}
+
+/// A member that has just started, or has lost a link for a moment, must not take running voters for lost.
+const SILENCE_MIN: Nanos = Nanos::from_secs(5);

@@ -1,0 +1,76 @@
+//! Ends the replica of a data group, and erases its log or hands it to the heir of a forced recovery.
+//!
+//! The state machine gets its answer when the log is durable, so the next replica starts as it would after a crash.
+
+use bytes::Bytes;
+use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, SnapshotMark};
+use triune_storage::{Epoch, IoSeq, StreamBatch};
+use triune_transport::{GroupId, NodeId};
+
+use super::{Order, Slot};
+use crate::error::Fatal;
+use crate::machine::data_log::Owner;
+use crate::machine::queues::{ToState, Turn};
+
+impl Order {
+    pub(super) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        self.stop_replica(turn, group);
+        turn.out.push(MachineEffect::Persist(self.factory.data_logs.entry(group).or_default().erase(group)));
+    }
+
+    pub(super) fn close_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+        let Some(slot) = self.stop_replica(turn, group) else { return };
+        let log = self.factory.data_logs.entry(group).or_default();
+        log.release(slot.replica.view().base);
+        if slot.synced == slot.written {
+            turn.queues.state.push_back(ToState::Closed(group, log.owner()));
+        }
+    }
+
+    /// All entries stay, also those that are not known to be committed.
+    pub(super) fn force_group(
+        &mut self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        heir: NodeId,
+        applied: Option<SnapshotMark>,
+    ) {
+        let (protocol, log) = (self.factory.protocols.of(group), self.factory.data_logs.entry(group).or_default());
+        let force = |from| protocol.force_sole_voter(group, from, heir, Bytes::new()).map(|forced| forced.batch);
+        let from = Recovered { applied: applied.clone(), ..log.recovered() };
+        let rows_alone = Recovered { applied, last_seq: from.last_seq, ..Recovered::default() };
+        let batch = force(from).or_else(|error| {
+            tracing::error!(%group, %error, "the log is unusable; the group continues from its last flush");
+            let reset = |batch: StreamBatch| StreamBatch { reset: batch.reset.or(Some(Position::ZERO)), ..batch };
+            force(rows_alone).map(|batch| batch.map(reset))
+        });
+        let Ok(Some(mut batch)) = batch else {
+            self.fatal.get_or_insert(Fatal::Corrupt(group));
+            return;
+        };
+        let entries = batch.entries.first().map_or(0, |entry| entry.position.index.0 - 1);
+        tracing::warn!(%group, entries, "forced recovery: this member becomes the only voter of the group");
+        log.write(heir, &mut batch);
+        turn.out.push(MachineEffect::Persist(batch));
+    }
+
+    /// A write of a group without a replica is durable.
+    pub(super) fn on_closed_write(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
+        if let Some(log) = self.factory.data_logs.get(&group).filter(|log| log.recovered().last_seq == seq) {
+            turn.queues.state.push_back(match log.owner() {
+                Owner::Erased => ToState::Erased(group),
+                owner => ToState::Closed(group, owner),
+            });
+        }
+    }
+
+    fn stop_replica(&mut self, turn: &mut Turn<'_>, group: GroupId) -> Option<Slot> {
+        self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
+        self.deadlines.retain(|(_, other)| *other != group);
+        self.placement.in_flight.remove(&group);
+        self.beat.awake(group);
+        self.pacing.forget(group);
+        self.retention.forget(group);
+        self.slots.remove(&group)
+    }
+}

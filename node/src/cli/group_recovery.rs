@@ -1,0 +1,37 @@
+//! `triune group recover`: continues a data group whose majority is permanently lost.
+
+use clap::Args;
+
+use super::client::Target;
+use crate::across::group_recovery::{PATH, RecoverRequest, RecoverResponse};
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Its number, as in `triune group list`
+    group: u32,
+    /// Confirm that the data of its stopped voters is lost for good
+    #[arg(long, required = true)]
+    force: bool,
+    /// If none of its voters is left, continue with empty partitions
+    #[arg(long)]
+    allow_empty: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+pub(super) async fn run(Options { group, force, allow_empty, target }: Options) -> anyhow::Result<String> {
+    debug_assert!(force, "clap requires it");
+    let RecoverResponse { heir, mut voters } =
+        target.session().call(PATH, RecoverRequest { group, allow_empty }).await?;
+    let mut text = if voters.contains(&heir) {
+        format!("group {group} continues from its replica on {heir}; records that had not reached it are lost")
+    } else {
+        format!("group {group} continues on {heir}; its partitions are empty, unless it was being copied there")
+    };
+    text += "\nopen Kafka transactions are aborted, and the group gets further voters by itself";
+    voters.retain(|name| *name != heir);
+    if !voters.is_empty() {
+        text += &format!("\nnext: remove or replace the lost members: {}", voters.join(", "));
+    }
+    Ok(text)
+}

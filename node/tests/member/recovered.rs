@@ -1,0 +1,165 @@
+//! A data group that has lost its majority, while group 0 goes on.
+
+use triune_member::ProtocolKind;
+use triune_member::api::{Call, Refusal};
+use triune_member::placement::{FIRST_DATA_GROUP, Pace};
+use triune_mq::store::{Op, QueueReply};
+use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
+use triune_mq::wire::TopicPartitions;
+use triune_mq::{Append, Batch, NewTopic, Record, Sequence};
+use triune_transport::Nanos;
+
+use super::kit::Cluster;
+use super::placement::{append, balance, begin_removal, end_offset, holders, placed, produce};
+use crate::typed::Reply;
+
+/// Members 4, 5 and 6 have the only data group, with three records. Only the first of them votes in group 0.
+fn cluster(protocol: ProtocolKind) -> Cluster {
+    let mut c = placed(protocol, 7, 0, (2, 1));
+    c.call(0, Call::SetPace(Pace { is_paused: true, ..Pace::default() })).unwrap();
+    let target = [6, 5, 4].map(|n| c.nodes[n].id).to_vec();
+    c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();
+    balance(&mut c);
+    (0..3).for_each(|_| produce(&mut c, 0, 10));
+    assert_eq!(holders(&c, FIRST_DATA_GROUP), [4, 5, 6]);
+    c
+}
+
+fn lose(c: &mut Cluster, members: &[usize]) {
+    members.iter().for_each(|n| c.stop(*n));
+    c.run_for(Nanos::from_secs(10));
+}
+
+fn recover(c: &mut Cluster, allow_empty: bool) -> Result<(), String> {
+    match c.call(0, Call::RecoverGroup { group: FIRST_DATA_GROUP, allow_empty }) {
+        Err(Refusal::Invalid(text)) => Err(text.into()),
+        Err(refusal) => panic!("{refusal}"),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// Expects three voters with this many records, a current topic table, and that the group takes more.
+fn assert_serves(c: &mut Cluster, records: i64) {
+    balance(c);
+    let voters = holders(c, FIRST_DATA_GROUP);
+    assert_eq!(voters.len(), 3);
+    // The answer waits until every group has the topic.
+    c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new(&format!("t{}", c.now.0), 1)]))).unwrap();
+    produce(c, 0, 10);
+    voters.into_iter().for_each(|n| assert_eq!(end_offset(c, n, 0), records + 1));
+    c.check_digests();
+}
+
+#[test]
+fn a_group_continues_from_its_survivor_with_entries_that_it_did_not_know_to_be_committed() {
+    for protocol in ProtocolKind::ALL {
+        let c = &mut cluster(protocol);
+        assert!(recover(c, true).unwrap_err().contains("needs no recovery"));
+        // The leader answers and dies, before its followers learn of the commit.
+        c.call(6, append(0, 10)).unwrap();
+        [5, 6].into_iter().for_each(|n| c.stop(n));
+        assert!(recover(c, true).unwrap_err().contains("only just stopped"));
+        c.run_for(Nanos::from_secs(10));
+        recover(c, false).unwrap();
+        assert_serves(c, 4);
+        // The log is forced only once.
+        c.stop(4);
+        c.start(4);
+        assert_serves(c, 5);
+        [5, 6].into_iter().for_each(|n| begin_removal(c, n));
+        c.run_until(|c| c.member(0).members().count() == 5);
+    }
+}
+
+#[test]
+fn the_heir_may_crash_at_any_moment_of_the_recovery() {
+    let c = &mut cluster(ProtocolKind::Raft);
+    for (records, ms) in (3..).zip([0, 5, 10, 11, 12, 15, 20, 50, 300, 1_500]) {
+        // Group 0 must keep its quorum.
+        let target = [6, 5, 4].map(|n| c.nodes[n].id).to_vec();
+        c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();
+        balance(c);
+        lose(c, &[5, 6]);
+        recover(c, false).unwrap();
+        c.run_for(Nanos::from_millis(ms));
+        c.stop(4);
+        c.start(4);
+        assert_serves(c, records);
+        [5, 6].into_iter().for_each(|n| c.start(n));
+        c.run_for(Nanos::from_secs(3));
+    }
+}
+
+#[test]
+fn a_group_without_a_survivor_continues_empty_only_on_request() {
+    for protocol in ProtocolKind::ALL {
+        let c = &mut cluster(protocol);
+        lose(c, &[4, 5, 6]);
+        // This change of topics is still on its way when the whole table follows.
+        c.ask(0, Call::write(Op::CreateTopics(vec![NewTopic::new("meanwhile", 1)])));
+        assert!(recover(c, false).unwrap_err().contains("--allow-empty"));
+        recover(c, true).unwrap();
+        assert_serves(c, 0);
+    }
+}
+
+#[test]
+fn the_recovery_aborts_the_transactions_that_may_have_lost_records() {
+    let c = &mut cluster(ProtocolKind::Raft);
+    let change = |c: &mut Cluster, id: &str, producer, action| {
+        let group = triune_transport::GroupId(triune_mq::partition_for_key(id.as_bytes(), 2) as u32);
+        let op = transaction::Op { transactional_id: id.into(), producer, v2: false, action };
+        c.call(0, Call::write(Op::Transaction(op.into())).in_group(group)).unwrap()
+    };
+    // One for the coordinator of each global group.
+    for coordinator in 0..2 {
+        let mut ids = (0..).map(|n| format!("p{n}"));
+        let id = ids.find(|id| triune_mq::partition_for_key(id.as_bytes(), 2) == coordinator).unwrap();
+        let answer = change(c, &id, Producer::default(), Action::Init { timeout_ms: 600_000 });
+        let Reply::Mq(QueueReply::Transaction(TransactionReply::Producer(producer))) = answer else {
+            panic!("{answer:?}")
+        };
+        change(
+            c,
+            &id,
+            producer,
+            Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0] }]),
+        );
+        let sequence = Sequence { producer_id: producer.id, epoch: producer.epoch, first: 0 };
+        let batch = Batch::build_transactional(&[Record::default()], sequence);
+        let (sender, append) =
+            (Sender { transactional_id: id, v2: false }, Append { topic: "t".into(), partition: 0, batch });
+        c.call(6, Call::write(Op::ProduceAs(sender.into(), vec![append])).in_group(FIRST_DATA_GROUP)).unwrap();
+    }
+    assert_eq!(end_offset(c, 4, 0), 3);
+    lose(c, &[5, 6]);
+    recover(c, false).unwrap();
+    // Each has a record and a marker.
+    assert_serves(c, 7);
+}
+
+#[test]
+fn replicas_that_return_are_not_believed_and_lose_their_records() {
+    let c = &mut cluster(ProtocolKind::Raft);
+    c.stop(4);
+    produce(c, 0, 10);
+    lose(c, &[5, 6]);
+    c.start(4);
+    c.run_for(Nanos::from_secs(5));
+    recover(c, false).unwrap();
+    assert_serves(c, 3);
+    // The two reach each other and member 0, but not the leader of group 0. So they elect a leader of their own.
+    let first = c.leader().unwrap();
+    let (witness, ids) = (usize::from(first == 0), [first, 5, 6].map(|n| c.nodes[n].id));
+    c.cut.extend([(ids[0], ids[1]), (ids[0], ids[2])]);
+    [5, 6].into_iter().for_each(|n| c.start(n));
+    c.run_for(Nanos::from_secs(10));
+    c.call(6, append(0, 10)).unwrap();
+    let Ok(Reply::Other(triune_member::api::Reply::Placement(status))) = c.call(witness, Call::Placement) else {
+        panic!()
+    };
+    assert_eq!(status.groups[2].leader, Some(c.nodes[4].id));
+    c.cut.clear();
+    c.run_until(|c| holders(c, FIRST_DATA_GROUP).len() == 3);
+    assert_serves(c, 4);
+}

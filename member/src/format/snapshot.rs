@@ -105,7 +105,7 @@ fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> R
 }
 
 /// Reads a snapshot at any offset, by encoding it from a view on demand. Each call must pass the same view.
-pub(crate) struct Stream {
+pub struct Stream {
     tables: BTreeSet<Table>,
     /// The newest pieces, each with the cursor at its end.
     recent: VecDeque<(Bytes, Cursor)>,
@@ -113,13 +113,23 @@ pub(crate) struct Stream {
     restarts: BTreeMap<u64, Cursor>,
 }
 
+impl std::fmt::Debug for Stream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Stream").finish_non_exhaustive()
+    }
+}
+
 impl Stream {
-    pub(crate) const fn new(tables: BTreeSet<Table>) -> Self {
+    /// For the snapshot that [`write()`] makes of these `tables`.
+    pub const fn new(tables: BTreeSet<Table>) -> Self {
         Self { tables, recent: VecDeque::new(), restarts: BTreeMap::new() }
     }
 
     /// Returns up to `len_max` bytes. The result is empty only at the end.
-    pub(crate) fn read(&mut self, view: &dyn StoreView, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
+    ///
+    /// # Errors
+    /// When the store fails.
+    pub fn read(&mut self, view: &dyn StoreView, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
         loop {
             for (piece, end) in &self.recent {
                 let start = end.offset - piece.len() as u64;

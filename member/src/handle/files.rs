@@ -14,6 +14,8 @@ pub struct View {
     pub groups: Vec<Box<dyn StateView>>,
     /// While a view exists, the store cannot reuse space on this disk.
     pub disk: Arc<dyn Disk>,
+    /// While this exists, a data group that moves away keeps its files here.
+    pub pin: Arc<()>,
 }
 
 /// Dropped without an answer if the member stops.

@@ -91,6 +91,7 @@ fn lock_failed(dir: &Path, error: LockError) -> anyhow::Error {
 
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
+    restore::check_share(disk, settings)?;
     // Members with different hashes do not form a cluster. No member has an empty name.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
     let initial_cluster = list_hash(&[&settings.initial_cluster, backup.as_slice()].concat());
@@ -311,10 +312,11 @@ pub(super) fn open(
         tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
     }
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
-    let files = StateFiles::open(disk, stores, settings.groups).map_err(state_failed)?;
+    let open_files = || StateFiles::open(disk, stores, settings.groups).map_err(state_failed);
     if is_restored {
-        restore::finish(&**disk, &files, identity).map_err(state_failed)?;
+        restore::finish(&**disk, open_files()?, identity).map_err(state_failed)?;
     }
+    let files = open_files()?;
     let (applied, members) = read_state(&**files.get(FIRST_GROUP))?;
     let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
     Ok(Stored { wal, logs, files, members })

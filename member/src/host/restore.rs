@@ -9,7 +9,10 @@
 //! 1. Members form a cluster only if their files `restored` are equal, so they all begin with the same rows.
 //! 2. A restored directory never joins an existing cluster, whose log belongs to other rows.
 //! 3. The file is removed after the log exists and before the first vote. From then on a missing log is damage.
+//! 4. A second line in the file says that the directory has only one founder's data groups. It differs between members.
+//!    Without it, the directory has all of them until the cluster has formed.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,15 +22,19 @@ use triune_storage::{Disk, DiskError, FileDisk, Identity, OpenMode, StoreError, 
 use triune_transport::NodeId;
 
 use super::end::End;
+use super::settings::Settings;
 use super::state_files::StateFiles;
+use crate::api::FIRST_GROUP;
 use crate::error::StateError;
 use crate::format::mark::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
+use crate::system::founding::{self, Share};
 
 /// Creates the state files of `groups` groups in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
 ///
-/// `fill` returns one line that describes the backup. Only directories with equal lines form a cluster.
+/// `fill` returns one line that describes the backup. Only directories with equal lines form a cluster. If there is a
+/// `share`, `fill` may leave out the data groups that it does not have.
 ///
 /// # Errors
 /// If the directory is in use or holds data, or `fill` fails. A failed attempt removes what it wrote.
@@ -35,7 +42,8 @@ pub fn restore(
     dir: &Path,
     stores: &StoreList,
     groups: u32,
-    fill: impl FnOnce(&StateFiles) -> anyhow::Result<String>,
+    share: Option<Share>,
+    fill: impl FnOnce(&mut StateFiles) -> anyhow::Result<String>,
 ) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(dir)?);
     let interrupted = read_marker(&*disk)?.is_some_and(|text| text.is_empty());
@@ -52,9 +60,10 @@ pub fn restore(
     let attempt = || -> anyhow::Result<()> {
         let marker = disk.open(MARKER, OpenMode::Create)?;
         disk.sync_dir("")?;
-        let text = fill(&StateFiles::open(&disk, stores, groups)?)?;
+        let text = fill(&mut StateFiles::open(&disk, stores, groups)?)?;
         [layout::GROUPS, ""].into_iter().try_for_each(|dir| disk.sync_dir(dir))?;
-        marker.write_at(0, format!("{text}\n").as_bytes())?;
+        let share = share.map(|share| format!("{share}\n")).unwrap_or_default();
+        marker.write_at(0, format!("{text}\n{share}").as_bytes())?;
         Ok(marker.sync()?)
     };
     attempt().inspect_err(|_| _ = remove_rows(&*disk))
@@ -66,7 +75,20 @@ pub(super) fn pending(disk: &dyn Disk) -> Result<Option<String>, End> {
         Some(text) if text.is_empty() => {
             Err(End::refused("the restore of this data directory did not finish; run `triune restore` again".into()))
         }
-        backup => Ok(backup),
+        text => Ok(text.and_then(|text| text.split_inclusive('\n').next().map(str::to_owned))),
+    }
+}
+
+/// Refuses a directory that has another founder's data groups.
+pub(super) fn check_share(disk: &dyn Disk, settings: &Settings) -> Result<(), End> {
+    let text = read_marker(disk).map_err(|error| End::Poisoned(error.to_string()))?.unwrap_or_default();
+    let own = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
+    match text.lines().nth(1) {
+        Some(share) if own.is_none_or(|own| own.to_string() != share) => Err(End::refused(format!(
+            "this data directory has the data groups of {share}; start it with the --name and --initial-cluster that \
+             `triune restore` was given, or empty it and restore it again"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -77,14 +99,24 @@ pub(super) fn forbid_joining(disk: &dyn Disk) -> Result<(), End> {
     pending(disk)?.map_or(Ok(()), |_| Err(End::refused(message.into())))
 }
 
-/// Makes the restored rows the state of the cluster that has just formed.
-pub(super) fn finish(disk: &dyn Disk, files: &StateFiles, identity: &Identity) -> Result<(), StateError> {
+/// Makes the restored rows the state of the cluster that has just formed. It closes the files, because a member
+/// opens its data groups by itself.
+pub(super) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity) -> Result<(), StateError> {
     assert!(!identity.listed.is_empty(), "a restored directory never joins");
-    let voters = Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk)));
+    let by_name: BTreeMap<_, _> = identity.listed.iter().map(|member| (&member.name, NodeId(member.disk))).collect();
+    let founders = Vec::from_iter(by_name.into_values());
+    let (voters, groups) = (Configuration::of(founders.iter().copied()), files.iter().count() as u32);
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
         if applied_mark(&*store.view()?)?.is_some() {
             restore::attach(&**store, voters.clone())?;
+        }
+    }
+    for (group, row) in founding::place(&**files.get(FIRST_GROUP), &founders, groups)?.data_rows() {
+        if row.names(NodeId(identity.disk)) {
+            restore::attach(&**files.add(group)?, row.founding_configuration())?;
+        } else {
+            files.remove(group)?;
         }
     }
     disk.remove(MARKER).and_then(|()| disk.sync_dir("")).map_err(StoreError::from)?;

@@ -16,9 +16,9 @@
 //! 3. An install ends a running defragmentation first. Otherwise the copy of the old state could replace the new one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -128,6 +128,7 @@ impl StoreThread {
             receiver: SnapshotReceiver::default(),
             defragmenter: Defragmenter::default(),
             postponed: Vec::new(),
+            viewed: Vec::new(),
             flush_errors: [None, None],
             metrics,
             port: Arc::clone(&port),
@@ -187,8 +188,10 @@ struct Worker {
     sender: Sender<(GroupId, snapshot_sender::Job)>,
     receiver: SnapshotReceiver,
     defragmenter: Defragmenter,
-    /// Jobs on data groups that found the disk full. The member sends no other for such a group meanwhile.
+    /// Jobs on data groups that found the disk full, or wait for a view. The member sends no other for such a group.
     postponed: Vec<Job>,
+    /// The groups of each [`View`], with its pin.
+    viewed: Vec<(Vec<GroupId>, Weak<()>)>,
     /// For each [`StoreFile`], why its last flush failed. That may have removed records, so the rows alone are not a
     /// consistent state.
     flush_errors: [Option<StoreError>; 2],
@@ -268,6 +271,12 @@ impl Worker {
                 let state = rows.and_then(|rows| StoredState::read(&self.files.stores, group, rows));
                 self.conclude(group, job, state.map(|state| Request::GroupOpened { group, state: Box::new(state) }))
             }
+            Job::Delete(group)
+                if self.viewed.iter().any(|(groups, pin)| pin.strong_count() > 0 && groups.contains(&group)) =>
+            {
+                self.postponed.push(job);
+                None
+            }
             Job::Delete(group) => {
                 self.receiver.abandon(&self.files, group);
                 let _ended = self.sender.send((group, snapshot_sender::Job::Close));
@@ -279,8 +288,10 @@ impl Worker {
                 let views = || wanted.iter().map(|group| self.files.get(*group).pinned_view()).collect();
                 let mut errors = wanted.iter().filter_map(|it| self.flush_errors.get(usize::from(it.0 > 0))?.clone());
                 let groups = errors.next().map_or_else(views, Err);
-                let disk = Arc::clone(&self.files.disk);
-                let _cancelled = sender.send(groups.map(|groups| View { groups, disk }));
+                let (disk, pin) = (Arc::clone(&self.files.disk), Arc::new(()));
+                self.viewed.retain(|(_, pin)| pin.strong_count() > 0);
+                self.viewed.push((wanted, Arc::downgrade(&pin)));
+                let _cancelled = sender.send(groups.map(|groups| View { groups, disk, pin }));
                 None
             }
             Job::Files(FileJob::Run(work)) => {

@@ -1,5 +1,6 @@
 //! The system tables as a store of group 0: the members, the alarms, the groups and the cluster's name.
 
+pub mod founding;
 mod membership;
 pub mod op;
 mod placing;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::Index;
+use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System, VOTERS_MAX};
 use crate::error::Refusal;
+use crate::format::mark::MARK_TABLE;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, is_data_group};
 
@@ -55,7 +56,8 @@ impl System {
     }
 
     pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
-        self.dirty.insert([PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()));
+        let (_, key, value) = placement_row(group, &row);
+        self.dirty.insert(key, value);
         Arc::make_mut(&mut self.placement).rows.insert(group, row);
     }
 
@@ -87,4 +89,8 @@ impl System {
             && BTreeSet::from_iter(disks).len() == disks.len()
             && disks.iter().map(|disk| NodeId(*disk)).all(|disk| may_host(disk) || row.target().any(|it| it == disk))
     }
+}
+
+pub(super) fn placement_row(group: GroupId, row: &Row) -> (Table, Bytes, Option<Bytes>) {
+    (MARK_TABLE, [PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()))
 }

@@ -14,7 +14,6 @@ pub(crate) mod upgrade;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Request, Status};
@@ -35,8 +34,7 @@ use crate::config::Resolved;
 #[derive(Debug)]
 struct AllStores {
     commits: Arc<Commits>,
-    /// A permit for each backup that may be sent.
-    backups: Arc<Semaphore>,
+    backups: backup::Backups,
     console: Console,
 }
 
@@ -63,7 +61,7 @@ pub(crate) fn connect(
     cache.set_commits(Arc::clone(&commits) as _);
     let console = Console::add(host, listeners, cache, commits.sources.clone());
     listeners.collectors().add(Arc::new(groups::Metrics(console.clone())));
-    let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
+    let backups = backup::Backups::add(host);
     (Arc::new(AllStores { commits, backups, console: console.clone() }), console)
 }
 
@@ -86,7 +84,7 @@ impl Extension for AllStores {
         etcd: &EtcdApi,
         request: &Request<SnapshotRequest>,
     ) -> Result<Responses<SnapshotResponse>, Status> {
-        backup::start(etcd.logins().clone(), Arc::clone(&self.backups), request)
+        backup::start(etcd.logins().clone(), self.backups.clone(), request)
     }
 
     fn methods(&self) -> &[&str] {

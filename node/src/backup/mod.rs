@@ -19,6 +19,7 @@ use std::io::{self, Read, Seek};
 use bytes::Bytes;
 use triune_kv::mvcc::MarkRow;
 use triune_member::format::snapshot;
+use triune_member::placement::is_data_group;
 use triune_member::store::StateError;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::GroupId;
@@ -88,9 +89,14 @@ impl Verified {
         Ok(Self { header, checksum: verifier.finish()? })
     }
 
-    /// Returns how many groups the file holds.
+    /// Returns how many global groups the file holds.
     pub fn groups(&self) -> u32 {
         self.header.map_or(1, |header| header.groups)
+    }
+
+    /// Lists its data groups.
+    pub fn data_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        self.header.into_iter().flat_map(native::Header::all_groups).filter(|group| is_data_group(*group))
     }
 
     /// Writes the rows of one of these groups to an empty store. [`restore::detach`] is the next step.

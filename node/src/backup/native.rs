@@ -1,6 +1,7 @@
 //! Triune's backup file: a header, the [snapshot] of each group, and the trailer.
 //!
 //! Version 1 has only group 0. Version 2 adds the number of groups to the header, and its length to each snapshot.
+//! Version 3 adds the data groups, which follow the global ones.
 
 use std::fmt;
 use std::io::{BufRead as _, BufReader, Read as _, SeekFrom, Write};
@@ -8,6 +9,7 @@ use std::ops::Range;
 
 use bytes::Buf as _;
 use triune_member::format::snapshot::{self, WriteError};
+use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use triune_mq::SHARDS_MAX;
 use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
@@ -30,25 +32,43 @@ pub struct Header {
     pub index: u64,
     /// The key-value store's revision at that entry.
     pub revision: i64,
-    /// From 1 to [`SHARDS_MAX`]. Further groups hold no data.
+    /// The global groups, from 1 to [`SHARDS_MAX`]. Further ones hold no data.
     pub groups: u32,
+    /// At most [`DATA_GROUPS_MAX`].
+    pub data_groups: u32,
 }
 
 impl Header {
-    /// Measures the backup of these groups. It visits every row, but reads no segment file.
+    /// Measures the backup of these global groups, and of data groups whose snapshots have `data_bytes`. It visits
+    /// every row, but reads no segment file.
     ///
     /// # Errors
     /// If the rows cannot be read.
     ///
     /// # Panics
     /// If there is no group.
-    pub fn of(views: &[&dyn StateView], cluster: ClusterId) -> Result<Self, Error> {
+    pub fn of(views: &[&dyn StateView], data_bytes: &[u64], cluster: ClusterId) -> Result<Self, Error> {
         let (mark, groups) = (kv_mark(*views.first().expect("a backup has group 0"))?, views.len() as u32);
-        let framing_bytes = if groups == 1 { SINGLE_HEADER_BYTES } else { HEADER_BYTES + views.len() * LENGTH_BYTES };
+        let count = views.len() + data_bytes.len();
+        let framing_bytes = if count == 1 { SINGLE_HEADER_BYTES } else { HEADER_BYTES + count * LENGTH_BYTES };
         let tables = stores::list().state_tables();
         let snapshot_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
-        let file_bytes = snapshot_bytes + (framing_bytes + TRAILER_BYTES) as u64;
-        Ok(Self { file_bytes, cluster, index: mark.applied, revision: mark.revision, groups })
+        let file_bytes = snapshot_bytes + data_bytes.iter().sum::<u64>() + (framing_bytes + TRAILER_BYTES) as u64;
+        let data_groups = data_bytes.len() as u32;
+        Ok(Self { file_bytes, cluster, index: mark.applied, revision: mark.revision, groups, data_groups })
+    }
+
+    /// Lists the groups in the order of the file.
+    pub fn all_groups(self) -> impl Iterator<Item = GroupId> {
+        (0..self.groups).chain(FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + self.data_groups).map(GroupId)
+    }
+
+    const fn version(&self) -> u8 {
+        match (self.groups, self.data_groups) {
+            (1, 0) => b'1',
+            (_, 0) => b'2',
+            _ => b'3',
+        }
     }
 
     /// Decodes the first bytes of a file.
@@ -59,20 +79,20 @@ impl Header {
         let mut fields =
             start.get(..HEADER_BYTES).and_then(|all| all.strip_prefix(MAGIC)).ok_or(Error::Unrecognized)?;
         let version = fields.get_u8();
+        let [file_bytes, cluster, index, revision] = [(); 4].map(|()| fields.get_u64_le());
+        let (groups, data_groups) = match (version, fields.get_u32_le(), fields.get_u32_le()) {
+            (b'1', ..) => (1, 0),
+            (b'2', groups @ 2..=SHARDS_MAX, 0) => (groups, 0),
+            (b'3', groups @ 1..=SHARDS_MAX, data_groups @ 1..=DATA_GROUPS_MAX) => (groups, data_groups),
+            _ => return Err(Error::Unsupported("the file has an unknown format version; use a newer release".into())),
+        };
         Ok(Self {
-            file_bytes: fields.get_u64_le(),
-            cluster: ClusterId(fields.get_u64_le()),
-            index: fields.get_u64_le(),
-            revision: fields.get_i64_le(),
-            groups: match (version, u32::try_from(fields.get_u64_le())) {
-                (b'1', _) => 1,
-                (b'2', Ok(groups @ 2..=SHARDS_MAX)) => groups,
-                _ => {
-                    return Err(Error::Unsupported(
-                        "the file has an unknown format version; use a newer release".into(),
-                    ));
-                }
-            },
+            file_bytes,
+            cluster: ClusterId(cluster),
+            index,
+            revision: revision.cast_signed(),
+            groups,
+            data_groups,
         })
     }
 }
@@ -80,11 +100,15 @@ impl Header {
 impl fmt::Display for Header {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a backup of cluster {} at log index {}, revision {}", self.cluster, self.index, self.revision)?;
-        if self.groups > 1 { write!(f, ", with {} groups", self.groups) } else { Ok(()) }
+        match (self.groups, self.data_groups) {
+            (1, 0) => Ok(()),
+            (groups, 0) => write!(f, ", with {groups} groups"),
+            (groups, data_groups) => write!(f, ", with {groups} global and {data_groups} data groups"),
+        }
     }
 }
 
-/// Writes the file up to its trailer.
+/// Writes the file up to the end of its global groups. Each data group must follow, and then its [`length_field`].
 ///
 /// # Errors
 /// If the rows cannot be read, or the output fails.
@@ -93,9 +117,10 @@ pub fn write<'a>(
     views: impl IntoIterator<Item = &'a dyn StoreView>,
     out: &mut dyn Write,
 ) -> Result<(), Error> {
-    let (is_single, revision) = (header.groups == 1, header.revision.cast_unsigned());
-    let fields = [header.file_bytes, header.cluster.0, header.index, revision, header.groups.into()];
-    let mut start = [MAGIC, if is_single { b"1" } else { b"2" }, fields.map(u64::to_le_bytes).as_flattened()].concat();
+    let (is_single, revision) = (header.version() == b'1', header.revision.cast_unsigned());
+    let counts = u64::from(header.groups) | u64::from(header.data_groups) << 32;
+    let fields = [header.file_bytes, header.cluster.0, header.index, revision, counts];
+    let mut start = [MAGIC, &[header.version()], fields.map(u64::to_le_bytes).as_flattened()].concat();
     start.truncate(if is_single { SINGLE_HEADER_BYTES } else { HEADER_BYTES });
     out.write_all(&start)?;
     for view in views {
@@ -108,10 +133,15 @@ pub fn write<'a>(
                 }
             })?;
         if !is_single {
-            out.write_all(&written.bytes.to_le_bytes())?;
+            out.write_all(&length_field(written.bytes))?;
         }
     }
     Ok(())
+}
+
+/// Returns what follows a snapshot of this length.
+pub const fn length_field(bytes: u64) -> [u8; LENGTH_BYTES] {
+    bytes.to_le_bytes()
 }
 
 pub(super) fn import(
@@ -137,10 +167,10 @@ pub(super) fn import(
 /// Finds a group's snapshot. Each is followed by its length, so the search begins at the end.
 fn locate(header: &Header, file: &mut dyn Source, group: GroupId) -> Result<Range<u64>, Error> {
     let end = file.seek(SeekFrom::End(0))?.saturating_sub(TRAILER_BYTES as u64);
-    if header.groups == 1 {
+    if header.version() == b'1' {
         return Ok(SINGLE_HEADER_BYTES as u64..end);
     }
-    (group.0..header.groups).try_fold(end..end, |later, _| {
+    header.all_groups().filter(|other| *other >= group).try_fold(end..end, |later, _| {
         let (end, mut length) = (later.start.saturating_sub(LENGTH_BYTES as u64), [0; LENGTH_BYTES]);
         file.seek(SeekFrom::Start(end))?;
         file.read_exact(&mut length)?;

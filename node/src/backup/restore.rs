@@ -8,6 +8,7 @@ use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore;
 use triune_member::host::{self, End};
 use triune_member::store::StateError;
+use triune_member::system::founding::{self, Share};
 use triune_mq::{Queue, SHARDS_MAX};
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
@@ -15,22 +16,35 @@ use triune_transport::GroupId;
 use super::{Source, Verified, kv_mark};
 use crate::stores;
 
-/// Returns the restored revision. A `revision_bump` above 0 is added to it, and compacts all history.
+/// Returns the restored revision. A `revision_bump` above 0 is added to it, and compacts all history. With a `share`,
+/// only its data groups are imported.
 ///
 /// # Errors
 /// If the directory holds data, or the file's contents are malformed. A failed attempt removes what it wrote.
-pub fn run(file: &mut dyn Source, backup: Verified, revision_bump: i64, dir: &Path) -> anyhow::Result<i64> {
+pub fn run(
+    file: &mut dyn Source,
+    backup: Verified,
+    revision_bump: i64,
+    share: Option<Share>,
+    dir: &Path,
+) -> anyhow::Result<i64> {
     let (stores, groups, mut revision) = (stores::list(), backup.groups(), 0);
-    host::restore::restore(dir, &stores, groups, |files| {
-        for (group, rows) in (0..).map(GroupId).zip(files.iter()) {
+    let data_groups = backup.data_groups().count();
+    host::restore::restore(dir, &stores, groups, share.filter(|_| data_groups > 0), |files| {
+        for group in backup.data_groups().filter(|group| share.is_none_or(|share| share.has(*group))) {
+            files.add(group)?;
+        }
+        for (group, rows) in files.by_group() {
             backup.import(file, group, &**rows)?;
             detach(group, &**rows, revision_bump)?;
             if group == FIRST_GROUP {
                 revision = kv_mark(&*rows.view()?)?.revision;
+                founding::reserve(&**rows, backup.data_groups())?;
             }
             StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
         }
-        Ok(format!("sha256 {} revision {revision}{GROUPS_LABEL}{groups}", backup.checksum))
+        let data = if data_groups > 0 { format!("{DATA_LABEL}{data_groups}") } else { String::new() };
+        Ok(format!("sha256 {} revision {revision}{data}{GROUPS_LABEL}{groups}", backup.checksum))
     })?;
     Ok(revision)
 }
@@ -59,11 +73,14 @@ pub fn detach(group: GroupId, rows: &dyn OrderedStore, revision_bump: i64) -> Re
 /// Partitions never move, so a backup of several groups needs as many again. `backup` is the line that [`run`] wrote.
 pub(crate) fn check_groups(backup: &str, configured: u32) -> Result<(), End> {
     match backup.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok()) {
-        Some(groups @ 2..) if groups != configured.min(SHARDS_MAX) => Err(End::refused(format!(
-            "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
-        ))),
+        Some(groups) if (groups > 1 || backup.contains(DATA_LABEL)) && groups != configured.min(SHARDS_MAX) => {
+            Err(End::refused(format!(
+                "this data directory was restored from a backup with {groups} groups; start it with --groups {groups}"
+            )))
+        }
         _ => Ok(()),
     }
 }
 
+const DATA_LABEL: &str = " data ";
 const GROUPS_LABEL: &str = " groups ";

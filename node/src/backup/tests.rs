@@ -29,7 +29,7 @@ fn files() -> [Vec<u8>; 2] {
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];
     let [mut ours, mut theirs] = files.each_mut().map(|file| ChecksumWriter::new(file));
-    native::write(&native::Header::of(&[view], ClusterId(9)).unwrap(), [view as _], &mut ours).unwrap();
+    native::write(&native::Header::of(&[view], &[], ClusterId(9)).unwrap(), [view as _], &mut ours).unwrap();
     etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut theirs).unwrap();
     ours.finish().and(theirs.finish()).unwrap();
     files

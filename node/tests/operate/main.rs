@@ -20,6 +20,7 @@ mod cluster;
 mod command_line;
 mod connections;
 mod console;
+mod disasters;
 mod disks;
 mod election_logs;
 mod groups;

@@ -4,10 +4,14 @@
 //! linearizable read ─ wait for the flush of that index ─ view ─► encoding thread ─► this task ─► client
 //! ```
 //! 1. A backup makes no copy on the member, and neither the member nor its store thread ever waits for one. With several
-//!    groups, `views` pauses some of the queue's calls until it has the views.
+//!    groups, `pause` stops some of the queue's calls until it has the views.
 //! 2. The store cannot reuse space while the view exists. So the backup ends if its client stops reading, or if half of
 //!    the disk's free space is gone.
+//! 3. The data groups are `parts` that their voters `loan` to the backup. They follow the global groups in the file.
 
+mod loan;
+mod parts;
+mod pause;
 mod views;
 
 use std::io::{self, BufWriter, Write};
@@ -15,18 +19,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 use triune_kv::api::{CallOptions, Responder, Responses, mismatch, spawn_stream, status_of};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::login::Logins;
 use triune_member::View;
-use triune_member::api::{AlarmKind, Call, Refusal, Reply};
+use triune_member::api::{AlarmKind, Call, FIRST_GROUP, Refusal, Reply};
+use triune_member::host::{Host, Relay};
 use triune_member::users::Principal;
 use triune_storage::{Disk, StateView};
 use triune_transport::{ClusterId, Nanos};
 
+use self::parts::Parts;
 use crate::backup::{self, ChecksumWriter, TRAILER_BYTES, etcd, native};
 
 /// Request metadata that asks for a backup of all stores. The value is `linearizable` or `allow-stale`.
@@ -34,6 +40,20 @@ pub(crate) const BACKUP_HEADER: &str = "triune-backup";
 
 /// Backups that one member sends at the same time.
 pub(crate) const BACKUPS_MAX: usize = 4;
+
+/// What the backups of one member share.
+#[derive(Clone, Debug)]
+pub(super) struct Backups {
+    /// One for each backup that may be sent.
+    permits: Arc<Semaphore>,
+    relay: Arc<Relay>,
+}
+
+impl Backups {
+    pub(super) fn add(host: &mut Host) -> Self {
+        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: loan::lend(host) }
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Format {
@@ -43,7 +63,7 @@ enum Format {
 
 struct Backup {
     logins: Logins,
-    permits: Arc<Semaphore>,
+    shared: Backups,
     principal: Principal,
     format: Format,
     allow_stale: bool,
@@ -51,7 +71,7 @@ struct Backup {
 
 pub(super) fn start(
     logins: Logins,
-    permits: Arc<Semaphore>,
+    shared: Backups,
     request: &Request<SnapshotRequest>,
 ) -> Result<Responses<SnapshotResponse>, Status> {
     let (format, allow_stale) = match request.metadata().get(BACKUP_HEADER).map(|value| value.as_bytes()) {
@@ -61,7 +81,7 @@ pub(super) fn start(
         Some(b"allow-stale") => (Format::Triune, true),
         Some(_) => return Err(Status::invalid_argument(format!("etcdserver: unknown value of {BACKUP_HEADER}"))),
     };
-    let backup = Backup { logins, permits, principal: CallOptions::of(request).principal, format, allow_stale };
+    let backup = Backup { logins, shared, principal: CallOptions::of(request).principal, format, allow_stale };
     Ok(spawn_stream(1, |responder| async move {
         backup.run(&responder).await.inspect_err(|status| tracing::warn!(reason = status.message(), "backup failed"))
     }))
@@ -69,23 +89,36 @@ pub(super) fn start(
 
 impl Backup {
     async fn run(&self, responder: &Responder<SnapshotResponse>) -> Result<(), Status> {
-        let permit = Arc::clone(&self.permits).try_acquire_owned().map_err(|_| status_of(&Refusal::Busy))?;
+        let permit = Arc::clone(&self.shared.permits).try_acquire_owned().map_err(|_| status_of(&Refusal::Busy))?;
         let (cluster, index) = self.catch_up().await?;
-        let View { groups, disk } = self.view_from(index).await?;
+        let (View { groups, disk, .. }, parts) = self.view_from(index).await?;
         // The request may have been admitted before this member had the user table.
         self.check_rights()?;
+        tokio::select! {
+            result = self.send(responder, (groups, &parts), cluster, permit) => result,
+            result = self.supervise(&*disk) => result,
+            result = parts.keep_alive() => result,
+        }
+    }
+
+    async fn send(
+        &self,
+        responder: &Responder<SnapshotResponse>,
+        (groups, parts): (Vec<Box<dyn StateView>>, &Parts),
+        cluster: ClusterId,
+        permit: OwnedSemaphorePermit,
+    ) -> Result<(), Status> {
         let (format, began, (sender, chunks)) = (self.format, Instant::now(), mpsc::channel(2));
+        let (lengths, (fetched, pieces)) = (parts.measure().await?, mpsc::channel(2));
+        let data = DataGroups { lengths: lengths.clone(), pieces };
         tracing::info!(?format, "backup started");
         // The thread ends at its next chunk after `chunks` is dropped.
         let encoding = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            encode(format, &groups.iter().map(|rows| &**rows).collect::<Vec<_>>(), cluster, sender)
+            encode(format, &groups.iter().map(|rows| &**rows).collect::<Vec<_>>(), data, cluster, sender)
                 .inspect_err(|error| tracing::info!(%error, "backup stopped"))
         });
-        tokio::select! {
-            result = forward(chunks, responder) => result?,
-            result = self.supervise(&*disk) => result?,
-        }
+        tokio::try_join!(parts.fetch(&lengths, fetched), forward(chunks, responder))?;
         let bytes = encoding.await.map_err(failed)?.map_err(failed)?;
         tracing::info!(bytes, took = ?began.elapsed(), "backup sent");
         Ok(())
@@ -112,26 +145,29 @@ impl Backup {
     }
 
     /// Returns the groups that the format needs. Group 0 has reached `index`.
-    async fn view_from(&self, index: u64) -> Result<View, Status> {
-        let bridge = self.logins.bridge();
-        match (self.format, views::applied_indexes(bridge).await?.len()) {
-            (Format::Etcd, _) | (Format::Triune, 1) => {
-                let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[index])).await;
-                view.map_err(|_| status_of(&Refusal::TimedOut))?
-            }
-            _ if self.allow_stale => Err(failed("with several groups, a backup needs a quorum; see `triune recover`")),
-            (Format::Triune, count) => {
-                // A user without the right to a backup must not pause the queue.
-                self.check_rights()?;
-                let view = timeout(FLUSH_TIMEOUT, views::consistent(bridge, count as u32)).await;
-                view.map_err(|_| failed("cache slots keep moving, or the disk is too slow; try again later"))?
+    async fn view_from(&self, index: u64) -> Result<(View, Parts), Status> {
+        let (bridge, is_etcd) = (self.logins.bridge(), matches!(self.format, Format::Etcd));
+        let global = views::global_groups(bridge).await?;
+        if is_etcd || global.len() == 1 {
+            let view = timeout(FLUSH_TIMEOUT, views::flushed(bridge, &[(FIRST_GROUP, index)].into())).await;
+            let view = view.map_err(|_| status_of(&Refusal::TimedOut))??;
+            // Only now is it known that the view is from before the first data group.
+            if is_etcd || views::data_groups(bridge).await? == 0 {
+                return Ok((view, Parts::default()));
             }
         }
+        if self.allow_stale {
+            return Err(failed("with several groups, a backup needs a quorum in each; see `triune recover`"));
+        }
+        // A user without the right to a backup must not pause the queue.
+        self.check_rights()?;
+        let views = timeout(FLUSH_TIMEOUT, pause::consistent(bridge, &self.shared.relay, &global)).await;
+        views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
     }
 
     /// Returns only when the backup must end.
     async fn supervise(&self, disk: &dyn Disk) -> Result<(), Status> {
-        let free = || disk.space().ok().flatten().map(|space| space.free);
+        let free = || free_bytes(disk);
         let free_min = free().unwrap_or(0) / 2;
         while free().is_none_or(|free| free >= free_min) {
             sleep(POLL_INTERVAL).await;
@@ -159,14 +195,21 @@ async fn forward(
     Ok(())
 }
 
+/// The snapshots of the data groups, as they arrive.
+struct DataGroups {
+    lengths: Vec<u64>,
+    pieces: mpsc::Receiver<Bytes>,
+}
+
 /// Sends the file and returns its length.
 fn encode(
     format: Format,
     groups: &[&dyn StateView],
+    mut data: DataGroups,
     cluster: ClusterId,
     sender: mpsc::Sender<SnapshotResponse>,
 ) -> Result<u64, backup::Error> {
-    let send = |remaining_bytes, write: &dyn Fn(&mut dyn Write) -> Result<(), backup::Error>| {
+    let send = |remaining_bytes, write: &mut dyn FnMut(&mut dyn Write) -> Result<(), backup::Error>| {
         let mut chunks = BufWriter::with_capacity(CHUNK_BYTES, Chunks { sender, remaining_bytes });
         let mut file = ChecksumWriter::new(&mut chunks);
         write(&mut file)?;
@@ -177,12 +220,21 @@ fn encode(
         Format::Etcd => {
             let rows = *groups.first().expect("every view has group 0");
             let meta = etcd::measure(rows, etcd::PAGE_BYTES)?;
-            send(meta.file_bytes(), &|out| etcd::write(meta, rows, out))
+            send(meta.file_bytes(), &mut |out| etcd::write(meta, rows, out))
         }
         Format::Triune => {
-            let header = native::Header::of(groups, cluster)?;
-            send(header.file_bytes - TRAILER_BYTES as u64, &|out| {
-                native::write(&header, groups.iter().map(|rows| *rows as _), out)
+            let header = native::Header::of(groups, &data.lengths, cluster)?;
+            send(header.file_bytes - TRAILER_BYTES as u64, &mut |out| {
+                native::write(&header, groups.iter().map(|rows| *rows as _), out)?;
+                let expected: u64 =
+                    data.lengths.iter().map(|bytes| bytes + native::length_field(*bytes).len() as u64).sum();
+                let mut found = 0;
+                while let Some(piece) = data.pieces.blocking_recv() {
+                    out.write_all(&piece)?;
+                    found += piece.len() as u64;
+                }
+                // A file that lacks anything must not get a valid checksum.
+                if found == expected { Ok(()) } else { Err(backup::Error::Incomplete { found, expected }) }
             })
         }
     }
@@ -207,6 +259,10 @@ impl Write for Chunks {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn free_bytes(disk: &dyn Disk) -> Option<u64> {
+    disk.space().ok().flatten().map(|space| space.free)
 }
 
 pub(crate) fn failed(reason: impl std::fmt::Display) -> Status {

@@ -8,6 +8,7 @@ use std::process::ExitCode;
 use anyhow::Context as _;
 use clap::Args;
 use indicatif::ProgressBar;
+use triune_member::system::founding::Share;
 
 use crate::backup::{Source, Verified, restore};
 use crate::cli::output::print_line;
@@ -26,10 +27,18 @@ pub(crate) struct Options {
     /// Add N to the revision and compact the history, so that watching clients read their keys again
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..1 << 60))]
     bump_revision: Option<i64>,
+    /// The member's name. With --initial-cluster, it gets only its own data groups and needs no room for the others
+    #[arg(long, value_name = "NAME", requires_all = ["initial_cluster", "data_dir"])]
+    name: Option<String>,
+    /// The founding members, as for `triune start`. Their names are enough
+    #[arg(long, value_name = "NAME=HOST:PORT,...", value_delimiter = ',', requires = "name")]
+    initial_cluster: Vec<String>,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
-    let name = options.file.display();
+    let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
+    let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
+    let (name, share) = (options.file.display(), options.name.as_ref().map(share_of).transpose()?);
     let file = File::open(&options.file).with_context(|| format!("cannot open {name}"))?;
     let checked = with_progress("checking", &file, |file| Ok(Verified::check(file)?));
     let backup = checked.with_context(|| format!("cannot use {name}"))?;
@@ -38,7 +47,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
     if let Some(dir) = &options.data_dir {
         let revision_bump = options.bump_revision.unwrap_or(0);
-        let restored = with_progress("restoring", &file, |file| restore::run(file, backup, revision_bump, dir));
+        let restored = with_progress("restoring", &file, |file| restore::run(file, backup, revision_bump, share, dir));
         let groups = if backup.groups() > 1 { format!(" with --groups {}", backup.groups()) } else { String::new() };
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         print_line(&format!(

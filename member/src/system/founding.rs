@@ -1,0 +1,69 @@
+//! The placement table of a cluster that is [restored](crate::format::restore) from a backup with data groups.
+//!
+//! The founders of a data group follow from the order of their names alone. So each knows its [`Share`] before it has a
+//! disk ID, and all write the same table. The planner then corrects zones and leaders.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use triune_storage::{OrderedStore, StoreBatch};
+use triune_transport::{GroupId, NodeId};
+
+use super::placing::placement_row;
+use super::tables::System;
+use crate::error::StateError;
+use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};
+
+/// One founder's part of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// Its place among the founders in the order of their names, from 0.
+    position: usize,
+    founders: usize,
+}
+
+impl Share {
+    /// Returns `None` unless `name` is one of the `founders`.
+    pub fn of<'a>(name: &str, founders: impl IntoIterator<Item = &'a str>) -> Option<Self> {
+        let founders = BTreeSet::from_iter(founders);
+        Some(Self { position: founders.iter().position(|founder| *founder == name)?, founders: founders.len() })
+    }
+
+    /// Whether this founder needs the rows of the group.
+    pub fn has(self, group: GroupId) -> bool {
+        let first = group.0.wrapping_sub(FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
+        !is_data_group(group) || (first..first + DATA_VOTERS).any(|turn| turn % self.founders == self.position)
+    }
+}
+
+impl fmt::Display for Share {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "founder {} of {}", self.position + 1, self.founders)
+    }
+}
+
+/// Notes in the detached rows of group 0 that the backup has these data groups. [`place`] gives them their voters.
+///
+/// # Errors
+/// If the store fails.
+pub fn reserve(first: &dyn OrderedStore, data_groups: impl Iterator<Item = GroupId>) -> Result<(), StateError> {
+    Ok(first.commit(StoreBatch { ops: data_groups.map(|group| placement_row(group, &Row::default())).collect() })?)
+}
+
+/// Writes and returns the placement table of a cluster with `groups` global groups, whose `founders` are in the order of
+/// their names. It can be repeated until the member first runs.
+///
+/// # Errors
+/// If the store fails, or a row is damaged.
+pub fn place(first: &dyn OrderedStore, founders: &[NodeId], groups: u32) -> Result<Placement, StateError> {
+    let (reserved, mut table) = (System::read(&*first.view()?)?.placement, Placement::default());
+    if reserved.is_used() {
+        for group in (1..groups).map(GroupId).chain(reserved.data_rows().map(|(group, _)| group)) {
+            let shares = (0..).map(|position| Share { position, founders: founders.len() });
+            let disks = founders.iter().zip(shares).filter(|(_, share)| share.has(group)).map(|(disk, _)| disk.0);
+            table.rows.insert(group, Row::founded_by(disks.collect()));
+        }
+        first.commit(StoreBatch { ops: table.rows.iter().map(|(group, row)| placement_row(*group, row)).collect() })?;
+    }
+    Ok(table)
+}

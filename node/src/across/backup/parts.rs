@@ -1,0 +1,165 @@
+//! The data groups of a backup. Each is borrowed from one of its voters, and passes through this member.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt as _, stream};
+use prost::Message as _;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+use triune_member::host::Relay;
+use triune_member::placement::FIRST_DATA_GROUP;
+use triune_member::system::MemberRecord;
+use triune_member::{Bridge, Topology};
+use triune_transport::{GroupId, NodeId};
+
+use super::loan::{Loan, READ_BYTES, Request, Response, Step};
+use super::{STALL_TIMEOUT, failed};
+use crate::backup::native::length_field;
+
+/// Dropping it ends the loans.
+#[derive(Default)]
+pub(super) struct Parts(Vec<Arc<Part>>);
+
+/// The groups that one member lends.
+struct Part {
+    id: u64,
+    name: String,
+    groups: Vec<u32>,
+    source: Source,
+}
+
+enum Source {
+    Here(Loan),
+    Peer(Arc<Relay>, NodeId),
+}
+
+impl Parts {
+    /// Chooses a voter for each of the first `count` data groups. It waits for elections, and holds nothing yet.
+    pub(super) async fn choose(bridge: &Arc<Bridge>, relay: &Arc<Relay>, id: u64, count: u32) -> Result<Self, Status> {
+        let groups = || (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + count).map(GroupId);
+        let mut watched = bridge.topology();
+        let is_led = |topology: &Topology| groups().all(|group| lender_of(bridge, topology, group).is_some());
+        let _reported_below = timeout(ELECTION_TIMEOUT, watched.wait_for(is_led)).await.is_ok();
+        let (topology, mut parts) = (watched.borrow().clone(), BTreeMap::new());
+        for group in groups() {
+            let member = lender_of(bridge, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
+            parts.entry((member.node(), &member.name)).or_insert_with(Vec::new).push(group.0);
+        }
+        let part = |((disk, name), groups): ((NodeId, &String), Vec<u32>)| {
+            let is_here = disk == topology.node;
+            let source =
+                if is_here { Source::Here(Loan::new(bridge, &groups)) } else { Source::Peer(Arc::clone(relay), disk) };
+            Arc::new(Part { id, name: name.clone(), groups, source })
+        };
+        Ok(Self(parts.into_iter().map(part).collect()))
+    }
+
+    /// Takes a step of the pause at all members. Returns whether all of them report their holds.
+    pub(super) async fn step(&self, step: Step) -> Result<bool, Status> {
+        let answers = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
+        answers.into_iter().try_fold(true, |all, answer| Ok(all & answer?.is_held))
+    }
+
+    /// Returns the length of each group's snapshot, in the order of the groups.
+    pub(super) async fn measure(&self) -> Result<Vec<u64>, Status> {
+        let answers = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
+        let lengths = self.0.iter().zip(answers).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
+        Ok(BTreeMap::from_iter(lengths).into_values().collect())
+    }
+
+    /// Passes on each snapshot and its length, as the file has them.
+    pub(super) async fn fetch(&self, lengths: &[u64], out: mpsc::Sender<Bytes>) -> Result<(), Status> {
+        for (group, length) in (FIRST_DATA_GROUP.0..).zip(lengths.iter().copied()) {
+            let part =
+                self.0.iter().find(|part| part.groups.contains(&group)).ok_or_else(|| failed("no such group"))?;
+            let read = |offset| {
+                part.send(Request { id: part.id, step: Step::Read.into(), groups: vec![group], offset }, STALL_TIMEOUT)
+            };
+            let mut pieces = stream::iter((0..length).step_by(READ_BYTES)).map(read).buffered(READS_IN_FLIGHT);
+            while let Some(piece) = pieces.next().await {
+                // The encoder reports its own failure.
+                let Ok(()) = out.send(piece?.bytes).await else { return Ok(()) };
+            }
+            let _reported_by_the_encoder = out.send(length_field(length).to_vec().into()).await;
+        }
+        Ok(())
+    }
+
+    /// Returns only when a loan has ended.
+    pub(super) async fn keep_alive(&self) -> Result<(), Status> {
+        loop {
+            try_join_all(self.0.iter().map(|part| part.ask(Step::KeepAlive, STEP_TIMEOUT))).await?;
+            sleep(STALL_TIMEOUT / 6).await;
+        }
+    }
+}
+
+impl Drop for Parts {
+    fn drop(&mut self) {
+        for part in self.0.drain(..) {
+            tokio::spawn(async move { part.ask(Step::Close, STEP_TIMEOUT).await.is_ok() });
+        }
+    }
+}
+
+impl Part {
+    async fn ask(&self, step: Step, limit: Duration) -> Result<Response, Status> {
+        self.send(Request { id: self.id, step: step.into(), groups: self.groups.clone(), offset: 0 }, limit).await
+    }
+
+    async fn send(&self, request: Request, limit: Duration) -> Result<Response, Status> {
+        let groups = Vec::from_iter(request.groups.iter().map(u32::to_string)).join(", ");
+        let answer = async {
+            match &self.source {
+                Source::Here(loan) => Some(loan.serve(request).await),
+                Source::Peer(relay, disk) => {
+                    Response::decode(relay.ask(*disk, request.encode_to_vec().into()).await).ok()
+                }
+            }
+        };
+        let reason = match timeout(limit, answer).await.ok().flatten() {
+            Some(Response { error: Some(reason), .. }) => reason,
+            Some(response) => return Ok(response),
+            None => "no answer".into(),
+        };
+        let (name, reason) = (&self.name, reason.trim_start_matches("etcdserver: "));
+        Err(Status::unavailable(format!("etcdserver: cannot get group {groups} from {name}: {reason}")))
+    }
+}
+
+/// The best voter is one that stays. Among those it is this member, which needs no network, and then the leader.
+fn lender_of<'a>(bridge: &Bridge, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
+    let (row, leader) = (topology.placement.rows.get(&group)?, topology.leader_of(group)?);
+    let is_able = |disk| match disk == topology.node {
+        true => topology.hosts(group),
+        false => {
+            (disk == leader || row.voters().any(|voter| voter == disk))
+                && !topology.stuck.contains(&disk)
+                && bridge.transport().is_some_and(|transport| transport.is_connected(disk))
+        }
+    };
+    topology.members.iter().filter(|member| is_able(member.node())).max_by_key(|member| {
+        let disk = member.node();
+        (!member.is_leaving(), row.target().any(|it| it == disk), disk == topology.node, disk == leader)
+    })
+}
+
+fn no_quorum(topology: &Topology, group: GroupId) -> Status {
+    let votes =
+        |member: &&MemberRecord| topology.placement.rows.get(&group).is_some_and(|row| row.names(member.node()));
+    let names = Vec::from_iter(topology.members.iter().filter(votes).map(|member| member.name.as_str())).join(", ");
+    Status::unavailable(format!(
+        "etcdserver: group {group} has no leader, and a backup would lack its records; start its voters ({names}), or \
+         see `triune group recover --help`"
+    ))
+}
+
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a member waits for a write, so that its own error arrives.
+const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+const READS_IN_FLIGHT: usize = 8;

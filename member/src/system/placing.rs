@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::Index;
+use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
 use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System, VOTERS_MAX};
 use crate::error::Refusal;
+use crate::format::mark::MARK_TABLE;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::{FIRST_DATA_GROUP, Row, is_data_group};
 
@@ -35,6 +36,16 @@ impl System {
                     rows.push((GroupId(group), row));
                 }
             }
+            Change::Recover(Target { group, version, disks }) => {
+                let group = GroupId(group);
+                let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
+                let heir = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
+                let Some((row, heir)) = row.zip(heir) else {
+                    return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
+                };
+                rows.push((group, row.left_to(*heir, index)));
+                self.recovered_at = Index(index);
+            }
             Change::Pace(pace) => {
                 self.dirty.insert(Bytes::from_static(PACE_KEY), Some(pace.encode_to_vec().into()));
                 Arc::make_mut(&mut self.placement).pace = pace;
@@ -45,7 +56,8 @@ impl System {
     }
 
     pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
-        self.dirty.insert([PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()));
+        let (_, key, value) = placement_row(group, &row);
+        self.dirty.insert(key, value);
         Arc::make_mut(&mut self.placement).rows.insert(group, row);
     }
 
@@ -77,4 +89,8 @@ impl System {
             && BTreeSet::from_iter(disks).len() == disks.len()
             && disks.iter().map(|disk| NodeId(*disk)).all(|disk| may_host(disk) || row.target().any(|it| it == disk))
     }
+}
+
+pub(super) fn placement_row(group: GroupId, row: &Row) -> (Table, Bytes, Option<Bytes>) {
+    (MARK_TABLE, [PLACEMENT_PREFIX, &group.0.to_be_bytes()].concat().into(), Some(row.encode_to_vec().into()))
 }

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster_name;
 mod commit;
+pub(crate) mod group_recovery;
 pub(crate) mod groups;
 pub(crate) mod read_through;
 pub(crate) mod slots;
@@ -13,7 +14,6 @@ pub(crate) mod upgrade;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Request, Status};
@@ -34,8 +34,7 @@ use crate::config::Resolved;
 #[derive(Debug)]
 struct AllStores {
     commits: Arc<Commits>,
-    /// A permit for each backup that may be sent.
-    backups: Arc<Semaphore>,
+    backups: backup::Backups,
     console: Console,
 }
 
@@ -62,7 +61,7 @@ pub(crate) fn connect(
     cache.set_commits(Arc::clone(&commits) as _);
     let console = Console::add(host, listeners, cache, commits.sources.clone());
     listeners.collectors().add(Arc::new(groups::Metrics(console.clone())));
-    let backups = Arc::new(Semaphore::new(backup::BACKUPS_MAX));
+    let backups = backup::Backups::add(host);
     (Arc::new(AllStores { commits, backups, console: console.clone() }), console)
 }
 
@@ -85,11 +84,19 @@ impl Extension for AllStores {
         etcd: &EtcdApi,
         request: &Request<SnapshotRequest>,
     ) -> Result<Responses<SnapshotResponse>, Status> {
-        backup::start(etcd.logins().clone(), Arc::clone(&self.backups), request)
+        backup::start(etcd.logins().clone(), self.backups.clone(), request)
     }
 
     fn methods(&self) -> &[&str] {
-        &[slots::PATH, sources::PATH, status::PATH, upgrade::PATH, cluster_name::PATH, groups::PATH]
+        &[
+            slots::PATH,
+            sources::PATH,
+            status::PATH,
+            upgrade::PATH,
+            cluster_name::PATH,
+            groups::PATH,
+            group_recovery::PATH,
+        ]
     }
 
     async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
@@ -99,6 +106,7 @@ impl Extension for AllStores {
             upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
             cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
             groups::PATH => groups::serve(etcd, &self.console, decode(request)?).await.and_then(unary),
+            group_recovery::PATH => group_recovery::serve(etcd, decode(request)?).await.and_then(unary),
             _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
         }
     }

@@ -58,7 +58,8 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     restore::detach(GroupId(0), &*store, 0).unwrap();
 
     let (view, mut seeds) = (&*store.view().unwrap(), vec![Vec::new(); 3]);
-    let header = native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1 };
+    let header =
+        native::Header { file_bytes: 0, cluster: ClusterId(1), index: 1, revision: 6, groups: 1, data_groups: 0 };
     native::write(&header, [view], &mut seeds[0]).unwrap();
     native::write(&native::Header { groups: 2, ..header }, [view; 2], &mut seeds[1]).unwrap();
     etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut seeds[2]).unwrap();

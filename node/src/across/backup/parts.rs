@@ -34,7 +34,7 @@ struct Part {
 }
 
 enum Source {
-    Here(Loan),
+    Here(Box<Loan>),
     Peer(Arc<Relay>, NodeId),
 }
 
@@ -52,8 +52,11 @@ impl Parts {
         }
         let part = |((disk, name), groups): ((NodeId, &String), Vec<u32>)| {
             let is_here = disk == topology.node;
-            let source =
-                if is_here { Source::Here(Loan::new(bridge, &groups)) } else { Source::Peer(Arc::clone(relay), disk) };
+            let source = if is_here {
+                Source::Here(Loan::new(bridge, &groups).into())
+            } else {
+                Source::Peer(Arc::clone(relay), disk)
+            };
             Arc::new(Part { id, name: name.clone(), groups, source })
         };
         Ok(Self(parts.into_iter().map(part).collect()))

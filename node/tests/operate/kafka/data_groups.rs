@@ -155,7 +155,7 @@ fn damage_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
     damage::flip_record(cluster, voter, "to be damaged", 1);
     cluster.launch(voter);
     eventually("the scrub has repaired it", || cluster.log_text(voter).contains("repaired damaged").then_some(()));
-    assert_eq!(storage::read(&mut connect(cluster, voter), "t", 3)[2], "to be damaged");
+    assert_eq!(storage::read(&mut connect(cluster, voter), "t", 4)[2], "to be damaged");
 }
 
 fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, away: usize, placed: &[Vec<usize>]) {
@@ -178,5 +178,5 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     command(cluster, &format!("topic create new --set triune.group={}", 2000 + healthy), "").unwrap();
     assert_eq!(client.produce(&produce("new", batch("stored"))), Ok(0));
     assert_eq!(client.fetch("new", 1, 0), Ok(vec![]));
-    assert!(page(cluster, 0, "/topic?name=t").contains("<code>flushed later</code>"));
+    assert!(page(cluster, 0, "/topic?name=t").contains("<code>first</code>"));
 }

@@ -378,7 +378,7 @@ mod tests {
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);
         let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();
-        let commits: Vec<u64> = report.groups.iter().map(|(_, forced)| forced.commit.0).collect();
+        let commits: Vec<u64> = report.found.groups.iter().map(|(_, forced)| forced.commit.0).collect();
         assert_eq!(commits.len(), 3);
         assert!(commits[1] < 20 && commits[2] == 20, "{commits:?}");
         let own = layout::group_state(1);

@@ -105,8 +105,9 @@ pub enum Call {
     /// Begins to move a group to these disks; the first should lead. Unless it is paused, the planner may undo that.
     MoveGroup { group: GroupId, target: Vec<NodeId> },
     /// Continues a data group whose majority is lost for good from its surviving replica. Unless `allow_empty`, it is
-    /// refused with [`Refusal::Invalid`] if no voter is left. Make a linearizable read first.
-    RecoverGroup { group: GroupId, allow_empty: bool },
+    /// refused with [`Refusal::Invalid`] if no voter is left. If several replicas are, `from` must name the disk of
+    /// one. Make a linearizable read first.
+    RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
     SetPace(Pace),
     /// Sends a command without effect through a group's log.

@@ -1,4 +1,4 @@
-"""Usage: placement.py capacity [MIB [ROUNDS]] | faults [FAULTS [MIB]]
+"""Usage: placement.py capacity [MIB [ROUNDS]] | faults [FAULTS [MIB]] | tiered [MIB]
 
 Runs up to nine members in three zones, with 24 data groups. `scripts/placement` runs it.
 
@@ -7,6 +7,7 @@ capacity  Produces MIB to 48 partitions on 3, 6 and 9 members, with data groups 
 faults    Goes from 6 to 9 to 6 members that hold MIB, under the clients of queue_faults.py and commit_faults.py and
           a share consumer, and applies their checks. The first fault kills a zone. Without faults, no client may see an error, and the bytes
           that have moved are compared with the least that had to.
+tiered    Adds a member to three whose MIB are mostly in a bucket, and compares what it receives with what it then stores.
 """
 
 import itertools
@@ -15,6 +16,7 @@ import os
 import random
 import re
 import sys
+import tempfile
 import time
 from collections import defaultdict
 from statistics import median
@@ -84,11 +86,11 @@ class Growing(Cluster):
 
         self.until("the groups are balanced", is_balanced)
 
-    def fill(self, mib):
+    def fill(self, mib, *settings):
         """Returns the number of records. All batches have one size, however fast the cluster is."""
-        assert self.triune("topic", "create", "filled", f"--partitions={PARTITIONS}")
-        settings = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
-        producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | settings)
+        assert self.triune("topic", "create", "filled", f"--partitions={PARTITIONS}", *(f"--set={it}" for it in settings))
+        config = {"enable.idempotence": True, "linger.ms": 1000, "batch.size": 128 << 10}
+        producer = Producer({"bootstrap.servers": self.addresses("kafka")[0]} | config)
         count, value, errors = (mib << 20) // RECORD_BYTES, os.urandom(RECORD_BYTES), []
         for number in range(count):
             producer.produce("filled", value, None, number % PARTITIONS, lambda error, _: error and errors.append(error))
@@ -287,10 +289,33 @@ def faults(count=50, mib=512):
                 cluster.add()
             cluster.await_balance()
             cluster.fill(mib)
+            # Slow moves meet more faults.
+            assert not count or cluster.triune("group", "pace", "4MiB") is not None
             resizing = Resizing(cluster, postgres, count)
             resizing.run(resizing.grow)
             resizing.run(resizing.shrink)
             print(f"ok: 6 to 9 to 6 members, {count} faults, {resizing.finish()}")
 
 
-{"capacity": capacity, "faults": faults}[sys.argv[1]](*map(int, sys.argv[2:]))
+def tiered(mib=2048):
+    with tempfile.TemporaryDirectory() as bucket:
+        flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={bucket}", "--mq-cleanup-interval-ms=500"]
+        with Growing([*flags, f"--consensus-log-bytes-max={mib // 4}MiB"]) as cluster:
+            cluster.start_all()
+            cluster.add_data_groups()
+            local_bytes = (mib << 20) // PARTITIONS // 16
+            count = cluster.fill(mib, "remote.storage.enable=true", f"local.retention.bytes={local_bytes}")
+            cluster.until("most is only in the bucket", lambda: cluster.total("triune_mq_stored_bytes") < mib << 20)
+            cluster.add()
+            cluster.await_balance()
+            received = cluster.metric(3, "etcd_network_peer_received_bytes_total")
+            tails = cluster.metric(3, "triune_mq_stored_bytes")
+            print(f"the new member received {received / tails:.3f} times its local records of {tails / 2**20:.0f} MiB")
+            read = ["kcat", "-Cqe", "-b", cluster.addresses("kafka")[3], "-t", "filled", "-f", "%p %o %S\\n"]
+            found = run(read, capture_output=True, text=True, check=True).stdout.splitlines()
+            assert sorted(found) == sorted(f"{n % PARTITIONS} {n // PARTITIONS} {RECORD_BYTES}" for n in range(count))
+            assert cluster.metric(3, "triune_mq_bucket_downloaded_bytes_total") > 0 and received <= MOVED_MAX * tails
+            print(f"ok: all {count} records were read back")
+
+
+{"capacity": capacity, "faults": faults, "tiered": tiered}[sys.argv[1]](*map(int, sys.argv[2:]))

@@ -60,9 +60,14 @@ impl Relay {
     /// # Cancel safety
     /// Dropping the future ends the repetitions. The request may still be served.
     pub async fn ask(&self, to: NodeId, body: Bytes) -> Bytes {
+        self.ask_patiently(to, body, RESEND_MIN).await
+    }
+
+    /// Like [`Self::ask`], for a large response. It repeats the request only after `pause`.
+    pub async fn ask_patiently(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
         let (id, (sender, mut response)) = (self.next_id.fetch_add(1, Ordering::Relaxed), oneshot::channel());
         self.open.lock().insert(id, sender);
-        let (_open, request, mut pause) = (Open(self, id), Frame { id, is_response: false, body }, RESEND_MIN);
+        let (_open, request) = (Open(self, id), Frame { id, is_response: false, body });
         loop {
             self.send(to, &request);
             if let Ok(body) = timeout(pause, &mut response).await {

@@ -363,6 +363,8 @@ pub enum Notice {
     },
     /// A data group was recovered by force, so it may have lost any of its entries. In group 0, and equal on all members.
     GroupRecovered {
+        /// The data group.
+        group: GroupId,
         /// As in [`Origin`].
         stamp_ms: u64,
     },

@@ -44,7 +44,7 @@ impl System {
                     return Err(Refusal::Invalid("the group has changed meanwhile; try again".into()));
                 };
                 rows.push((group, row.left_to(*heir, index)));
-                self.recovered_at = Index(index);
+                self.recovered = Some((Index(index), group));
             }
             Change::Pace(pace) => {
                 self.dirty.insert(Bytes::from_static(PACE_KEY), Some(pace.encode_to_vec().into()));

@@ -78,7 +78,7 @@ pub struct System {
     /// The same `Arc` for as long as the table does not change.
     pub(crate) placement: Arc<Placement>,
     /// The last entry that has recovered a data group. It is not stored, and matters only while that entry is applied.
-    pub(crate) recovered_at: Index,
+    pub(crate) recovered: Option<(Index, GroupId)>,
     pub(super) dirty: BTreeMap<Bytes, Option<Bytes>>,
 }
 

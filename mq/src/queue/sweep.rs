@@ -29,9 +29,11 @@ impl Sweep<'_> {
         let original_end = trimmed_end.max(partition.committed_compacted_end);
         // The time index and the marks still serve the records in the bucket.
         let local_start = partition.progress().local_start;
+        // A read that was planned earlier would take a gap among compacted chunks for the compaction's.
+        let compacted_start = if local_start >= partition.committed_compacted_end { local_start } else { 0 };
         let ends = [
             (RECORDS, id, original_end.max(local_start)),
-            (RECORDS, id.compacted(), trimmed_end.max(local_start)),
+            (RECORDS, id.compacted(), trimmed_end.max(compacted_start)),
             (ORDER, id, original_end),
         ];
         for (table, id, end) in ends {

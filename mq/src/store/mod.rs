@@ -393,7 +393,7 @@ impl Engine for MqStore {
             Notice::DayOffset(time) => self.queue.set_day_offset(time.day_offset_ms),
             Notice::FirstVersion(is_first) => self.use_legacy_limits(is_first),
             Notice::ForcedRecovery { stamp_ms } => self.on_forced_recovery(stamp_ms),
-            Notice::GroupRecovered { stamp_ms } => self.on_group_recovered(stamp_ms),
+            Notice::GroupRecovered { group, stamp_ms } => self.on_group_recovered(group.0, stamp_ms),
             _ => {}
         }
     }

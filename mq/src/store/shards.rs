@@ -122,9 +122,9 @@ impl MqStore {
         all.resynchronize(&mut self.transactions.coordinator);
     }
 
-    pub(super) fn on_group_recovered(&mut self, stamp_ms: u64) {
+    pub(super) fn on_group_recovered(&mut self, shard: u32, stamp_ms: u64) {
         let mut all = Participants { queue: &mut self.queue, groups: &mut self.groups.coordinator, stamp_ms };
-        all.resynchronize_data_shards(&mut self.transactions.coordinator);
+        all.resynchronize_data_shard(&mut self.transactions.coordinator, shard);
     }
 
     /// The Kafka API repeats an operation that is refused as `Busy`.

@@ -8,8 +8,8 @@
 
 use super::coordinator::Coordinator;
 use super::participants::Participants;
-use crate::queue::shard::message::Message;
-use crate::{Delivery, TopicDescription};
+use crate::queue::shard::message::{ALL_SHARDS, Message};
+use crate::{Delivery, FIRST_DATA_SHARD, TopicDescription};
 
 impl Delivery {
     /// Applies the messages that are new. Returns the topics that they deleted.
@@ -23,7 +23,14 @@ impl Delivery {
                     subtransaction.arrive(all.queue, all.groups, position, all.stamp_ms)
                 }
                 Some(Message::AbortAll) => transactions.branches.abort_all(all, self.sender()),
-                Some(Message::Recovered) => all.on_recovered(transactions),
+                Some(Message::Recovered(lost)) => {
+                    // It may have lost an abort. The next commit of that producer must not close the same branch.
+                    let shard = all.queue.shard();
+                    if shard.index >= FIRST_DATA_SHARD && [shard.index, ALL_SHARDS].contains(&lost) {
+                        (0..shard.count).for_each(|coordinator| transactions.branches.abort_all(all, coordinator));
+                    }
+                    all.on_recovered(transactions);
+                }
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(all, id, marker),
                 Some(_) => unreachable!("the queue takes its own messages"),
@@ -47,9 +54,9 @@ impl Participants<'_> {
     }
 
     /// Call it in shard 0 when a data shard has lost entries, before that shard gets another message.
-    pub fn resynchronize_data_shards(&mut self, transactions: &mut Coordinator) {
+    pub fn resynchronize_data_shard(&mut self, transactions: &mut Coordinator, shard: u32) {
         if self.queue.shard().data_count > 0 {
-            self.queue.announce_again();
+            self.queue.announce_again(shard);
             self.on_recovered(transactions);
         }
     }

@@ -11,12 +11,14 @@ use triune_transport::{GroupId, NodeId};
 
 pub(crate) const PATH: &str = "/triune.Cluster/RecoverGroup";
 
-#[derive(Clone, Copy, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct RecoverRequest {
     #[prost(uint32, tag = "1")]
     pub(crate) group: u32,
     #[prost(bool, tag = "2")]
     pub(crate) allow_empty: bool,
+    #[prost(string, optional, tag = "3")]
+    pub(crate) from: Option<String>,
 }
 
 /// Members appear by name.
@@ -34,7 +36,7 @@ pub(super) async fn serve(
     etcd: &EtcdApi,
     request: Request<RecoverRequest>,
 ) -> Result<Response<RecoverResponse>, Status> {
-    let (options, RecoverRequest { group, allow_empty }) = (CallOptions::of(&request), *request.get_ref());
+    let (options, RecoverRequest { group, allow_empty, from }) = (CallOptions::of(&request), request.into_inner());
     let (group, mut topology) = (GroupId(group), etcd.logins().bridge().topology());
     let voters_in = |topology: &Topology| -> Vec<NodeId> {
         topology.placement.rows.get(&group).map(|row| row.voters().collect()).unwrap_or_default()
@@ -42,7 +44,12 @@ pub(super) async fn serve(
     // The member plans by its own table, which must be current.
     etcd.ask(&options, Call::Health).await?;
     let before = voters_in(&topology.borrow());
-    etcd.ask(&options, Call::RecoverGroup { group, allow_empty }).await?;
+    let disk_of = |name: String| {
+        let disk = topology.borrow().members.iter().find(|member| member.name == name).map(|member| member.node());
+        disk.ok_or_else(|| Status::invalid_argument(format!("no member is named {name}")))
+    };
+    let from = from.map(disk_of).transpose()?;
+    etcd.ask(&options, Call::RecoverGroup { group, from, allow_empty }).await?;
     // The answer can overtake the new table.
     let changed = timeout(TABLE_TIMEOUT, topology.wait_for(|now| voters_in(now) != before)).await;
     let Ok(Ok(now)) = changed else { return Err(Status::unavailable("etcdserver: check `triune group list`")) };

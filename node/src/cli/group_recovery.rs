@@ -15,14 +15,17 @@ pub(super) struct Options {
     /// If none of its voters is left, continue with empty partitions
     #[arg(long)]
     allow_empty: bool,
+    /// The member whose replica continues, if a move has left several; the others are erased
+    #[arg(long, value_name = "NAME")]
+    from: Option<String>,
     #[command(flatten)]
     target: Target,
 }
 
-pub(super) async fn run(Options { group, force, allow_empty, target }: Options) -> anyhow::Result<String> {
+pub(super) async fn run(Options { group, force, allow_empty, from, target }: Options) -> anyhow::Result<String> {
     debug_assert!(force, "clap requires it");
     let RecoverResponse { heir, mut voters } =
-        target.session().call(PATH, RecoverRequest { group, allow_empty }).await?;
+        target.session().call(PATH, RecoverRequest { group, allow_empty, from }).await?;
     let mut text = if voters.contains(&heir) {
         format!("group {group} continues from its replica on {heir}; records that had not reached it are lost")
     } else {

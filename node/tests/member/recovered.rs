@@ -31,7 +31,7 @@ fn lose(c: &mut Cluster, members: &[usize]) {
 }
 
 fn recover(c: &mut Cluster, allow_empty: bool) -> Result<(), String> {
-    match c.call(0, Call::RecoverGroup { group: FIRST_DATA_GROUP, allow_empty }) {
+    match c.call(0, Call::RecoverGroup { group: FIRST_DATA_GROUP, from: None, allow_empty }) {
         Err(Refusal::Invalid(text)) => Err(text.into()),
         Err(refusal) => panic!("{refusal}"),
         Ok(_) => Ok(()),

@@ -26,7 +26,7 @@ spec:
 spec:
   backoffLimit: 3
   # Below Helm's default timeout, so that the Job does not change members after Helm has given up.
-  activeDeadlineSeconds: {{ int $.Values.membersJobSeconds }}
+  activeDeadlineSeconds: {{ $.Values.membersJobSeconds | default 240 | int }}
 {{- end }}
   template:
     metadata:

@@ -180,7 +180,9 @@ impl Edge {
             }
             Call::AddDataGroups { total } => self.overview(now).add_groups(total)?.into(),
             Call::MoveGroup { group, target } => self.overview(now).move_group(group, &target)?.into(),
-            Call::RecoverGroup { group, allow_empty } => self.plan_recovery(now, group, allow_empty)?.into(),
+            Call::RecoverGroup { group, from, allow_empty } => {
+                self.plan_recovery(now, group, from, allow_empty)?.into()
+            }
             Call::SetPace(pace) if pace.bytes_per_s() < Pace::BYTES_PER_S_MIN => {
                 return Err(Refusal::Invalid("the pace must be at least 1 MiB a second".into()));
             }

@@ -10,7 +10,13 @@ use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
 impl Edge {
-    pub(super) fn plan_recovery(&self, now: Nanos, group: GroupId, allow_empty: bool) -> Result<Change, Refusal> {
+    pub(super) fn plan_recovery(
+        &self,
+        now: Nanos,
+        group: GroupId,
+        from: Option<NodeId>,
+        allow_empty: bool,
+    ) -> Result<Change, Refusal> {
         let refusal = |text: &str| Refusal::Invalid(format!("cannot recover group {group}: {text}").into());
         let row = self.state.placement.rows.get(&group).filter(|_| is_data_group(group));
         let row = row.ok_or_else(|| refusal("it is not a data group; see `triune group list`"))?;
@@ -26,10 +32,14 @@ impl Edge {
         if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(is_recent) {
             return Err(refusal("it has a leader, or its voters have only just stopped; try again in a few seconds"));
         }
-        // A voter that is moving away may have left the group already.
-        let survivor = row.voters().filter(runs).max_by_key(|disk| row.target().any(|it| it == *disk));
-        let heir = match survivor {
-            Some(survivor) => survivor,
+        // In a move, the old replica may have left the group already, or the new one may still be empty.
+        let replicas = Vec::from_iter(row.voters().chain(row.incoming()).filter(runs));
+        let heir = match from.or_else(|| row.voters().find(runs)) {
+            Some(heir) if !replicas.contains(&heir) => return Err(refusal("that member has no running replica of it")),
+            Some(_) if from.is_none() && replicas.len() > 1 => {
+                return Err(refusal("it was moving, and several replicas are left. Choose one with --from"));
+            }
+            Some(heir) => heir,
             None if allow_empty => {
                 let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
                 let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();

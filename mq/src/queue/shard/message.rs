@@ -25,8 +25,8 @@ pub(crate) enum Message {
     KeepTopics(BTreeSet<u64>),
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
-    /// A data shard may have lost any of its entries. It follows the topics, which are sent again.
-    Recovered,
+    /// This data shard, or [`ALL_SHARDS`], may have lost any of its entries. It follows the topics, which are sent again.
+    Recovered(u32),
     /// These participants have joined the transaction of this transactional id.
     Join(String, Branch),
     /// The transaction of this id is decided.
@@ -100,7 +100,7 @@ impl Delivery {
             | Message::DeleteShare(_)
             | Message::Subtransaction(_)
             | Message::AbortAll
-            | Message::Recovered
+            | Message::Recovered(_)
             | Message::Join(..)
             | Message::End(..)) => return Some(other),
         }
@@ -164,7 +164,7 @@ impl Wire for Message {
             8 => Self::AbortAll,
             9 => Self::Mark(reader.read()?),
             SUBTRANSACTION => Self::Subtransaction(reader.read()?),
-            11 => Self::Recovered,
+            11 => Self::Recovered(reader.read::<i32>()?.cast_unsigned()),
             20 => Self::ResetShare(reader.read()?),
             21 => Self::DeleteShare(reader.read()?),
             _ => return Err(MALFORMED),
@@ -185,7 +185,7 @@ impl Wire for Message {
             Self::Mark(subjects) => writer.variant(9, subjects),
             Self::Subtransaction(subtransaction) => writer.variant(SUBTRANSACTION, subtransaction),
             Self::AbortAll => 8_i8.encode(writer),
-            Self::Recovered => 11_i8.encode(writer),
+            Self::Recovered(shard) => writer.variant(11, &shard.cast_signed()),
             Self::Join(id, branch) => {
                 writer.variant(JOIN, id);
                 branch.encode(writer);
@@ -236,6 +236,7 @@ messages! {
     }
 }
 
+pub(crate) const ALL_SHARDS: u32 = u32::MAX;
 const JOIN: i8 = 4;
 const END: i8 = 5;
 const SUBTRANSACTION: i8 = 10;

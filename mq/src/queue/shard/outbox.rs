@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{Buf, Bytes};
 use triune_storage::{StoreBatch, StoreError, StoreView};
 
-use super::message::{Delivery, Message, is_about_transaction};
+use super::message::{ALL_SHARDS, Delivery, Message, is_about_transaction};
 use crate::queue::rows;
 use crate::wire::{from_stored, to_stored};
 use crate::{FIRST_DATA_SHARD, NewTopic, Queue, tables};
@@ -177,7 +177,7 @@ impl Queue {
         let Some(shard) = self.totals.shard else { return false };
         if shard.index == 0 {
             self.totals.next_topic += SKIP;
-            self.announce_again();
+            self.announce_again(ALL_SHARDS);
         }
         for other in shard.others() {
             self.outbox.skip_ahead(other);
@@ -187,13 +187,19 @@ impl Queue {
     }
 
     /// Replaces the changes of topics that are on their way with the whole table. Call it in shard 0.
-    pub(crate) fn announce_again(&mut self) {
+    pub(crate) fn announce_again(&mut self, recovered: u32) {
+        // The table cannot replace these. A deletion keeps its name from being used again.
+        let kept = self.outbox.streams.get(&TOPICS).filter(|_| self.shard().data_count > 0).map(|it| it.kept.values());
+        let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
+        let (deletions, mut recoveries): (Vec<_>, Vec<_>) = kept
+            .filter(|it| matches!(it, Message::DeleteTopic(_) | Message::Recovered(_)))
+            .partition(|it| matches!(it, Message::DeleteTopic(_)));
         self.outbox.trim(TOPICS, u64::MAX);
         self.outbox.skip_ahead(TOPICS);
+        deletions.iter().for_each(|deletion| self.broadcast(deletion));
         self.announce_all();
-        if self.shard().data_count > 0 {
-            self.broadcast(&Message::Recovered);
-        }
+        recoveries.extend((self.shard().data_count > 0).then_some(Message::Recovered(recovered)));
+        recoveries.iter().for_each(|recovery| self.broadcast(recovery));
     }
 
     /// This shard's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.

@@ -132,13 +132,12 @@ impl Client {
         is_done.await.ok()?
     }
 
-    /// Starts a download, unless the block has one or too many are under way. Returns whether it has one now.
-    fn download(&self, state: &mut State, block: &Block, downloads_max: usize) -> bool {
+    /// Starts a download, unless the block has one or too many are under way.
+    fn download(&self, state: &mut State, block: &Block, downloads_max: usize) {
         let is_usable = |it: &Download| !matches!(it.result, Some(Err(_))) || it.at.elapsed() < RETRY_PAUSE;
-        if state.blocks.get(&place(block)).is_some_and(is_usable) {
-            return true;
-        } else if state.blocks.values().filter(|it| it.result.is_none()).count() >= downloads_max {
-            return false;
+        let under_way = || state.blocks.values().filter(|it| it.result.is_none()).count();
+        if state.blocks.get(&place(block)).is_some_and(is_usable) || under_way() >= downloads_max {
+            return;
         }
         state.make_room(block.size());
         let (shared, wanted) = (Arc::clone(&self.0), block.clone());
@@ -149,7 +148,6 @@ impl Client {
         });
         let download = Download { size: block.size(), at: Instant::now(), result: None, was_read: false };
         state.blocks.extend(has_begun.then(|| (place(block), download)));
-        has_begun
     }
 }
 
@@ -157,7 +155,9 @@ impl Bucket for Client {
     fn read(&self, block: &Block) -> Result<Bytes, QueueError> {
         let (mut state, mut deadline) = (self.0.state.lock(), Instant::now() + READ_WAIT_MAX);
         loop {
-            if !self.download(&mut state, block, DOWNLOADS_MAX) && state.blocks.values().any(Download::is_overdue) {
+            self.download(&mut state, block, DOWNLOADS_MAX);
+            // One request may read many blocks in turn, and must not wait for each.
+            if state.blocks.values().any(Download::is_overdue) {
                 deadline = Instant::now();
             }
             match state.blocks.get_mut(&place(block)) {

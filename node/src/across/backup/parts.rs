@@ -121,7 +121,7 @@ impl Part {
             match &self.source {
                 Source::Here(loan) => Some(loan.serve(request).await),
                 Source::Peer(relay, disk) => {
-                    Response::decode(relay.ask(*disk, request.encode_to_vec().into()).await).ok()
+                    Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), limit / 8).await).ok()
                 }
             }
         };

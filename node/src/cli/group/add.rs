@@ -78,7 +78,8 @@ fn plan(groups: &Groups, total: u32) -> String {
             format!(
                 "A data group tolerates the loss of one of its {DATA_VOTERS} voters, however many members there are."
             ),
-            "Take backups with `triune backup`. `etcdctl snapshot save` will be refused.".to_owned(),
+            "Learners get groups and votes too. No member has all records, so take backups with `triune backup`."
+                .to_owned(),
         ]);
     } else {
         lines.push("Existing topics stay in the groups that they have.".to_owned());

@@ -19,7 +19,11 @@ impl Placed {
     /// Also returns `None` for another server than Triune, and for a user without the role `root`.
     pub(super) async fn find(server: &Server, target: &Target) -> Option<Self> {
         let mut session = target.session_on(&server.endpoint, server.channel.clone());
-        let groups = ask(&mut session, GroupsRequest::linearizable()).await.ok()?;
+        let groups = match ask(&mut session, GroupsRequest::linearizable()).await {
+            Ok(groups) => groups,
+            // An election must not make the cluster look as if it had none.
+            Err(_) => ask(&mut session, GroupsRequest::default()).await.ok()?,
+        };
         let has_data_groups = groups.data().next().is_some();
         has_data_groups.then_some(Self(groups))
     }

@@ -148,8 +148,9 @@ impl Group {
                 self.begin(&mut entry, principal, ops)
             }
         };
-        if self.stores.get::<SystemStore>().is_some_and(|system| system.tables.recovered_at == index) {
-            self.notice(Notice::GroupRecovered { stamp_ms: self.mark.stamp_ms });
+        let recovered = self.stores.get::<SystemStore>().and_then(|system| system.tables.recovered);
+        if let Some((_, group)) = recovered.filter(|(at, _)| *at == index) {
+            self.notice(Notice::GroupRecovered { group, stamp_ms: self.mark.stamp_ms });
         }
         self.proceed(turn, entry, outcome)
     }

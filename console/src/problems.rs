@@ -93,6 +93,10 @@ pub(crate) fn slow(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
 }
 
+pub(crate) fn failure(name: &str, what: &str) -> Problem {
+    problem(name, what, "This happened in the last two minutes. The member's log has the cause, and says what to do.")
+}
+
 fn problem(name: &str, text: &str, advice: &str) -> Problem {
     Problem { text: text.into(), advice: advice.into(), members: vec![name.into()] }
 }

@@ -122,6 +122,7 @@ impl Recorder {
         status.inspect(|status| usage.record(problems::QUOTA, status.db_bytes_in_use, status.quota_bytes));
         self.bridge.gauges().report(&mut usage);
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
+        problems.extend(self.bridge.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
         let Topology { node, members, .. } = self.bridge.topology().borrow().clone();
         if let Some(transport) = self.bridge.transport() {
             let peers = members.iter().filter(|member| member.is_started() && member.node() != node);

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
@@ -152,6 +152,7 @@ pub struct Bridge {
     pub(super) catch_up: CatchUp,
     is_closing: AtomicBool,
     gauges: Gauges,
+    failures: Mutex<BTreeMap<&'static str, Instant>>,
     topology: watch::Sender<Topology>,
     calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, Presence)>>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
@@ -181,10 +182,21 @@ impl Bridge {
             catch_up: CatchUp::default(),
             is_closing: AtomicBool::new(false),
             gauges: Gauges::new(limits),
+            failures: Mutex::default(),
             topology: watch::Sender::default(),
             calls: Mutex::default(),
             observers: RwLock::default(),
         }
+    }
+
+    /// Notes that a store's background work has failed. `what` is a sentence for operators, without its full stop.
+    pub fn note_failure(&self, what: &'static str) {
+        self.failures.lock().insert(what, Instant::now());
+    }
+
+    /// Lists what has failed in the last two minutes.
+    pub fn recent_failures(&self) -> Vec<&'static str> {
+        self.failures.lock().iter().filter(|(_, at)| at.elapsed().as_secs() < 120).map(|(what, _)| *what).collect()
     }
 
     /// The member's limits, and their use by the APIs.

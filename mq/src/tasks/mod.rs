@@ -47,6 +47,7 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         (Duration::from_millis(settings.cleanup_interval_ms.into()), Client::new(settings.bucket.as_ref()));
     host.spawn(cleaner::run(Arc::clone(host.bridge()), interval));
     host.spawn(tier::run(Arc::clone(host.bridge()), bucket.clone(), interval, settings.bucket_delete_delay_ms));
+    host.spawn(tier::report_failures(Arc::clone(host.bridge()), bucket.clone()));
     host.spawn(scheduler::run(Arc::clone(host.bridge())));
     settings.rack.iter().for_each(|rack| host.client_addrs.set(ClientAddrs::ZONE, rack.clone()));
     let scrub_interval = Some(Duration::from_millis(settings.scrub_interval_ms)).filter(|it| !it.is_zero());

@@ -35,6 +35,21 @@ pub(super) async fn run(bridge: Arc<Bridge>, bucket: Client, interval: Duration,
     }
 }
 
+/// Shows the bucket's failures in the cluster's status, until it is dropped.
+pub(super) async fn report_failures(bridge: Arc<Bridge>, bucket: Client) {
+    loop {
+        let before = bucket.stats();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let after = bucket.stats();
+        if after.errors > before.errors {
+            bridge.note_failure("The bucket fails, or --mq-bucket is missing");
+        }
+        if after.lost_reads > before.lost_reads {
+            bridge.note_failure("An object in the bucket is missing or damaged");
+        }
+    }
+}
+
 impl Visit<'_> {
     /// Returns whether work is left that need not wait.
     async fn run(self) -> Option<bool> {

@@ -69,7 +69,7 @@ codes! {
     53 TRANSACTIONAL_ID_AUTHORIZATION_FAILED "the user lacks the right to this transactional id";
     54 SECURITY_DISABLED "authentication is off, so no ACL would apply";
     55 OPERATION_NOT_ATTEMPTED "another part of the request has failed";
-    56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged";
+    56 KAFKA_STORAGE_ERROR "the broker's disk is full or damaged, or its bucket fails; see `triune status`";
     58 SASL_AUTHENTICATION_FAILED "the user name or password is wrong";
     59 UNKNOWN_PRODUCER_ID "the broker has no state for this producer";
     68 NON_EMPTY_GROUP "the group still has members";

@@ -91,8 +91,9 @@ impl Resolved {
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     #[must_use]
     pub fn shared_settings(&self) -> Vec<String> {
-        let is_shared =
-            |it: &&Setting| it.origin != Origin::Default && keys::find(it.key).is_some_and(|key| key.is_shared);
+        // The members of `triune dev` have a bucket by default, and one that joins them has not.
+        let is_set = |it: &Setting| it.origin != Origin::Default || (it.key == "mq.bucket" && !it.value.is_empty());
+        let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
         let is_exposed = |listener: &Listener| {
             listener.advertise_key().and(self.port(*listener)).is_some_and(|port| !port.advertise.is_loopback())
         };

@@ -52,6 +52,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     fs::write(&object, [&[1], &intact[1..]].concat()).unwrap();
     assert_eq!(client.fetch("tiered", 6, 0), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     await_log(&cluster, "is damaged; put a good copy back, or move the consumers of partition 0 to offset 7");
+    eventually("the console says so", || page(&cluster, "/").find("An object in the bucket is missing or damaged"));
     fs::remove_file(&object).unwrap();
     eventually("it is missed", || {
         client.fetch("tiered", 6, 0).err().filter(|_| cluster.log_text(0).contains("is missing from"))

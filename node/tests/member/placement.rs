@@ -267,7 +267,7 @@ fn traffic(members: usize, data: u32) -> (usize, usize) {
 }
 
 #[test]
-#[ignore = "a minute"]
+#[ignore = "minutes: .ci/long has it, optimised"]
 fn a_write_to_a_data_group_costs_as_many_frames_among_100_members_as_among_9() {
     let ((few, _), (many, idle_bytes)) = (traffic(9, 24), traffic(100, 256));
     println!("{few} and {many} frames for 100 writes; idle, {idle_bytes} B/s for each peer");

@@ -42,7 +42,8 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     (0..3).for_each(|member| await_ready(&cluster, member));
     let added = [(); 3].map(|()| cluster.reserve());
     let set_six = format!("member set {}", members(&cluster, 6));
-    assert!(run(&cluster, 0, &set_six).unwrap_err().contains("triune group add"));
+    // Members that have only just connected refuse any addition.
+    retry("the sixth is refused", || run(&cluster, 0, &set_six).unwrap_err().find("triune group add"));
 
     assert!(run(&cluster, 0, "group add --dry-run").unwrap().contains("from 0 to 24 data groups"));
     assert!(run(&cluster, 0, "group add --members 2").unwrap().contains("from 0 to 6 data groups"));

@@ -119,6 +119,8 @@ fn all_members_report_a_lost_majority() {
         let mut cluster = Cluster::start(TRIUNE);
         write(&cluster).await;
         has_the_data(&cluster, 0).await;
+        // The first write can precede the first member table.
+        logs(&cluster, 0, "member table updated members=\"m0").await;
         [1, 2].into_iter().for_each(|at| lose_data(&mut cluster, at));
         [1, 2].into_iter().for_each(|at| cluster.launch(at));
         for at in 0..3 {

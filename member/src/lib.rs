@@ -32,6 +32,8 @@ mod ids;
 pub mod limits;
 mod list;
 mod machine;
+#[cfg(feature = "mutants")]
+mod mutants;
 pub mod placement;
 mod protocols;
 mod replica;
@@ -54,6 +56,8 @@ pub use handle::{
 };
 pub use list::{StoreList, StoredState};
 pub use machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
+#[cfg(feature = "mutants")]
+pub use mutants::Mutant;
 pub use protocols::{ProtocolKind, Protocols};
 pub use replica::Replica;
 pub use version::ClusterVersion;

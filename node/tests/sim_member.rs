@@ -122,6 +122,21 @@ fn a_seed_fails_without_the_fence_against_late_kafka_requests() {
     assert!(failure.starts_with("Kafka transaction"), "{failure}");
 }
 
+#[cfg(feature = "mutants")]
+#[test]
+#[ignore = "seconds: .ci/run has it, optimised"]
+fn a_seed_finds_each_planted_bug_of_moves() {
+    use triune_member::Mutant;
+
+    for mutant in [Mutant::ReplicaIdReused, Mutant::EraseBeforeDurable] {
+        let run = |seed| world::run(seed, 6_000, Workload::Normal);
+        let fails = |seed| Some((seed, mutant.plant(|| run(seed)).err()?));
+        let (seed, failure) = (3..400).step_by(4).find_map(fails).expect("a failure");
+        println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
+        assert!(failure.contains("has returned after it was erased") && run(seed).is_ok(), "{failure}");
+    }
+}
+
 #[test]
 fn one_seed_gives_one_trace() {
     let [a, b] = [(); 2].map(|()| world::run(1, 1_500, Workload::Normal).unwrap());

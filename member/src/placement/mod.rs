@@ -142,6 +142,8 @@ impl Row {
     /// Returns the ID under which this disk's replica votes.
     pub fn replica_id(&self, disk: NodeId) -> Option<NodeId> {
         let since = *self.since.get(&disk.0)?;
+        #[cfg(feature = "mutants")]
+        let since = if crate::Mutant::ReplicaIdReused.is_planted() { 0 } else { since };
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
     }
 

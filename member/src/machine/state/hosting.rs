@@ -85,6 +85,8 @@ impl Hosting {
 
     /// Returns what is due on `disk`, whose rows of group 0 are durable up to `flushed`.
     pub(super) fn review(&mut self, disk: NodeId, flushed: Index) -> Vec<(GroupId, Action)> {
+        #[cfg(feature = "mutants")]
+        let flushed = if crate::Mutant::EraseBeforeDurable.is_planted() { Index(u64::MAX) } else { flushed };
         while let Some((_, table)) = self.applied.pop_front_if(|(index, _)| *index <= flushed) {
             (self.durable, self.needs_review) = (Some(table), true);
         }

@@ -16,7 +16,7 @@ use triune_transport::{GroupId, Nanos};
 use super::{Ev, OF_MOVES, World};
 use crate::clients::{Kind, event_of};
 use crate::clocks::Clocks;
-use crate::node::{Job, Node};
+use crate::node::{Job, Node, is_tombstone};
 use crate::typed::{Reply, read_call};
 
 impl World {
@@ -338,6 +338,13 @@ impl World {
         if node.wal.as_mut().expect("it lives").sync().is_err() {
             self.counters.hit("failed write");
             return self.poisoned(n);
+        }
+        // An erasure cannot be undone, so a crash just after it is the worst.
+        if !self.quiet && done.iter().any(|write| is_tombstone(write.state.as_deref())) && self.rng.below(4) == 0 {
+            self.counters.hit(OF_MOVES[7]);
+            self.stop(n, true);
+            self.events.push(self.now.after(Nanos::from_millis(100)), Ev::Restart(n));
+            return Ok(());
         }
         let durable: BTreeMap<GroupId, IoSeq> = done.iter().map(|write| (GroupId(write.stream.0), write.seq)).collect();
         for (group, seq) in durable {

@@ -19,7 +19,7 @@ use crate::pipeline::Shards;
 use crate::typed::Reply;
 
 /// Events that must occur over many seeds.
-pub const OF_MOVES: [&str; 7] = [
+pub const OF_MOVES: [&str; 8] = [
     "data group added",
     "move begun by hand",
     "snapshot of a data group",
@@ -27,6 +27,7 @@ pub const OF_MOVES: [&str; 7] = [
     "replica returned",
     "call for a group that is elsewhere",
     "arrival asked of a remote leader",
+    "power loss after an erasure",
 ];
 
 #[derive(Default)]

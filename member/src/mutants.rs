@@ -1,0 +1,31 @@
+//! Bugs that the simulation of whole members must find. Production builds exclude them.
+
+use std::cell::Cell;
+
+/// A broken rule of [placement](crate::placement).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// A replica votes under its disk's ID. After it was erased, it returns without its promises, and as a founder.
+    ReplicaIdReused,
+    /// A member erases replicas by a table that is not durable yet. After a crash, the older table revives them.
+    EraseBeforeDurable,
+}
+
+impl Mutant {
+    /// All members that `run` steps on this thread have the bug.
+    pub fn plant<T>(self, run: impl FnOnce() -> T) -> T {
+        PLANTED.set(Some(self));
+        let result = run();
+        PLANTED.set(None);
+        result
+    }
+
+    pub(crate) fn is_planted(self) -> bool {
+        PLANTED.get() == Some(self)
+    }
+}
+
+thread_local! {
+    // Not a setting: it would have to pass through the replicated tables.
+    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
+}

@@ -188,10 +188,20 @@ impl Settings {
     /// Checks the values against each other. The queue works with any, but such settings are a mistake.
     ///
     /// # Errors
-    /// If the two bounds on the time of compaction contradict each other.
+    /// If the two bounds on the time of compaction contradict each other, or the disks are to keep more of a tiered topic
+    /// than its total retention does.
     pub fn check(&self) -> Result<(), SettingError> {
         if self.get(Setting::MinCompactionLagMs) > self.get(Setting::MaxCompactionLagMs) {
             return Err(Setting::MinCompactionLagMs.expects("at most max.compaction.lag.ms"));
+        }
+        for (local, total) in
+            [(Setting::LocalRetentionBytes, Setting::RetentionBytes), (Setting::LocalRetentionMs, Setting::RetentionMs)]
+        {
+            // -1 is no limit, and -2 the total's.
+            let exceeds = |max| self.get(local) == -1 || self.get(local) > max;
+            if self.is_tiered() && self.retention(total).is_some_and(exceeds) {
+                return Err(local.expects(format!("a limit of at most {}", total.name())));
+            }
         }
         Ok(())
     }
@@ -279,6 +289,24 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tiered_topic_keeps_no_more_on_the_disks_than_in_total() {
+        for (local, total) in
+            [(Setting::LocalRetentionBytes, Setting::RetentionBytes), (Setting::LocalRetentionMs, Setting::RetentionMs)]
+        {
+            let is_valid = |[is_tiered, local_max, total_max]: [&str; 3]| {
+                let edits = [Setting::RemoteStorageEnable.set(is_tiered), local.set(local_max), total.set(total_max)];
+                Settings::default().with(&edits.map(Result::unwrap)).check().is_ok()
+            };
+            assert!(
+                [["true", "9", "9"], ["true", "-2", "9"], ["true", "10", "-1"], ["false", "10", "9"]]
+                    .into_iter()
+                    .all(is_valid)
+            );
+            assert!(![["true", "10", "9"], ["true", "-1", "9"]].into_iter().any(is_valid));
+        }
+    }
 
     #[test]
     fn every_default_reads_back_and_nonsense_is_rejected() {

@@ -102,9 +102,13 @@ impl Target {
         Err(failure)
     }
 
+    pub(super) fn with_endpoints(&self, endpoints: Vec<String>) -> Self {
+        Self { endpoints, ..self.clone() }
+    }
+
     #[cfg(feature = "all-stores")]
     pub(super) fn with_more_endpoints(&self, more: impl Iterator<Item = String>) -> Self {
-        Self { endpoints: self.endpoints.iter().cloned().chain(more).collect(), ..self.clone() }
+        self.with_endpoints(self.endpoints.iter().cloned().chain(more).collect())
     }
 
     /// It connects at its first call.

@@ -182,11 +182,10 @@ async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
         let (header, members) = placed.remove(&server, &common.target, &[&member]).await?;
         return common.report(Some(header), &members, &message);
     }
-    let request = MemberRemoveRequest { id: member.id };
     let bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
-    let answer = server.client().member_remove(request).await.map_err(|status| server.refused(&status))?.into_inner();
+    let (header, members) = server.remove(&common.target, member.id).await?;
     drop(bar);
-    common.report(answer.header, &answer.members, &message)
+    common.report(Some(header), &members, &message)
 }
 
 async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
@@ -308,6 +307,27 @@ impl Server {
             Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
             _ => self.refused(&status),
         })
+    }
+
+    /// Returns the members that remain.
+    async fn remove(&self, target: &Target, id: u64) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
+        let (own, before) = self.members().await?;
+        let status = match self.client().member_remove(MemberRemoveRequest { id }).await.map(|it| it.into_inner()) {
+            Ok(answer) => return Ok((answer.header.unwrap_or_default(), answer.members)),
+            Err(status) => status,
+        };
+        // A member can learn of its own removal from a peer, and stop, before it has applied the entry and answered.
+        if own.member_id == id {
+            let others = before.into_iter().filter(|member| member.id != id).flat_map(|member| member.client_ur_ls);
+            if let Ok(other) = target.with_endpoints(others.collect()).first().await
+                && let Ok((header, members)) = other.members().await
+                && header.cluster_id == own.cluster_id
+                && members.iter().all(|member| member.id != id)
+            {
+                return Ok((header, members));
+            }
+        }
+        Err(self.refused(&status))
     }
 
     /// Finds a member by name or ID.

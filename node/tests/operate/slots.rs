@@ -178,11 +178,6 @@ fn restart_and_remove(protocol: &'static str) {
     cluster.launch(second);
 
     let leaving = owner(&cluster);
-    // A member can learn of its removal, and stop, before it has answered.
-    let is_gone =
-        || run(&cluster, (leaving + 1) % 3, "member list").ok().filter(|it| !it.contains(&format!("m{leaving}")));
-    retry("the owner is removed", || {
-        run(&cluster, leaving, &format!("member remove m{leaving}")).ok().or_else(is_gone)
-    });
+    retry("the owner is removed", || run(&cluster, leaving, &format!("member remove m{leaving}")).ok());
     assert_eq!(call(&cluster, (leaving + 1) % 3, "GET k"), "$4 kept");
 }

@@ -9,6 +9,8 @@ use triune_member::Topology;
 use triune_member::api::Call;
 use triune_transport::{GroupId, NodeId};
 
+use super::groups::disk_of;
+
 pub(crate) const PATH: &str = "/triune.Cluster/RecoverGroup";
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -44,11 +46,7 @@ pub(super) async fn serve(
     // The member plans by its own table, which must be current.
     etcd.ask(&options, Call::Health).await?;
     let before = voters_in(&topology.borrow());
-    let disk_of = |name: String| {
-        let disk = topology.borrow().members.iter().find(|member| member.name == name).map(|member| member.node());
-        disk.ok_or_else(|| Status::invalid_argument(format!("no member is named {name}")))
-    };
-    let from = from.map(disk_of).transpose()?;
+    let from = from.map(|name| disk_of(&topology.borrow(), &name)).transpose()?;
     etcd.ask(&options, Call::RecoverGroup { group, from, allow_empty }).await?;
     // The answer can overtake the new table.
     let changed = timeout(TABLE_TIMEOUT, topology.wait_for(|now| voters_in(now) != before)).await;

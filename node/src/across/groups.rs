@@ -9,7 +9,7 @@ use triune_member::Topology;
 use triune_member::api::{self, Call, Header};
 use triune_member::placement::Pace;
 use triune_member::system::MemberRecord;
-use triune_transport::GroupId;
+use triune_transport::{GroupId, NodeId};
 
 pub(crate) const PATH: &str = "/triune.Cluster/Groups";
 
@@ -43,11 +43,8 @@ impl GroupsRequest {
 
     fn into_calls(self, topology: &Topology) -> Result<Vec<Call>, Status> {
         let Self { data_groups, bytes_per_s, is_paused, move_group, to, keep_member, .. } = self;
-        let disk_of = |name: &String| {
-            let record = topology.members.iter().find(|record| record.name == *name);
-            record.map(MemberRecord::node).ok_or_else(|| Status::invalid_argument(format!("there is no member {name}")))
-        };
-        let (target, old) = (to.iter().map(disk_of).collect::<Result<_, _>>()?, topology.placement.pace);
+        let target = to.iter().map(|name| disk_of(topology, name)).collect::<Result<_, _>>()?;
+        let old = topology.placement.pace;
         let pace = Pace { bytes_per_s: bytes_per_s.or(old.bytes_per_s), is_paused: is_paused.unwrap_or(old.is_paused) };
         let calls = [
             data_groups.map(|total| Call::AddDataGroups { total }),
@@ -57,6 +54,11 @@ impl GroupsRequest {
         ];
         Ok(calls.into_iter().flatten().collect())
     }
+}
+
+pub(super) fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, Status> {
+    let record = topology.members.iter().find(|record| record.name == name);
+    record.map(MemberRecord::node).ok_or_else(|| Status::invalid_argument(format!("there is no member {name}")))
 }
 
 pub(super) async fn serve(

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use triune_transport::{GroupId, NodeId};
 
 use crate::error::Refusal;
+use crate::ids::FIRST_GROUP;
 use crate::placement::op::{Change, Target, Targets};
 use crate::placement::planner::{Group, Host, HostState, Plan, count_zones};
 use crate::placement::{DATA_GROUPS_MAX, DATA_VOTERS, FIRST_DATA_GROUP, Placement, Wait};
@@ -91,9 +92,11 @@ impl Overview<'_> {
                 return Ok(Change::Move(Targets(vec![self.target((group, disks))])));
             }
             Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
-            None => {
-                format!("group {group} cannot be moved: it is group 0, does not exist, or there are no data groups")
+            None if !self.table.is_used() => {
+                "groups move only in a cluster with data groups; see `triune group add`".into()
             }
+            None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),
+            None => format!("there is no group {group}; see `triune group list`"),
         };
         Err(Refusal::Invalid(text.into()))
     }

@@ -149,6 +149,31 @@ def check_chart(chart):
     chart.helm("install")
     load.verify(chart.pod(0).host)
     say("installed again onto the same volumes")
+    chart.upgrade("--set=dataGroups=8")
+    check_data_groups(chart, 6, 4)
+
+    sh("helm", "uninstall", "triune", "--wait")
+    until("the pods have stopped", lambda: not chart.kubelet.pods)
+    sh("kubectl", "delete", "pvc", "--all")
+    chart.helm("install", "--set=replicas=6,dataGroups=8")
+    check_data_groups(chart, 3)
+
+
+def check_data_groups(chart, *counts):
+    """Scales to each count. The topic is new, so it is in a data group."""
+    (chart.directory / "ca.pem").write_text(secret("triune-tls")["ca.crt"])
+    assert chart.pod(0).execute("triune", "group", "list", "--wait") == 0
+    assert chart.pod(0).execute("triune", "topic", "create", "invoices", "--partitions=8") == 0
+    load = Load(chart.hosts, chart.directory / "ca.pem", secret("triune-root")["password"], "invoice")
+    for count in counts:
+        load.await_progress()
+        chart.upgrade(f"--set=replicas={count}")
+        until(f"{count} members serve", lambda: len(chart.hosts()) == count == len(chart.kubelet.pods))
+        assert chart.pod(0).execute("triune", "group", "list", "--wait") == 0
+    load.stop()
+    for host in chart.hosts():
+        load.verify(host)
+    say(f"scaled to {counts} with data groups: {len(load.acknowledged)} commits present, {load.failures} calls failed")
 
 
 class Chart:
@@ -180,8 +205,8 @@ class Chart:
 class Load:
     """Writers that each commit numbered keys to all three stores. A failed commit is not repeated."""
 
-    def __init__(self, hosts, ca=None, password=None):
-        self.hosts, self.ca, self.password = hosts, ca, password
+    def __init__(self, hosts, ca=None, password=None, noun="order"):
+        self.hosts, self.ca, self.password, self.noun = hosts, ca, password, noun
         self.acknowledged, self.failures, self.numbers, self.stopping = set(), 0, itertools.count(), threading.Event()
         self.writers = [threading.Thread(target=or_exit, args=[self._write], daemon=True) for _ in range(3)]
         for writer in self.writers:
@@ -210,10 +235,10 @@ class Load:
             redis += ["--tls", "--cacert", self.ca, "--user", "root", "--pass", self.password]
             settings = "security.protocol=sasl_ssl", f"ssl.ca.location={self.ca}", "sasl.mechanism=SCRAM-SHA-256"
             kafka += [f"-X{setting}" for setting in (*settings, "sasl.username=root", f"sasl.password={self.password}")]
-        keys = sorted(self.etcdctl(host, "get", "--prefix", "order/", "--keys-only").split())
+        keys = sorted(self.etcdctl(host, "get", "--prefix", f"{self.noun}/", "--keys-only").split())
         assert not (lost := self.acknowledged - set(keys)), f"{host} lost {len(lost)} commits, such as {min(lost)}"
-        assert sorted(sh(*redis, "keys", "order/*").split()) == keys, f"the cache of {host} differs"
-        assert sorted(sh(*kafka, "-C", "-t", "orders", "-e", "-q").split()) == keys, f"the queue of {host} differs"
+        assert sorted(sh(*redis, "keys", f"{self.noun}/*").split()) == keys, f"the cache of {host} differs"
+        assert sorted(sh(*kafka, "-C", "-t", f"{self.noun}s", "-e", "-q").split()) == keys, f"the queue of {host} differs"
 
     def _write(self):
         while not self.stopping.wait(0.1):
@@ -239,8 +264,8 @@ class Load:
         login = {"name": "root", "password": self.password}
         headers = {"Authorization": post("auth/authenticate", login, {})["token"]} if self.ca else {}
         for _ in range(100):
-            key = f"order/{next(self.numbers)}"
-            paths = key, f".triune/cache/0/{key}", f".triune/mq/orders//{key}"
+            key = f"{self.noun}/{next(self.numbers)}"
+            paths = key, f".triune/cache/0/{key}", f".triune/mq/{self.noun}s//{key}"
             post(
                 "kv/txn",
                 {"success": [{"requestPut": {"key": b64(path), "value": b64(key)}} for path in paths]},

@@ -163,6 +163,13 @@ fn dev_gives_each_member_its_own_ports_and_directory() {
 }
 
 #[test]
+fn a_member_that_joins_dev_learns_its_bucket() {
+    let has_bucket = |it: &Resolved| it.shared_settings().iter().any(|setting| setting.starts_with("mq.bucket="));
+    let dev = Dev::resolve(&layers(&[]).unwrap(), false, 3, false).unwrap();
+    assert!(dev.members.iter().all(has_bucket) && !has_bucket(&start(&[]).unwrap()));
+}
+
+#[test]
 fn dev_refuses_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
     assert!(matches!(Dev::resolve(&named, false, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));

@@ -104,6 +104,19 @@ fn a_group_without_a_survivor_continues_empty_only_on_request() {
 }
 
 #[test]
+fn the_operator_chooses_the_heir_of_a_group_that_was_moving() {
+    let c = &mut cluster(ProtocolKind::Raft);
+    let [new, old, lost, other] = [3, 4, 5, 6].map(|n| c.nodes[n].id);
+    c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target: vec![other, lost, new] }).unwrap();
+    lose(c, &[5, 6]);
+    assert!(recover(c, false).unwrap_err().contains("Choose one with --from"));
+    let from = |disk| Call::RecoverGroup { group: FIRST_DATA_GROUP, from: Some(disk), allow_empty: false };
+    assert!(c.call(0, from(lost)).unwrap_err().to_string().contains("no running replica"));
+    c.call(0, from(old)).unwrap();
+    assert_serves(c, 3);
+}
+
+#[test]
 fn the_recovery_aborts_the_transactions_that_may_have_lost_records() {
     let c = &mut cluster(ProtocolKind::Raft);
     let change = |c: &mut Cluster, id: &str, producer, action| {

@@ -165,6 +165,16 @@ fn a_deleted_name_is_free_when_all_shards_have_dropped_it() {
 }
 
 #[test]
+fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_shard() {
+    let mut c = Cluster::new();
+    let first = c.queue(0);
+    first.grow_to(2, 0);
+    first.delete_topic("t").unwrap();
+    first.announce_again(crate::FIRST_DATA_SHARD);
+    assert!(first.is_deleting(&[NewTopic::new("t", 3)]));
+}
+
+#[test]
 fn a_message_waits_for_its_topic_and_takes_effect_once() {
     let mut c = Cluster::new();
     c.queue(0).create_topic(&pinned("new", 2), 0).unwrap();

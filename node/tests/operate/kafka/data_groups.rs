@@ -179,4 +179,12 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     assert_eq!(client.produce(&produce("new", batch("stored"))), Ok(0));
     assert_eq!(client.fetch("new", 1, 0), Ok(vec![]));
     assert!(page(cluster, 0, "/topic?name=t").contains("<code>first</code>"));
+
+    // A transaction for the stopped group is refused before its decision. Other transactions do not queue behind it.
+    crate::runtime().block_on(async {
+        let channel = crate::channel(&cluster.endpoints()[survivor]);
+        let refused = crate::put(&channel, ".triune/mq/t//k", b"refused").await.unwrap_err();
+        assert_eq!(refused.message(), "etcdserver: no leader");
+        crate::put(&channel, ".triune/mq/new//k", b"published").await.unwrap();
+    });
 }

@@ -289,6 +289,11 @@ fn librdkafka_finds_a_removed_broker_at_the_address_of_a_living_one() {
     let brokers_only = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
     assert!(client.call(&brokers_only).brokers.iter().any(|it| it.node_id == id));
 
+    // Releases before 2.10 would take the two brokers at that address for one.
+    let (client_software_name, client_software_version) = ("librdkafka".into(), "2.9.0".into());
+    client.call(&ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() });
+    assert_eq!(client.metadata("t", false).brokers.len(), 2);
+
     // The client must forget that broker before it leaves the list.
     let mut producer = super::transactions::Producer::new(&cluster.kafka_addrs()[leader], "p", 600_000);
     producer.client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });

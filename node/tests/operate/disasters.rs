@@ -128,9 +128,7 @@ impl Placed {
         (0..founders).for_each(|at| placed.cluster.launch(at));
         placed.balance();
         let endpoint = placed.endpoint();
-        eventually("all have announced themselves", || {
-            triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).ok()
-        });
+        triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).unwrap();
         (founders..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();

@@ -1,13 +1,14 @@
 //! `triune group add`: chooses a number of data groups, says what they will change, and adds them.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use triune_console::{Groups, Share};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
 
-use super::follow::{ask, follow};
+use super::follow::{POLL_INTERVAL, ask, follow};
 use crate::across::groups::GroupsRequest;
 use crate::cli::client::{Session, Target};
 use crate::cli::output::print_line;
@@ -30,7 +31,7 @@ pub(in crate::cli) struct Options {
 /// Returns its last line.
 pub(super) async fn run(Options { count, members, dry_run, target }: Options) -> anyhow::Result<String> {
     let mut session = target.session();
-    let groups = ask(&mut session, GroupsRequest::linearizable()).await?;
+    let groups = await_announcements(&mut session).await?;
     let before = groups.data().count() as u32;
     let members = members.unwrap_or(MEMBERS_DEFAULT.max(groups.members.len() as u32));
     let enough = (members * REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX);
@@ -55,6 +56,18 @@ pub(in crate::cli) async fn grow(session: &mut Session<'_>, mut groups: Groups, 
         groups = ask(session, request).await.context("cannot add the groups")?;
     }
     follow(session, "starting", groups, |groups| groups.data_groups_in_use >= total).await
+}
+
+/// A new cluster answers just before its members have announced their zones. An added member may never start.
+async fn await_announcements(session: &mut Session<'_>) -> anyhow::Result<Groups> {
+    let deadline = Instant::now() + ANNOUNCEMENT_WAIT_MAX;
+    loop {
+        let groups = ask(session, GroupsRequest::linearizable()).await?;
+        if groups.members.iter().all(|member| member.is_started) || Instant::now() >= deadline {
+            return Ok(groups);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 fn plan(groups: &Groups, total: u32) -> String {
@@ -110,6 +123,7 @@ fn zone_warning(members: &[Share]) -> Option<String> {
 const REPLICAS_PER_MEMBER: u32 = 8;
 /// Partitions never change their group, so even the first topics need enough groups for later members.
 const MEMBERS_DEFAULT: u32 = 9;
+const ANNOUNCEMENT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

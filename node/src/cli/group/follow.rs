@@ -43,5 +43,5 @@ pub(in crate::cli) async fn follow(
     Ok(groups)
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SILENCE_MAX: Duration = Duration::from_secs(60);

@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from contextlib import suppress
 from statistics import median
 from subprocess import run
 
@@ -110,13 +111,23 @@ class Growing(Cluster):
         return sum(map(ticks, self.members)) / os.sysconf("SC_CLK_TCK")
 
     def record_bytes(self, member):
-        """Counts a file with several names once, and its holes not at all."""
-        files = [path.stat() for path in (self.directory / f"m{member}" / "mq").rglob("*") if path.is_file()]
-        return sum({file.st_ino: file.st_blocks * 512 for file in files}.values())
+        """The queue shares segments with the log, whose size is bounded. Of those, only the records count."""
+        of_log, of_queue = self.files(member, "wal"), self.files(member, "mq")
+        own = sum(size for inode, size in of_queue.items() if inode not in of_log)
+        return max(own, self.metric(member, "triune_mq_stored_bytes"))
+
+    def files(self, member, folder=""):
+        """Returns the sizes without holes, by inode."""
+        sizes = {}
+        for path in (self.directory / f"m{member}" / folder).rglob("*"):
+            with suppress(FileNotFoundError):
+                stat = path.stat()
+                sizes[stat.st_ino] = stat.st_blocks * 512
+        return sizes
 
 
 def measure(size, is_placed, mib):
-    """Returns the largest share that a member stores, and the microseconds of CPU for each record."""
+    """Returns the largest share that a member stores, the CPU microseconds for each record, and the most other MiB."""
     with Growing(["--listeners=etcd,kafka,admin"]) as cluster:
         cluster.start_all()
         if is_placed:
@@ -131,7 +142,9 @@ def measure(size, is_placed, mib):
         cluster.until("all replicas have all records", lambda: cluster.total("triune_mq_records_total") == copies * count)
         cluster.until("all records are in files", lambda: cluster.total("triune_mq_unwritten_bytes") == 0)
         micros = (cluster.cpu_seconds() - before) / count * 1e6
-        return max(map(cluster.record_bytes, cluster.members)) / (mib << 20), micros
+        records = {member: cluster.record_bytes(member) for member in cluster.members}
+        other = max(sum(cluster.files(member).values()) - size for member, size in records.items())
+        return max(records.values()) / (mib << 20), micros, other / (1 << 20)
 
 
 def capacity(mib=1024, rounds=3):
@@ -141,10 +154,10 @@ def capacity(mib=1024, rounds=3):
         print(f"round {number + 1}, {size} members, data groups: {is_placed}: {found[0]:.3f}, {found[1]:.1f} µs", flush=True)
     medians = {key: list(map(median, zip(*found))) for key, found in results.items()}
     print(f"\n{mib} MiB in records of {RECORD_BYTES} bytes, median of {rounds} rounds")
-    print("data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members")
-    for (is_placed, size), (share, micros) in medians.items():
+    print("data groups  members  stored by the fullest member for each byte  CPU for each record  against 3 members  log and others")
+    for (is_placed, size), (share, micros, other) in medians.items():
         ratio = micros / medians[is_placed, 3][1]
-        print(f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}")
+        print(f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}  {other:10.0f} MiB")
     for size, share_max in SHARE_MAX.items():
         assert medians[True, size][0] <= share_max, f"one of {size} members stores more than {share_max}"
 

@@ -45,12 +45,13 @@ impl World {
         let rounds = if to_the_end { u64::MAX } else { self.rng.range(1, 12) };
         let mut left = rounds;
         let mut dry = 0;
-        let mut idled = 0;
+        // Idling is expensive, and does nothing new unless a machine has run since.
+        let (mut idled, mut has_run) = (0, true);
         let now = self.nodes[n].local(self.now);
         while left > 0 && dry < 6 {
             left -= 1;
             let part = *self.rng.pick(&Part::ALL).expect("three");
-            let idle = self.rng.below(8) == 0;
+            let idle = has_run && dry < 2 && self.rng.below(8) == 0;
             if self.nodes[n].paused {
                 break;
             }
@@ -59,16 +60,16 @@ impl World {
             if idle {
                 member.idle_part(part, now, &mut out);
             } else if member.run_part(part, now, &mut out) {
-                dry = 0;
+                (dry, has_run) = (0, true);
             } else {
                 dry += 1;
             }
-            if to_the_end && dry == 6 && idled < 2 {
+            if to_the_end && dry == 6 && has_run && idled < 2 {
                 for part in Part::ALL {
                     member.idle_part(part, now, &mut out);
                 }
                 idled += 1;
-                dry = 0;
+                (dry, has_run) = (0, false);
             }
             // Most rounds have no effect, and this is the hottest loop of a search.
             if !out.is_empty() {

@@ -176,10 +176,10 @@ impl KafkaApi {
         }
     }
 
-    pub(super) fn is_any_member_down(&self) -> bool {
+    pub(super) fn count_members_down(&self) -> usize {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
-        topology.members.iter().any(|member| member.is_started() && !self.reaches(&topology, member.node()))
+        topology.members.iter().filter(|member| member.is_started() && !self.reaches(&topology, member.node())).count()
     }
 
     pub(super) async fn find_coordinator(

@@ -34,8 +34,8 @@ pub(super) struct Connection<'a, S> {
     frames: Frames<'a, S>,
     output: Output<'a>,
     place: Place,
-    /// No request has been handled yet.
-    is_new: bool,
+    /// How many members were down at the last Fetch. `None` after any request other than a Fetch or a login.
+    members_down: Option<usize>,
     /// The current request is large, so it has waited for its quota before it was read.
     turn: Option<Turn>,
     stop: watch::Receiver<bool>,
@@ -59,7 +59,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             frames,
             output: Output::default(),
             place: client.place.clone(),
-            is_new: true,
+            members_down: Some(0),
             turn: None,
             stop,
         }
@@ -151,7 +151,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 self.session.is_librdkafka =
                     software.iter().any(|text| text.contains("rdkafka") || text.starts_with("confluent-kafka"));
                 self.session.merges_brokers = is_before_2_10(&software[1]);
-                self.is_new = false;
+                self.members_down = None;
                 out.response(&header, &api_versions(code));
                 ErrorCode::NONE
             }
@@ -182,7 +182,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
-        let is_first = std::mem::take(&mut self.is_new);
+        let down = self.members_down.filter(|_| header.key == ApiKey::Fetch).map(|_| self.kafka.count_members_down());
+        let has_lost_member = down > std::mem::replace(&mut self.members_down, down);
         let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
         if bucket.is_some() && self.turn.is_none() {
             self.turn = Some(self.wait_for_quota(&header, &request).await?);
@@ -192,9 +193,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         match request {
             Request::Produce(request) => self.produce(header, request, bucket).await,
             // After a broker's death, kafkajs fetches from another one but keeps calling the dead coordinator, until its
-            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Other clients open
-            // each connection with ApiVersions.
-            Request::Fetch(request) if is_first && self.kafka.is_any_member_down() => {
+            // consumer crashes about 40 s later. One failed Fetch makes it look for the coordinator. Only kafkajs has
+            // connections with nothing but Fetches: other clients begin with ApiVersions.
+            Request::Fetch(request) if has_lost_member => {
                 authorize(&mut self.session, header.key)?;
                 self.output.writer.response(&header, &self.kafka.refuse_fetch(request).await);
                 Ok(())

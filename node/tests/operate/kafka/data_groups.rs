@@ -165,8 +165,15 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     };
     let find = |survivor: &usize| Some((*survivor, (0..5).find(|group| keeps_quorum(*survivor, *group))?));
     let (survivor, healthy) = placed[away].iter().find_map(find).unwrap();
+    // Like kafkajs, this client has a connection only for Fetches.
+    let mut fetcher = connect(cluster, survivor);
+    eventually("the survivor has the records", || fetcher.fetch("t", 3, 0).ok().filter(|it| !it.is_empty()));
     placed[away].iter().filter(|member| **member != survivor).for_each(|member| cluster.kill(*member));
+    assert_eq!(eventually("it is told to look for its coordinator", || fetcher.fetch("t", 3, 0).err()), ELSEWHERE);
+    eventually("it reads again", || fetcher.fetch("t", 3, 0).ok());
+
     let mut client = connect(cluster, survivor);
+    client.call(&ApiVersionsRequest::default());
     assert_eq!(eventually("the group is given up", || client.fetch("t", 4, 100).err()), ELSEWHERE);
     assert_eq!(replicas(cluster, "t"), [[survivor]]);
     assert_eq!(client.metadata("t", false).topics[0].partitions[0].offline_replicas.len(), 2);

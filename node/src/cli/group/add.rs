@@ -58,12 +58,13 @@ pub(in crate::cli) async fn grow(session: &mut Session<'_>, mut groups: Groups, 
     follow(session, "starting", groups, |groups| groups.data_groups_in_use >= total).await
 }
 
-/// A new cluster answers just before its members have announced their zones. An added member may never start.
+/// A new cluster answers just before it knows its members and their zones. An added member may never start.
 async fn await_announcements(session: &mut Session<'_>) -> anyhow::Result<Groups> {
     let deadline = Instant::now() + ANNOUNCEMENT_WAIT_MAX;
     loop {
         let groups = ask(session, GroupsRequest::linearizable()).await?;
-        if groups.members.iter().all(|member| member.is_started) || Instant::now() >= deadline {
+        let are_known = !groups.members.is_empty() && groups.members.iter().all(|member| member.is_started);
+        if are_known || Instant::now() >= deadline {
             return Ok(groups);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

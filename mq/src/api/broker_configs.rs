@@ -70,6 +70,16 @@ impl AdminApi<'_> {
         Ok(())
     }
 
+    /// The local retention of a tiered topic must also fit a total that comes from the defaults.
+    pub(super) async fn check_new_topic(self, settings: &Settings) -> Result<(), Rejection> {
+        if settings.is_tiered() {
+            self.check_bucket(true)?;
+            let settings = settings.clone().with_defaults(self.kafka.settings.topic_defaults());
+            self.broker_settings().await?.for_new_topic(settings).check()?;
+        }
+        Ok(())
+    }
+
     async fn broker_settings(self) -> Result<BrokerSettings, Rejection> {
         match self.kafka.read(Query::BrokerSettings).await? {
             QueueReply::BrokerSettings(all) => Ok(*all),

@@ -91,10 +91,14 @@ impl KafkaApi {
                 .and_modify(|found| *found = twice())
                 .or_insert_with(|| validate(rights, topic, self.majority()));
         }
-        let mut valid = Vec::new();
-        let mut add = |new: NewTopic| self.admin_api().check_bucket(new.settings.is_tiered()).map(|()| valid.push(new));
-        let (names, checks): (Vec<_>, Vec<_>) =
-            by_name.into_iter().map(|(name, topic)| (name.clone(), topic.and_then(&mut add))).unzip();
+        let (mut names, mut checks, mut valid) = (Vec::new(), Vec::new(), Vec::new());
+        for (name, topic) in by_name {
+            names.push(name.clone());
+            checks.push(match topic {
+                Ok(new) => self.admin_api().check_new_topic(&new.settings).await.map(|()| valid.push(new)),
+                Err(rejection) => Err(rejection),
+            });
+        }
         let answer = if request.validate_only {
             self.read(Query::ValidateTopics(valid)).await
         } else {

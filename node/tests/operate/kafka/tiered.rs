@@ -24,6 +24,8 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     cluster.open_admin();
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");
+    let above_default = command(&cluster, &format!("{CREATE} --set local.retention.ms=-1"), "").unwrap_err();
+    assert!(above_default.contains("at most retention.ms"), "{above_default}");
     command(&cluster, &format!("{CREATE} --set triune.group=1"), "").unwrap();
 
     let (mut client, values) = (connect(&cluster, 0), write(&cluster, 0..6));

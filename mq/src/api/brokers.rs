@@ -176,10 +176,11 @@ impl KafkaApi {
         }
     }
 
-    pub(super) fn count_members_down(&self) -> usize {
+    pub(super) fn members_down(&self) -> Vec<NodeId> {
         let topology = self.bridge.topology();
         let topology = topology.borrow();
-        topology.members.iter().filter(|member| member.is_started() && !self.reaches(&topology, member.node())).count()
+        let started = topology.members.iter().filter(|member| member.is_started()).map(MemberRecord::node);
+        started.filter(|member| !self.reaches(&topology, *member)).collect()
     }
 
     pub(super) async fn find_coordinator(

@@ -14,6 +14,7 @@ use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout};
 use triune_listener::{Client, Place};
 use triune_member::Presence;
+use triune_transport::NodeId;
 
 use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
@@ -34,8 +35,8 @@ pub(super) struct Connection<'a, S> {
     frames: Frames<'a, S>,
     output: Output<'a>,
     place: Place,
-    /// How many members were down at the last Fetch. `None` after any request other than a Fetch or a login.
-    members_down: Option<usize>,
+    /// The members that were down at the last Fetch. `None` after any request other than a Fetch or a login.
+    members_down: Option<Vec<NodeId>>,
     /// The current request is large, so it has waited for its quota before it was read.
     turn: Option<Turn>,
     stop: watch::Receiver<bool>,
@@ -59,7 +60,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             frames,
             output: Output::default(),
             place: client.place.clone(),
-            members_down: Some(0),
+            members_down: Some(Vec::new()),
             turn: None,
             stop,
         }
@@ -182,8 +183,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
-        let down = self.members_down.filter(|_| header.key == ApiKey::Fetch).map(|_| self.kafka.count_members_down());
-        let has_lost_member = down > std::mem::replace(&mut self.members_down, down);
+        let has_lost_member = self.members_down.take().filter(|_| header.key == ApiKey::Fetch).is_some_and(|before| {
+            self.members_down.insert(self.kafka.members_down()).iter().any(|member| !before.contains(member))
+        });
         let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
         if bucket.is_some() && self.turn.is_none() {
             self.turn = Some(self.wait_for_quota(&header, &request).await?);

@@ -11,8 +11,9 @@ use bytes::Bytes;
 use clap::Args;
 use triune_listener::blocking::{Endpoint, Stream};
 use triune_mq::wire::{
-    Api, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic,
-    MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
+    Api, ApiVersionsRequest, ErrorCode, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic, MetadataRequest,
+    MetadataRequestTopic, MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, Writer,
+    decode_response,
 };
 
 use crate::cli::credentials::Credentials;
@@ -238,6 +239,8 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
 
 /// SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
+    // Otherwise a member may take it for kafkajs, and refuse a Fetch.
+    round_trip(&mut stream, &encode(&ApiVersionsRequest::default()))?;
     let Some((user, password)) = login else { return Ok(stream) };
     // What follows a colon is probably a password.
     let name = user.split(':').next().unwrap_or_default();

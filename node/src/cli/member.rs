@@ -318,13 +318,14 @@ impl Server {
         };
         // A member can learn of its own removal from a peer, and stop, before it has applied the entry and answered.
         if own.member_id == id {
-            let others = before.into_iter().filter(|member| member.id != id).flat_map(|member| member.client_ur_ls);
-            if let Ok(other) = target.with_endpoints(others.collect()).first().await
-                && let Ok((header, members)) = other.members().await
-                && header.cluster_id == own.cluster_id
-                && members.iter().all(|member| member.id != id)
-            {
-                return Ok((header, members));
+            for other in before.into_iter().filter(|member| member.id != id) {
+                if let Ok(other) = target.with_endpoints(other.client_ur_ls).first().await
+                    && let Ok((header, members)) = other.members().await
+                    && header.cluster_id == own.cluster_id
+                    && members.iter().all(|member| member.id != id)
+                {
+                    return Ok((header, members));
+                }
             }
         }
         Err(self.refused(&status))

@@ -128,7 +128,9 @@ impl Placed {
         (0..founders).for_each(|at| placed.cluster.launch(at));
         placed.balance();
         let endpoint = placed.endpoint();
-        triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).unwrap();
+        eventually("all have announced themselves", || {
+            triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).ok()
+        });
         (founders..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();

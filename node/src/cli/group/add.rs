@@ -59,7 +59,7 @@ pub(in crate::cli) async fn grow(session: &mut Session<'_>, mut groups: Groups, 
 }
 
 /// A new cluster answers just before it knows its members and their zones. An added member may never start.
-async fn await_announcements(session: &mut Session<'_>) -> anyhow::Result<Groups> {
+pub(in crate::cli) async fn await_announcements(session: &mut Session<'_>) -> anyhow::Result<Groups> {
     let deadline = Instant::now() + ANNOUNCEMENT_WAIT_MAX;
     loop {
         let groups = ask(session, GroupsRequest::linearizable()).await?;

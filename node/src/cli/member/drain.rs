@@ -9,7 +9,7 @@ use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
 use super::{Server, id_text, label};
 use crate::across::groups::GroupsRequest;
 use crate::cli::client::Target;
-use crate::cli::group::add::grow;
+use crate::cli::group::add::{await_announcements, grow};
 use crate::cli::group::follow::{ask, follow};
 
 /// The state of a cluster that has data groups.
@@ -31,7 +31,7 @@ impl Placed {
     /// Adds data groups until there are `total`. Returns whether there were fewer.
     pub(super) async fn grow(server: &Server, target: &Target, total: u32) -> anyhow::Result<bool> {
         let mut session = target.session_on(&server.endpoint, server.channel.clone());
-        let groups = ask(&mut session, GroupsRequest::linearizable()).await?;
+        let groups = await_announcements(&mut session).await?;
         let had_fewer = groups.data().count() < total as usize;
         grow(&mut session, groups, total).await.map(|_| had_fewer)
     }

@@ -45,7 +45,7 @@ impl World {
         let rounds = if to_the_end { u64::MAX } else { self.rng.range(1, 12) };
         let mut left = rounds;
         let mut dry = 0;
-        // Idling is expensive, and does nothing new unless a machine has run since.
+        // Idling is expensive, so it is repeated only after a machine has run. What is left waits for the next event.
         let (mut idled, mut has_run) = (0, true);
         let now = self.nodes[n].local(self.now);
         while left > 0 && dry < 6 {

@@ -33,6 +33,8 @@ from postgres import Postgres
 DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
 SHARE_MAX = {3: 1.1, 6: 0.55, 9: 0.37}
 MOVED_MAX = 1.2
+# The default limit of the log, and room for its newest segments and the other files.
+OTHER_MIB_MAX = 512 + 256
 
 
 class Growing(Cluster):
@@ -160,6 +162,7 @@ def capacity(mib=1024, rounds=3):
         print(f"{DATA_GROUPS * is_placed:11}  {size:7}  {share:42.3f}  {micros:16.1f} µs  {ratio:17.2f}  {other:10.0f} MiB")
     for size, share_max in SHARE_MAX.items():
         assert medians[True, size][0] <= share_max, f"one of {size} members stores more than {share_max}"
+        assert medians[True, size][2] <= OTHER_MIB_MAX, f"one of {size} members has too much beside its records"
 
 
 class Orders(commit_faults.Workload):

@@ -20,7 +20,9 @@ const CREATE: &str = "topic create tiered --set remote.storage.enable=true --set
 fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes() {
     let mut cluster = Cluster::prepare(SERVER);
     let bucket = cluster.dir().join("bucket");
-    flags(&bucket).into_iter().chain(["--groups=2"]).for_each(|flag| cluster.flag(flag));
+    // The default retention is a century, because the test's records are from 1970.
+    let more = ["--groups=2", "--mq-retention-ms=3153600000000"];
+    flags(&bucket).into_iter().chain(more).for_each(|flag| cluster.flag(flag));
     cluster.open_admin();
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");

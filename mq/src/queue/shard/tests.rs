@@ -170,7 +170,7 @@ fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_shard() {
     let first = c.queue(0);
     first.grow_to(2, 0);
     first.delete_topic("t").unwrap();
-    first.announce_again(crate::FIRST_DATA_SHARD);
+    first.announce_again(FIRST_DATA_SHARD);
     assert!(first.is_deleting(&[NewTopic::new("t", 3)]));
 }
 

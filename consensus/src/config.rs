@@ -35,6 +35,8 @@ pub struct Config {
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,
     /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
+    ///
+    /// A peer that needs another snapshot before it has caught up gets that one at twice the rate of the last.
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,

@@ -55,7 +55,7 @@ impl Log {
         Ok(Self { runs: merged, last, ..Self::new(base) })
     }
 
-    fn new(base: Position) -> Self {
+    pub(super) fn new(base: Position) -> Self {
         Self {
             base,
             last: base,

@@ -69,6 +69,8 @@ pub(crate) struct Progress {
     pub(crate) sending: Option<Sending>,
     /// It needed a snapshot, and has not been sent the end of the log since.
     is_catching_up: bool,
+    /// The snapshots that it has received since it began to catch up.
+    snapshots_received: u32,
 }
 
 impl Progress {
@@ -88,6 +90,7 @@ impl Progress {
             commit_sent: Index::ZERO,
             sending: None,
             is_catching_up: false,
+            snapshots_received: 0,
         }
     }
 
@@ -187,7 +190,12 @@ impl Progress {
         self.inflight_bytes = 0;
         self.probed_at = None;
         self.fetch = None;
-        self.sending = None;
+        self.snapshots_received = self.snapshots_received.saturating_add(self.sending.take().is_some().into());
+    }
+
+    /// The rate of its snapshot, or 0 for no limit. It doubles with each one after which the peer has not caught up.
+    pub(crate) const fn snapshot_bytes_per_s(&self, cfg: &Config) -> u64 {
+        cfg.snapshot_bytes_per_s.saturating_mul(2_u64.saturating_pow(self.snapshots_received))
     }
 
     /// Whether what was sent seems lost: nothing confirmed for `timeout` though something is out.
@@ -244,7 +252,7 @@ impl Progress {
             }
         }
         if self.state == State::Replicate && self.next > log.last().index {
-            self.is_catching_up = false;
+            (self.is_catching_up, self.snapshots_received) = (false, 0);
         }
     }
 
@@ -320,6 +328,7 @@ impl Progress {
             commit_sent,
             sending,
             is_catching_up,
+            snapshots_received: _, // it affects only timing
         } = self;
         hash.index(*matched);
         hash.index(*next);

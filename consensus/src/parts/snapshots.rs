@@ -9,7 +9,8 @@
 //!                                                  all kept, nothing being applied: Install ─► Installed
 //! ```
 //! 1. The protocol does not change the log while a snapshot is being installed.
-//! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication.
+//! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication. If the log is
+//!    released past a snapshot before that arrives, the next goes twice as fast. Otherwise the peer might never catch up.
 //! 3. After a crash between the install and the log's reset, recovery finds the applied mark beyond the log.
 //! 4. A follower that has a part already replies with a later offset, and the leader skips to it. After a short chunk
 //!    the leader waits for the reply, so that it does not fill the window with bytes that may be skipped.
@@ -158,6 +159,7 @@ impl Snapshots {
         let Some((node, peer)) = readers.pop() else {
             return;
         };
+        let bytes_per_s = peer.snapshot_bytes_per_s(send_context.cfg);
         let Some(sending) = peer.sending.as_mut() else {
             return;
         };
@@ -168,7 +170,7 @@ impl Snapshots {
                 sending.sent += data.len() as u64;
                 sending.ends_section =
                     data.len() < send_context.cfg.chunk_bytes_max && sending.sent < sending.meta.bytes;
-                self.pace.sent(send_context.now, data.len(), send_context.cfg.snapshot_bytes_per_s);
+                self.pace.sent(send_context.now, data.len(), bytes_per_s);
                 send_context.send(node, Channel::Bulk, M::chunk(send_context.epoch, position, offset, data), out);
             }
             Some(data) if !data.is_empty() => {}
@@ -429,6 +431,7 @@ mod tests {
     use triune_transport::GroupId;
 
     use super::*;
+    use crate::parts::Log;
 
     enum Msg {
         Offer(SnapshotMeta),
@@ -524,6 +527,34 @@ mod tests {
         };
         snapshots.on_chunk_read(&context, peers.iter_mut().map(|(node, peer)| (*node, peer)), (req, 0, None), &mut out);
         assert!(peers.iter().all(|(_, peer)| peer.sending.is_none()) && snapshots.meta.is_none());
+    }
+
+    #[test]
+    fn each_snapshot_is_twice_as_fast_until_the_peer_has_caught_up() {
+        let cfg = Config { snapshot_bytes_per_s: 100, ..Config::new(GroupId(0), NodeId(1), 1) };
+        let context = SendContext { cfg: &cfg, now: Nanos::ZERO, epoch: Epoch(1), after: IoSeq::default() };
+        let (node, mut peer) = (NodeId(2), Progress::new(Index::ZERO, Nanos::ZERO));
+        // Sends 800 bytes, and returns the time that they are charged.
+        let send = |peer: &mut Progress| {
+            let (mut snapshots, mut fetches, mut out) =
+                (Snapshots::default(), Fetches::default(), Effects::<Msg>::default());
+            snapshots.on_taken(&context, Some(SnapshotMeta { bytes: 800, ..SnapshotMeta::default() }));
+            // A late acknowledgement that interrupts the wait for a snapshot does not count.
+            peer.snapshot();
+            peer.confirm(Index::ZERO, Nanos::ZERO);
+            peer.snapshot();
+            snapshots.drive(&context, node, peer, Index::ZERO, &mut fetches, &mut out);
+            Snapshots::on_chunk_reply(&context, node, peer, (Position::ZERO, 0), &mut out);
+            snapshots.drive(&context, node, peer, Index::ZERO, &mut fetches, &mut out);
+            let read = (peer.sending.as_ref().unwrap().reading.unwrap(), 0, Some(vec![0; 800].into()));
+            snapshots.on_chunk_read(&context, [(node, &mut *peer)].into_iter(), read, &mut out);
+            peer.confirm(Index::ZERO, Nanos::ZERO);
+            snapshots.pace.paid_at
+        };
+        assert_eq!([(); 3].map(|()| send(&mut peer)), [8, 4, 2].map(Nanos::from_secs));
+        let append = |_: &mut Progress, _, _| -> Msg { panic!("the log is empty") };
+        peer.fill(node, &context, &Log::new(Position::ZERO), &mut Fetches::default(), append, &mut Effects::default());
+        assert_eq!(send(&mut peer), Nanos::from_secs(8));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub struct Config {
     pub chunk_bytes_max: usize,
     /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
     ///
-    /// A peer that needs another snapshot before it has caught up gets that one at twice the rate of the last.
+    /// If a peer needs another snapshot before it has caught up, the bytes of that one count half as much as the last's.
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,

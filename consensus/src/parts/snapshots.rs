@@ -10,7 +10,7 @@
 //! ```
 //! 1. The protocol does not change the log while a snapshot is being installed.
 //! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication. If the log is
-//!    released past a snapshot before that arrives, the next goes twice as fast. Otherwise the peer might never catch up.
+//!    released past a snapshot before that arrives, the next counts half. Otherwise the peer might never catch up.
 //! 3. After a crash between the install and the log's reset, recovery finds the applied mark beyond the log.
 //! 4. A follower that has a part already replies with a later offset, and the leader skips to it. After a short chunk
 //!    the leader waits for the reply, so that it does not fill the window with bytes that may be skipped.

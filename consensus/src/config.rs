@@ -36,7 +36,7 @@ pub struct Config {
     pub chunk_bytes_max: usize,
     /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
     ///
-    /// If a peer needs another snapshot before it has caught up, the bytes of that one count half as much as the last's.
+    /// If a peer needs another snapshot before it has caught up, its bytes count half as much as the last one's.
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,

@@ -31,8 +31,9 @@ pub struct ClockError(i64, i64);
 pub struct ClockChecker {
     pub error: ClockError,
     stepped: BTreeSet<usize>,
-    /// The sum of all steps, and what it was at the last start of most voters.
+    /// The sum of all steps.
     steps_ms: u64,
+    /// The error that the last start of most voters may have left.
     excused_ms: u64,
     /// A wrong clock may have decided the time of day.
     was_misled: bool,
@@ -75,8 +76,9 @@ impl ClockChecker {
         let voters = &view.config.voters;
         let knows = |other: &&Node| other.id != node.id && voters.contains(&other.id) && other.time(now).is_some();
         let may_be_cold = is_first && nodes.iter().filter(knows).count() <= voters.len() / 2;
-        if may_be_cold {
-            self.excused_ms = self.steps_ms;
+        if may_be_cold && self.steps_ms > 0 {
+            // A wrong clock looks like downtime, and does so again if the time of day was corrected in between.
+            self.excused_ms = self.error.1.unsigned_abs() + self.steps_ms;
         }
         self.was_misled |= self.steps_ms > 0 && (may_be_cold || voters.len() < 3);
 

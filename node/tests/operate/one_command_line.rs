@@ -91,6 +91,24 @@ fn a_cluster_grows_shrinks_and_grows_onto_the_old_directories() {
 }
 
 #[test]
+fn a_cluster_shrinks_through_a_member_that_leaves() {
+    runtime().block_on(async {
+        let mut cluster = Cluster::start(TRIUNE);
+        write(&cluster).await;
+        for at in 0..3 {
+            has_the_data(&cluster, at).await;
+        }
+        has_voters(&cluster, 3).await;
+        let output = member(&cluster, "set", &format!("m1={}", cluster.peer_addrs()[1])).unwrap();
+        assert_eq!(output.matches(" removed").count(), 2, "{output}");
+        for at in [0, 2] {
+            assert!(exit_of(&mut cluster, at).await.success());
+        }
+        has_the_data(&cluster, 1).await;
+    });
+}
+
+#[test]
 fn a_sole_founder_forms_no_cluster_until_the_join_addresses_have_answered() {
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(TRIUNE);

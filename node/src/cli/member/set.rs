@@ -1,9 +1,9 @@
 //! `triune member set`: makes the members equal to a list. It can be repeated, so a tool that scales a cluster needs to
 //! remember nothing.
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
-use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
+use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
 
 use super::{CommonOptions, Placed, Server, add_request, addresses, all_progress, label, peer_url};
 use crate::cli::client::Target;
@@ -63,10 +63,7 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     changes.extend(surplus.iter().map(|member| format!("member {} removed", label(member))));
     let (header, members) = match placed {
         Some(placed) => placed.remove(&server, &common.target, &surplus).await?,
-        None => {
-            remove_all(&server, surplus).await?;
-            server.members().await?
-        }
+        None => remove_all(&server, &common.target, surplus).await?,
     };
     if changes.is_empty() {
         changes.push("the cluster already has these members".to_owned());
@@ -122,8 +119,23 @@ async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the members that remain. If the server itself leaves, it goes last, because it then stops answering.
+async fn remove_all(
+    server: &Server,
+    target: &Target,
+    leaving: Vec<&Member>,
+) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
+    let (header, _) = server.members().await?;
+    let (own, others): (Vec<_>, _) = leaving.into_iter().partition(|member| member.id == header.member_id);
+    remove_others(server, others).await?;
+    match own.first() {
+        Some(own) => server.remove(target, own.id).await.with_context(|| format!("cannot remove {}", label(own))),
+        None => server.members().await,
+    }
+}
+
 /// The cluster refuses to remove a running voter that it needs for a quorum, until the stopped ones are gone.
-async fn remove_all(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
+async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
     let mut refusals = 0;
     while let Some(member) = members.pop() {
         match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {

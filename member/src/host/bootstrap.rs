@@ -318,7 +318,7 @@ impl Bootstrap<'_> {
                 return End::AddedAgain;
             }
         }
-        End::refused(format!(
+        End::RemovedEarlier(format!(
             "{name} was removed from its cluster, so it cannot start with the data in {dir}. To add it again, run \
              `triune member add {name}` with its peer address, and start it with --join or --initial-cluster"
         ))

@@ -3,10 +3,12 @@
 //! Each member has its own runtime, threads, ports and lock; they share only the log output. A member that fails is
 //! dropped without another write and restarted from its disk, while the others keep serving.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
 use tokio::sync::watch;
 use triune_member::host::{End, retire};
 use triune_transport::ClusterId;
@@ -29,6 +31,8 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 enum Report {
     /// The member with this index has started serving.
     Ready(usize, ClusterId),
+    /// The member with this index no longer belongs to the cluster.
+    Removed(usize),
     /// The member with this name cannot start.
     Refused(String, anyhow::Error),
 }
@@ -92,44 +96,48 @@ pub fn run(dev: Dev) -> ExitCode {
 
 /// Handles the members' reports until all have stopped.
 fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, end: &watch::Sender<bool>) -> ExitCode {
-    let mut ready = vec![None; dev.members.len()];
-    let mut shown = false;
+    let mut starting = BTreeSet::from_iter(0..dev.members.len());
+    let mut ready = BTreeMap::new();
     let mut code = ExitCode::SUCCESS;
-    while let Ok(report) = reports.recv() {
-        match report {
+    let mut give_up = |error: anyhow::Error| {
+        code = fail(&error);
+        end.send_replace(true);
+    };
+    for report in reports {
+        let at = match report {
             Report::Ready(at, cluster) => {
-                if let Some(ready) = ready.get_mut(at) {
-                    *ready = Some(cluster);
-                }
-                let Some(clusters) = ready.iter().copied().collect::<Option<Vec<ClusterId>>>() else { continue };
-                if shown {
-                    continue;
-                }
-                shown = true;
-                if clusters.windows(2).any(|pair| matches!(pair, [one, other] if one != other)) {
-                    code = fail(&different_clusters(dev, &clusters));
-                    end.send_replace(true);
-                } else {
-                    dev_examples::print(dev);
-                }
+                ready.insert(at, cluster);
+                at
+            }
+            Report::Removed(at) => {
+                ready.remove(&at);
+                at
             }
             Report::Refused(name, error) => {
-                code = fail(&error.context(format!("member {name}")));
-                end.send_replace(true);
+                give_up(error.context(format!("member {name}")));
+                continue;
             }
+        };
+        if starting.remove(&at) && starting.is_empty() {
+            announce(dev, &ready).unwrap_or_else(&mut give_up);
         }
     }
     code
 }
 
-/// The error for data directories that were not created together.
-fn different_clusters(dev: &Dev, clusters: &[ClusterId]) -> anyhow::Error {
-    let each = dev.members.iter().zip(clusters).map(|(member, cluster)| format!("{} of {cluster}", member.node.name));
-    let each = each.collect::<Vec<_>>().join(", ");
-    anyhow::anyhow!(
-        "the data directories belong to different clusters: {each}. Choose another --data-dir, or delete the data \
-         with --fresh"
-    )
+/// Prints the commands to try, if the members that are ready form one cluster.
+fn announce(dev: &Dev, ready: &BTreeMap<usize, ClusterId>) -> anyhow::Result<()> {
+    const ADVICE: &str = "Choose another --data-dir, or delete the data with --fresh";
+    let ready = Vec::from_iter(ready.iter().filter_map(|(at, cluster)| Some((dev.members.get(*at)?, cluster))));
+    let Some((first, cluster)) = ready.first() else {
+        bail!("all members in {} were removed from their cluster. {ADVICE}", dev.root);
+    };
+    if ready.iter().any(|(_, other)| other != cluster) {
+        let each = Vec::from_iter(ready.iter().map(|(member, cluster)| format!("{} of {cluster}", member.node.name)));
+        bail!("the data directories belong to different clusters: {}. {ADVICE}", each.join(", "));
+    }
+    dev_examples::print(dev, first);
+    Ok(())
 }
 
 /// `--disk fail-sync` applies to the first member only, so that the others keep serving while it restarts.
@@ -156,8 +164,12 @@ fn supervise(
         let Some(end) = run_once(at, &member, files, stop, reporter) else { break };
         match end {
             End::Stopped => break,
-            End::Removed => {
-                tracing::warn!(member = member.node.name, "member stopped because it was removed from the cluster");
+            End::Removed | End::RemovedEarlier(_) => {
+                tracing::warn!(
+                    member = member.node.name,
+                    "member stopped because it was removed from the cluster; keep its directory, or start over with --fresh"
+                );
+                let _gone = reporter.send(Report::Removed(at));
                 break;
             }
             End::Refused(error) if first => {

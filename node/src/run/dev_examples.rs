@@ -7,9 +7,8 @@ use triune_listener::tls::ClientAuth;
 use crate::config::{Dev, Listener, Resolved, Throwaway};
 use crate::shell::shell_quote;
 
-/// Prints a command to try for each store and one for a transaction.
-pub(super) fn print(dev: &Dev) {
-    let Some(member) = dev.members.first() else { return };
+/// Prints a command to try for each store and one for a transaction, with the addresses of `member`.
+pub(super) fn print(dev: &Dev, member: &Resolved) {
     let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
     let scheme = if member.tls.cert.is_some() { "https://" } else { "" };
     let advertised = |listener| member.port(listener).map(|port| &port.advertise);

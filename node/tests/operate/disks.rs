@@ -311,6 +311,24 @@ fn dev_prints_instructions_once_all_members_are_ready() {
 }
 
 #[test]
+fn dev_starts_again_without_a_removed_member() {
+    runtime().block_on(async {
+        let (mut dev, _) = Dev::start(&[]);
+        let second = dev.endpoint(2);
+        until("a put succeeds", || async { put(&channel(&second), "kept", b"1").await.ok() }).await;
+        super::cluster::triune(&[&"member", &"remove", &"m1", &"--timeout=60", &"--endpoints", &second]).unwrap();
+        until("m1 stops", || std::future::ready(dev.log().find("because it was removed"))).await;
+        dev.child.kill().unwrap();
+        dev.child.wait().unwrap();
+
+        let (again, block) = Dev::start_in(dev.dir.clone(), dev.offset, &[]);
+        assert!(block.contains(&second), "{block}{}", again.log());
+        let kept = until("a get succeeds", || async { get(&channel(&second), "kept", false).await.ok() }).await;
+        assert_eq!(kept.unwrap(), b"1");
+    });
+}
+
+#[test]
 fn dev_and_start_leave_each_others_data_alone() {
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });

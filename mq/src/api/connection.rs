@@ -183,9 +183,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
-        let has_lost_member = self.members_down.take().filter(|_| header.key == ApiKey::Fetch).is_some_and(|before| {
-            self.members_down.insert(self.kafka.members_down()).iter().any(|member| !before.contains(member))
-        });
+        let has_lost_member = self.update_members_down(header.key);
         let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
         if bucket.is_some() && self.turn.is_none() {
             self.turn = Some(self.wait_for_quota(&header, &request).await?);
@@ -213,6 +211,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 }
             }
         }
+    }
+
+    /// Returns whether a member has gone down since the last Fetch, on a connection that has had only Fetches.
+    fn update_members_down(&mut self, key: ApiKey) -> bool {
+        let (Some(before), ApiKey::Fetch) = (self.members_down.take(), key) else { return false };
+        let down = self.kafka.members_down();
+        let has_lost_member = down.iter().any(|member| !before.contains(member));
+        self.members_down = Some(down);
+        has_lost_member
     }
 
     async fn wait_for_quota(&mut self, header: &RequestHeader, request: &Request) -> Result<Turn, Closed> {

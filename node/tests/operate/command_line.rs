@@ -30,7 +30,9 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     assert_eq!(parsed("topic list"), json!([{ "topic": "t", "partitions": 1 }]));
     assert_eq!(
         parsed("topic describe t"),
-        json!([{ "partition": 0, "leader": 1, "first_offset": 0, "next_offset": 2 }])
+        json!([{
+            "partition": 0, "leader": 1, "replicas": [1], "first_offset": 0, "first_local_offset": 0, "next_offset": 2
+        }])
     );
     let setting = json!({ "setting": "cleanup.policy", "value": "delete" });
     assert!(parsed("topic settings t").as_array().unwrap().contains(&setting));

@@ -285,6 +285,8 @@ fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
 
 pub(super) const READ_COMMITTED: i8 = 1;
 const EARLIEST: i64 = -2;
+/// Leaves out the records that are only in the bucket (KIP-405).
+pub(super) const EARLIEST_LOCAL: i64 = -4;
 const LATEST: i64 = -1;
 /// A member holds a request for up to 10 s during an election.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,6 +1,7 @@
 //! `triune topic`: creates, lists, describes, changes and deletes topics.
 
 use std::io::{self, Write as _};
+use std::ops::Range;
 
 use anyhow::{Context as _, bail};
 use clap::{ArgGroup, Args, Subcommand};
@@ -10,7 +11,7 @@ use triune_mq::wire::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, MetadataRequest, RESOURCE_TOPIC,
 };
 
-use super::client::{Brokers, Client, check, select_partitions};
+use super::client::{Brokers, Client, EARLIEST_LOCAL, check, select_partitions};
 use crate::cli::listing::{Format, Listing};
 
 #[derive(Debug, Args)]
@@ -55,7 +56,7 @@ enum Action {
     },
     /// List all topics
     List(Format),
-    /// Show the leader and the offsets of each partition
+    /// Show the leader, the replicas and the offsets of each partition
     Describe {
         topic: String,
         #[command(flatten)]
@@ -149,12 +150,17 @@ fn list(client: &mut Client) -> anyhow::Result<Listing<2>> {
     Ok(listing)
 }
 
-fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<4>> {
+fn describe(client: &mut Client, name: &str) -> anyhow::Result<Listing<6>> {
     let topic = client.topic(name, false)?;
-    let mut listing = Listing::new(["PARTITION", "LEADER", "FIRST OFFSET", "NEXT OFFSET"]);
-    for (partition, offsets) in topic.partitions.iter().zip(client.offsets(name, select_partitions(&topic, None)?)?) {
-        let (index, leader) = (partition.partition_index, partition.leader_id);
-        listing.push([index.into(), leader.into(), offsets.start.into(), offsets.end.into()]);
+    let all = select_partitions(&topic, None)?;
+    let offsets = client.offsets(name, all.clone())?.into_iter().zip(client.offsets_at(name, all, EARLIEST_LOCAL)?);
+    let mut listing =
+        Listing::new(["PARTITION", "LEADER", "REPLICAS", "FIRST OFFSET", "FIRST LOCAL OFFSET", "NEXT OFFSET"]);
+    for (partition, (Range { start, end }, local)) in topic.partitions.into_iter().zip(offsets) {
+        let (index, leader, replicas) = (partition.partition_index, partition.leader_id, partition.replica_nodes);
+        // It was read last, and more records may have come and gone meanwhile.
+        let local = local.min(end);
+        listing.push([index.into(), leader.into(), replicas.into(), start.into(), local.into(), end.into()]);
     }
     Ok(listing)
 }

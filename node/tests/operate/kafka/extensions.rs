@@ -52,6 +52,6 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
     numbers.sort_by_key(|number| due_ms(*number));
     let expected = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(" ");
     assert_eq!(command(cluster, "consume now --follow --count 30", "").unwrap(), expected);
-    assert!(command(cluster, "topic describe now", "").unwrap().ends_with(" 0 30"));
+    assert!(command(cluster, "topic describe now", "").unwrap().ends_with(" 0 0 30"));
     eventually("only the last record waits", || (command(cluster, "consume later", "").unwrap() == "30").then_some(()));
 }

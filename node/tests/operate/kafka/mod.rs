@@ -166,7 +166,7 @@ fn the_command_line_creates_produces_and_consumes() {
     assert_eq!(triune("consume orders", "").unwrap(), "a c b d e");
     assert_eq!(triune("consume orders --partition 1 --offset -1 --key-separator :", "").unwrap(), "k:e");
     assert_eq!(triune("consume orders --follow --count 1", "").unwrap(), "a");
-    assert!(triune("topic describe orders", "").unwrap().ends_with(" 0 3"));
+    assert!(triune("topic describe orders", "").unwrap().ends_with(" 0 0 3"));
     triune("topic delete orders", "").unwrap();
     assert!(triune("consume orders", "").unwrap_err().contains("does not exist"));
 }

@@ -36,6 +36,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     fs::create_dir(&bucket).unwrap();
     await_upload(&mut cluster, 3, 6);
     assert_eq!(offsets(&cluster), [0, 6, 5]);
+    assert!(command(&cluster, "topic describe tiered", "").unwrap().ends_with(" 0 6 6"));
     client = connect(&cluster, 0);
     (0..3).for_each(|member| assert_eq!(read(&mut connect(&cluster, member), "tiered", 6), values));
     assert!(command(&cluster, "consume tiered --total-order --count 1", "").unwrap().starts_with("0000"));

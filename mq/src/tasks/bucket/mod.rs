@@ -1,7 +1,7 @@
 //! One member's access to the bucket: a cache of blocks, the counters, and the log messages.
 //!
-//! Each request has a thread of its own. So a bucket that hangs holds up neither the member's runtime nor its shutdown,
-//! and a download continues after its reader has given up.
+//! Requests run on a separate pool of threads. So a bucket that hangs holds up neither the member's runtime nor its
+//! shutdown, and a download continues after its reader has given up.
 
 mod folder;
 #[cfg(feature = "s3")]
@@ -10,12 +10,12 @@ mod s3;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
-use tokio::sync::oneshot;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::config::BucketUrl;
 use crate::{Block, Bucket, QueueError};
@@ -124,12 +124,12 @@ impl Client {
         key: String,
         request: impl FnOnce(&dyn Backend, &str) -> Result<(), Fault> + Send + 'static,
     ) -> Option<()> {
-        let (shared, (done, is_done)) = (Arc::clone(&self.0), oneshot::channel());
-        spawn(move || {
+        let shared = Arc::clone(&self.0);
+        let task = POOL.spawn_blocking(move || {
             let result = shared.backend().and_then(|backend| request(backend, &key));
-            let _dropped = done.send(result.map_err(|fault| shared.state.lock().fail(message, &key, &fault)).ok());
+            result.map_err(|fault| shared.state.lock().fail(message, &key, &fault)).ok()
         });
-        is_done.await.ok()?
+        task.await.ok()?
     }
 
     /// Starts a download, unless the block has one or too many are under way.
@@ -141,13 +141,13 @@ impl Client {
         }
         state.make_room(block.size());
         let (shared, wanted) = (Arc::clone(&self.0), block.clone());
-        let has_begun = spawn(move || {
+        POOL.spawn_blocking(move || {
             let result = shared.backend().and_then(|backend| backend.get(&wanted.key, wanted.bytes.clone()));
             shared.state.lock().finish(&wanted, result);
             shared.downloaded.notify_all();
         });
         let download = Download { size: block.size(), at: Instant::now(), result: None, was_read: false };
-        state.blocks.extend(has_begun.then(|| (place(block), download)));
+        state.blocks.insert(place(block), download);
     }
 }
 
@@ -264,10 +264,10 @@ fn place(block: &Block) -> (String, u64) {
     (block.key.clone(), block.bytes.start)
 }
 
-/// Returns false if the system has no thread left.
-fn spawn(work: impl FnOnce() + Send + 'static) -> bool {
-    std::thread::Builder::new().name("bucket".into()).spawn(work).is_ok()
-}
+/// Only its blocking threads are used. They are reused, because a backlog takes hundreds of requests a second.
+static POOL: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread().thread_name("bucket").build().expect("only an I/O driver can fail to build")
+});
 
 const READ_FAILED: &str = "cannot read records from the bucket; consumers will retry";
 /// Far below the request timeout of common clients.

@@ -15,6 +15,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::path::Path;
 use object_store::{Certificate, ClientOptions, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 
 use super::{Backend, Fault};
 
@@ -70,7 +71,12 @@ impl Backend for S3 {
     }
 
     fn get(&self, key: &str, range: Range<u64>) -> Result<Bytes, Fault> {
-        self.request(key, GET_TIMEOUT, async |path| self.store.get_range(path, range).await)
+        self.request(key, GET_TIMEOUT, async |path| {
+            // The body arrives in many pieces, and each would wake this thread. A task collects them beside the
+            // connection instead. The set aborts it after a timeout.
+            let (store, path) = (self.store.clone(), path.clone());
+            JoinSet::from_iter([async move { store.get_range(&path, range).await }]).join_all().await.remove(0)
+        })
     }
 
     fn delete(&self, key: &str) -> Result<(), Fault> {

@@ -318,7 +318,7 @@ impl Bootstrap<'_> {
                 return End::AddedAgain;
             }
         }
-        End::RemovedEarlier(format!(
+        End::NotAMember(format!(
             "{name} was removed from its cluster, so it cannot start with the data in {dir}. To add it again, run \
              `triune member add {name}` with its peer address, and start it with --join or --initial-cluster"
         ))
@@ -349,7 +349,9 @@ impl Bootstrap<'_> {
                         return Err(self.after_removal(&identity).await);
                     }
                     JoinOutcome::Denied(reason) => {
-                        return Err(End::refused(format!("{peer} rejected the request of {name} to join: {reason}")));
+                        let text = format!("{peer} rejected the request of {name} to join: {reason}");
+                        let unknown = [Refusal::NotAdded, Refusal::MemberNotFound].map(|it| it.to_string());
+                        return Err(if unknown.contains(&reason) { End::NotAMember(text) } else { End::refused(text) });
                     }
                     JoinOutcome::Retry(reason) => missing.push(format!("{peer} ({reason})")),
                 }

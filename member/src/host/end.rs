@@ -20,8 +20,8 @@ pub enum End {
     Damaged(String),
     /// The member was removed from its cluster, and its directory records that.
     Removed,
-    /// The member did not start, because it was removed before. The text says how to add it again.
-    RemovedEarlier(String),
+    /// The member did not start, because it was removed before, or never added. The text says how to add it.
+    NotAMember(String),
     /// The member was removed, and its cluster has added it again. [Move the old data aside](super::retire) and start
     /// again, and it joins.
     AddedAgain,
@@ -58,7 +58,7 @@ impl fmt::Display for End {
             Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
             Self::Damaged(reason) => write!(f, "the data is damaged: {reason}"),
             Self::Removed => f.write_str("removed from its cluster"),
-            Self::RemovedEarlier(advice) => f.write_str(advice),
+            Self::NotAMember(advice) => f.write_str(advice),
             Self::AddedAgain => f.write_str("added again after its removal"),
             Self::Refused(error) => write!(f, "{error:#}"),
         }

@@ -164,11 +164,8 @@ fn supervise(
         let Some(end) = run_once(at, &member, files, stop, reporter) else { break };
         match end {
             End::Stopped => break,
-            End::Removed | End::RemovedEarlier(_) => {
-                tracing::warn!(
-                    member = member.node.name,
-                    "member stopped because it was removed from the cluster; keep its directory, or start over with --fresh"
-                );
+            End::Removed | End::NotAMember(_) => {
+                tracing::warn!(member = member.node.name, "member stopped because it was removed from the cluster");
                 let _gone = reporter.send(Report::Removed(at));
                 break;
             }

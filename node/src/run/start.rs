@@ -67,7 +67,7 @@ pub fn run(config: Resolved) -> ExitCode {
             eprintln!("triune: {name} was removed from its cluster and has stopped; you can delete {dir}");
             ExitCode::SUCCESS
         }
-        End::RemovedEarlier(_) => fail(&end.into()),
+        End::NotAMember(_) => fail(&end.into()),
         End::Refused(error) => fail(error),
         End::Poisoned(_) | End::Damaged(_) | End::AddedAgain => {
             tracing::error!("{end}");

@@ -286,12 +286,16 @@ impl Dev {
     fn log(&self) -> String {
         std::fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
     }
+
+    fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
 }
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
         if !std::thread::panicking() {
             let _ = std::fs::remove_dir_all(&self.dir);
             let _ = std::fs::remove_file(self.dir.with_extension("log"));
@@ -318,13 +322,19 @@ fn dev_starts_again_without_a_removed_member() {
         until("a put succeeds", || async { put(&channel(&second), "kept", b"1").await.ok() }).await;
         super::cluster::triune(&[&"member", &"remove", &"m1", &"--timeout=60", &"--endpoints", &second]).unwrap();
         until("m1 stops", || std::future::ready(dev.log().find("because it was removed"))).await;
-        dev.child.kill().unwrap();
-        dev.child.wait().unwrap();
+        dev.kill();
 
-        let (again, block) = Dev::start_in(dev.dir.clone(), dev.offset, &[]);
-        assert!(block.contains(&second), "{block}{}", again.log());
-        let kept = until("a get succeeds", || async { get(&channel(&second), "kept", false).await.ok() }).await;
-        assert_eq!(kept.unwrap(), b"1");
+        let restart = async || {
+            let (mut again, block) = Dev::start_in(dev.dir.clone(), dev.offset, &[]);
+            assert!(block.contains(&second), "{block}{}", again.log());
+            let kept = until("a get succeeds", || async { get(&channel(&second), "kept", false).await.ok() }).await;
+            assert_eq!(kept.unwrap(), b"1");
+            again.kill();
+            again
+        };
+        let _keeps_the_data = restart().await;
+        std::fs::remove_dir_all(dev.dir.join("m1")).unwrap();
+        restart().await;
     });
 }
 

@@ -14,7 +14,7 @@ use super::keys::{self, KEYS};
 use super::layers::Layers;
 use super::listener::{Api, Listener, Port, UNRESOLVED, connectable, parse_bind};
 use super::origin::Origin;
-use super::sections::{Auth, Node, Peer, Tls, advertised_host, host, parse_name};
+use super::sections::{Auth, InitialMember, Node, Peer, Tls, advertised_host, host, parse_name};
 #[cfg(feature = "all-stores")]
 use super::sources::{self, SourceUrls};
 use super::throwaway::Throwaway;
@@ -362,15 +362,7 @@ fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort
     if !(1..=5).contains(&initial_cluster.len()) {
         return Err(InitialClusterProblem::Count(initial_cluster.len()).into());
     }
-    let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
-    for member in initial_cluster {
-        if !names.insert(&member.name) {
-            return Err(InitialClusterProblem::NameTwice(member.name.clone()).into());
-        }
-        if !peers.insert(&member.peer) {
-            return Err(InitialClusterProblem::AddressTwice(member.peer.to_string()).into());
-        }
-    }
+    check_distinct(initial_cluster)?;
     match initial_cluster.iter().find(|member| member.name == *name) {
         None if join.is_empty() => Err(InitialClusterProblem::SelfMissing(name.clone()).into()),
         Some(listed) if listed.peer != *own => {
@@ -378,4 +370,18 @@ fn check_members(Node { name, initial_cluster, join, .. }: &Node, own: &HostPort
         }
         _ => Ok(()),
     }
+}
+
+/// Fails if two members have the same name or address.
+pub(crate) fn check_distinct(members: &[InitialMember]) -> Result<(), InitialClusterProblem> {
+    let (mut names, mut peers) = (BTreeSet::new(), BTreeSet::new());
+    for member in members {
+        if !names.insert(&member.name) {
+            return Err(InitialClusterProblem::NameTwice(member.name.clone()));
+        }
+        if !peers.insert(&member.peer) {
+            return Err(InitialClusterProblem::AddressTwice(member.peer.to_string()));
+        }
+    }
+    Ok(())
 }

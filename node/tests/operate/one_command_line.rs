@@ -91,6 +91,31 @@ fn a_cluster_grows_shrinks_and_grows_onto_the_old_directories() {
 }
 
 #[test]
+fn a_mistaken_list_changes_nothing() {
+    runtime().block_on(async {
+        let cluster = Cluster::start(TRIUNE);
+        write(&cluster).await;
+        for at in 0..3 {
+            has_the_data(&cluster, at).await;
+        }
+        let (three, endpoint) = (list(&cluster, 3), format!("--endpoints={}", cluster.endpoints()[0]));
+        for (list, reason) in [
+            (format!("{three},m0=127.0.0.1:9"), "lists the name m0 twice"),
+            (format!("{three},m9={}", cluster.peer_addrs()[0]), "to two members"),
+            ("m0=127.0.0.1:9".to_owned(), "not 127.0.0.1:9"),
+            (list(&cluster, 2), "add data groups and remove members"),
+        ] {
+            // During an election, the command gives another reason.
+            let refusal = || triune(&[&"member", &"set", &list, &"--data-groups=2", &endpoint]).unwrap_err();
+            until(reason, || std::future::ready(refusal().find(reason))).await;
+        }
+        has_voters(&cluster, 3).await;
+        let plan = || triune(&[&"group", &"add", &"--dry-run", &endpoint]).ok();
+        assert!(until("the plan is printed", || std::future::ready(plan())).await.contains("from 0 to"));
+    });
+}
+
+#[test]
 fn a_cluster_shrinks_through_a_member_that_leaves() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(TRIUNE);

@@ -29,10 +29,21 @@ impl Placed {
     }
 
     /// Adds data groups until there are `total`. Returns whether there were fewer.
-    pub(super) async fn grow(server: &Server, target: &Target, total: u32) -> anyhow::Result<bool> {
+    ///
+    /// It adds none if members are to leave: the groups would stay for good, even if the removal were then refused.
+    pub(super) async fn grow(
+        server: &Server,
+        target: &Target,
+        total: u32,
+        leaving: &[&Member],
+    ) -> anyhow::Result<bool> {
         let mut session = target.session_on(&server.endpoint, server.channel.clone());
         let groups = await_announcements(&mut session).await?;
         let had_fewer = groups.data().count() < total as usize;
+        ensure!(
+            !had_fewer || leaving.is_empty(),
+            "this would add data groups and remove members; nothing was changed. Remove the members first"
+        );
         grow(&mut session, groups, total).await.map(|_| had_fewer)
     }
 

@@ -11,7 +11,7 @@ impl Placed {
         None
     }
 
-    pub(super) async fn grow(_: &Server, _: &Target, _: u32) -> anyhow::Result<bool> {
+    pub(super) async fn grow(_: &Server, _: &Target, _: u32, _: &[&Member]) -> anyhow::Result<bool> {
         anyhow::bail!("--data-groups needs a binary with all three stores")
     }
 

@@ -7,7 +7,7 @@ use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
 
 use super::{CommonOptions, Placed, Server, add_request, addresses, all_progress, label, peer_url};
 use crate::cli::client::Target;
-use crate::config::{InitialMember, parse_members};
+use crate::config::{InitialMember, check_distinct, parse_members};
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
@@ -26,8 +26,10 @@ pub(in crate::cli) struct Options {
 
 pub(super) async fn run(Options { members, require_healthy, data_groups, common }: Options) -> anyhow::Result<()> {
     let wanted = parse_members(&members).map_err(|expected| anyhow!("{members}: expected {expected}"))?;
+    check_distinct(&wanted).map_err(|problem| anyhow!("{members} {problem}"))?;
     let server = common.target.first().await?;
     let members = server.named_members().await?;
+    check_addresses(&members, &wanted)?;
     let (missing, surplus) = compare(&members, &wanted)?;
     if require_healthy || !surplus.is_empty() {
         let kept = members.iter().filter(|member| !member.is_learner && !surplus.contains(member));
@@ -35,7 +37,7 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     }
     let mut changes = Vec::new();
     if let Some(total) = data_groups
-        && Placed::grow(&server, &common.target, total).await?
+        && Placed::grow(&server, &common.target, total, &surplus).await?
     {
         changes.push(format!("new topics use {total} data groups"));
     }
@@ -69,6 +71,20 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         changes.push("the cluster already has these members".to_owned());
     }
     common.report(Some(header), &members, &changes.join("\n"))
+}
+
+/// Names like m1 recur, so only the addresses reveal the list of another cluster.
+fn check_addresses(members: &[Member], wanted: &[InitialMember]) -> anyhow::Result<()> {
+    for InitialMember { name, peer } in wanted {
+        let Some(member) = members.iter().find(|member| member.name == *name) else { continue };
+        let actual = addresses(&member.peer_ur_ls);
+        ensure!(
+            actual == peer.as_str(),
+            "{name} has the peer address {actual}, not {peer}; nothing was changed. Check the list and --endpoints, or \
+             change the address with `triune member update`"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the members to add and those to remove. A list that needs both is more likely a mistake, such as the list of

@@ -1,6 +1,13 @@
 //! What the commands print on stdout.
 
-#[expect(clippy::print_stdout, reason = "the table is this command's product")]
+use std::io::{self, Write as _};
+
+/// A reader that has seen enough, such as `head`, does not stop the command. Any other failure ends the process.
 pub(super) fn print_line(text: &str) {
-    println!("{text}");
+    if let Err(error) = writeln!(io::stdout(), "{text}")
+        && error.kind() != io::ErrorKind::BrokenPipe
+    {
+        eprintln!("triune: cannot write to stdout: {error}");
+        std::process::exit(1);
+    }
 }

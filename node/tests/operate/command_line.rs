@@ -10,6 +10,15 @@ use crate::cluster::{Cluster, Server, output};
 use crate::redis::{Redis, one_member, retry};
 
 #[test]
+fn a_closed_pipe_is_no_failure() {
+    let (cluster, _) = one_member(&[]);
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let done = command(&cluster, "triune member list --timeout=60").stdout(writer).output().unwrap();
+    assert!(done.status.success(), "{done:?}");
+}
+
+#[test]
 fn one_address_serves_every_command_and_every_listing_has_json() {
     let (cluster, addr) = one_member(&["--groups=2"]);
     let mut redis = Redis::connect(&addr);

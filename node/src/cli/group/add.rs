@@ -16,7 +16,7 @@ use crate::cli::output::print_line;
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
     /// Add exactly this many more, each time. Without it, the command is safe to repeat
-    #[arg(conflicts_with = "members", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(conflicts_with = "members", value_parser = clap::value_parser!(u32).range(1..=i64::from(DATA_GROUPS_MAX)))]
     count: Option<u32>,
     /// Have enough groups for a cluster of this size, at 8 replicas for each member [default: its size, at least 9]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MEMBERS_MAX as i64))]

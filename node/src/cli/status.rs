@@ -1,6 +1,6 @@
 //! `triune status`: the whole cluster, as one member finds it.
 
-use std::io::{IsTerminal as _, Write as _, stdout};
+use std::io::{ErrorKind, IsTerminal as _, Write as _, stdout};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use clap::Args;
 use triune_console::{Cluster, Member, Role};
 
 use super::client::{Session, Target};
+use super::output::print_line;
 use super::table::Table;
 use crate::across::status::{PATH, StatusResponse};
 
@@ -30,14 +31,17 @@ pub(super) async fn run(Options { watch, json, target }: Options) -> anyhow::Res
     let mut session = target.session();
     if !watch {
         let cluster = ask(&mut session).await?;
-        writeln!(stdout(), "{}", show(&cluster)?)?;
+        print_line(&show(&cluster)?);
         let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|it| it.role != Role::Unreachable);
         return Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
     let clear = if stdout().is_terminal() && !json { "\x1b[H\x1b[2J" } else { "" };
     loop {
         match ask(&mut session).await {
-            Ok(cluster) => writeln!(stdout(), "{clear}{}", show(&cluster)?)?,
+            Ok(cluster) => match writeln!(stdout(), "{clear}{}", show(&cluster)?) {
+                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
+                written => written?,
+            },
             Err(error) => eprintln!("{clear}triune: {error:#}"),
         }
         tokio::time::sleep(Duration::from_secs(2)).await;

@@ -12,10 +12,13 @@ use crate::redis::{Redis, one_member, retry};
 #[test]
 fn a_closed_pipe_is_no_failure() {
     let (cluster, _) = one_member(&[]);
-    let (reader, writer) = std::io::pipe().unwrap();
-    drop(reader);
-    let done = command(&cluster, "triune member list --timeout=60").stdout(writer).output().unwrap();
-    assert!(done.status.success(), "{done:?}");
+    retry("the member leads", || shell(&cluster, "triune member list && triune status").ok());
+    for line in ["member list", "status", "status --watch"] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let done = command(&cluster, &format!("triune {line} --timeout=60")).stdout(writer).output().unwrap();
+        assert!(done.status.success(), "{line}: {done:?}");
+    }
 }
 
 #[test]

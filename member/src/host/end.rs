@@ -20,7 +20,7 @@ pub enum End {
     Damaged(String),
     /// The member was removed from its cluster, and its directory records that.
     Removed,
-    /// The member did not start, because it was removed before, or never added. The text says how to add it.
+    /// The member did not start, because its cluster has removed it or does not know it. The text has the details.
     NotAMember(String),
     /// The member was removed, and its cluster has added it again. [Move the old data aside](super::retire) and start
     /// again, and it joins.

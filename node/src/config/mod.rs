@@ -24,6 +24,7 @@ pub use error::{ConfigError, InitialClusterProblem};
 pub use layers::{Layers, Written};
 pub use listener::{Api, Listener, Port, connectable, parse_bind};
 pub use origin::Origin;
+#[cfg(feature = "kv")]
 pub(crate) use resolve::check_distinct;
 pub use resolve::{Dev, Resolved, Setting};
 pub use sections::{Auth, InitialMember, LogFormat, Node, Peer, PeerTransport, Tls, parse_members, parse_name};

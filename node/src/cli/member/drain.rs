@@ -102,16 +102,16 @@ impl Placed {
         if let Some(kept) = leaving.iter().find(|member| share_of(&groups, member).is_some()) {
             bail!("{} stays: its removal was cancelled, or too few voters would be running without it", label(kept));
         }
-        // A removed member accepts connections until it has stopped, but no longer answers.
+        // A removed member accepts connections until it has stopped, but no longer answers. Those that stay are last.
         let mut members = server.members().await;
-        for endpoint in target.endpoints() {
+        for endpoint in target.endpoints().iter().rev() {
             if members.is_err()
                 && let Ok(channel) = target.connect(endpoint).await
             {
                 members = Server { endpoint: endpoint.clone(), channel }.members().await;
             }
         }
-        members.context("the removal is complete, but the members cannot be listed")
+        members.context("all changes are made, but the members cannot be listed")
     }
 }
 

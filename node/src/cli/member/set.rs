@@ -79,9 +79,9 @@ fn check_addresses(members: &[Member], wanted: &[InitialMember]) -> anyhow::Resu
         let Some(member) = members.iter().find(|member| member.name == *name) else { continue };
         let actual = addresses(&member.peer_ur_ls);
         ensure!(
-            actual == peer.as_str(),
-            "{name} has the peer address {actual}, not {peer}; nothing was changed. Check the list and --endpoints, or \
-             change the address with `triune member update`"
+            actual.is_empty() || actual == peer.as_str(),
+            "{name} has the peer address {actual}, not {peer}; nothing was changed. Check --endpoints, and use the \
+             addresses that `triune member list` shows"
         );
     }
     Ok(())

@@ -260,6 +260,9 @@ def move(cluster, product, keys):
         return cluster.spawn("worker", [sys.executable, "-B", PROGRAMS / "jobs_rq.py", "work"], env=os.environ | env)
 
     def stop_worker():
+        """Waits for all jobs first. RQ 3.1.0 abandons a job that it has taken but not begun (`BaseWorker._shutdown`)."""
+        while missing := set(queued) - set(done.read_text().split()):
+            cluster.until(f"one of {len(missing)} jobs runs", lambda: missing & set(done.read_text().split()))
         cluster.processes["worker"].terminate()
         assert cluster.processes.pop("worker").wait() == 0
 
@@ -296,8 +299,6 @@ def move(cluster, product, keys):
     print(f"{product}: {compare(source.address, target)} keys are equal", flush=True)
 
     work(target)
-    while missing := set(queued) - set(done.read_text().split()):
-        cluster.until(f"one of {len(missing)} jobs runs", lambda: missing & set(done.read_text().split()))
     stop_worker()
     assert sorted(done.read_text().split()) == sorted(queued), "a job ran twice"
     print(f"{product}: each of {len(queued)} jobs ran once", flush=True)

@@ -1,6 +1,6 @@
 //! The bug museum: each known bug is found by the seeded world within its budget of seeds, and the seed that finds it
 //! holds without the bug. This test prints the first part of `docs/internals/planted-bugs.md`; `TRIUNE_MUSEUM_WRITE=1` updates it.
-//! `TRIUNE_MUTANT` names one bug, `TRIUNE_MUTANT_SEEDS` another budget.
+//! `TRIUNE_MUTANT` names one bug, `SEEDS` another budget.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(all(feature = "mutants", feature = "world"))]
 
@@ -19,7 +19,7 @@ const THREADS: usize = 2;
 /// The seed that finds the bug. An error names a survivor, or a seed that fails for another reason.
 fn find<S: Subject>(mutant: Mutant) -> Result<u64, String> {
     let MutantSpec { seeds_max, .. } = mutant.spec();
-    let seeds = std::env::var("TRIUNE_MUTANT_SEEDS").map_or(seeds_max, |text| text.parse().expect("a number"));
+    let seeds = std::env::var("SEEDS").map_or(seeds_max, |text| text.parse().expect("a number"));
     let sick = Plan { mutant: Some(mutant), ..Plan::of(STEPS) };
     let plan = Seeds { first_seed: 1, seeds, steps_max: 0, replay: "{seed}".to_owned() };
     let started = Instant::now();

@@ -1,4 +1,4 @@
-//! Raft in the seeded world. `TRIUNE_SIM_SEED` names the first seed, `TRIUNE_SIM_SEEDS` how many,
+//! Raft in the seeded world. `SEED` names the first seed, `SEEDS` how many,
 //! `TRIUNE_SIM_STEPS` the steps of each; a failure prints the one command that replays it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr, reason = "tests")]
 #![cfg(all(feature = "raft", feature = "world"))]

@@ -1,5 +1,5 @@
 //! Under partial partitions, no gap between acknowledged writes exceeds four maximum election timeouts of virtual time.
-//! `TRIUNE_TOPOLOGY_SEEDS` sets the seeds per shape.
+//! `SEEDS` sets the seeds per shape.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 #![cfg(feature = "world")]
 
@@ -19,7 +19,7 @@ const ELECTIONS_MAX: u64 = 4;
 )]
 fn recovers<S: Subject>(shape: Shape) {
     let mut worst = Nanos::ZERO;
-    let seeds = std::env::var("TRIUNE_TOPOLOGY_SEEDS").map_or(10, |text| text.parse().expect("a number"));
+    let seeds = std::env::var("SEEDS").map_or(10, |text| text.parse().expect("a number"));
     for seed in 1..=seeds {
         let outage = world::outage::<S>(seed, shape).unwrap_or_else(|words| panic!("{shape:?}, seed {seed}: {words}"));
         let Outage { first_ack, longest_gap, elections } = outage;

@@ -1,7 +1,7 @@
 //! Whole members in the seeded world: their machines interleaved at random, over a network, disks, clocks and
 //! processes with faults; operators who add, promote, remove, move and restart members meanwhile; clients at the APIs
-//! of random members, judged by WGL per key and by the order that the watches gave. `TRIUNE_SIM_SEED` names the first
-//! seed, `TRIUNE_SIM_SEEDS` how many, `TRIUNE_SIM_PROTOCOL` what replicates the logs, `TRIUNE_SIM_STEPS` the steps of each; a
+//! of random members, judged by WGL per key and by the order that the watches gave. `SEED` names the first
+//! seed, `SEEDS` how many, `TRIUNE_SIM_PROTOCOL` what replicates the logs, `TRIUNE_SIM_STEPS` the steps of each; a
 //! failure prints the one command that replays it. Every fourth seed has data groups that move; with
 //! `TRIUNE_SIM_PLACED=1` all have.
 #![allow(
@@ -76,7 +76,7 @@ fn env(name: &str, default: u64) -> u64 {
 fn plan(first_seed: u64, seeds: u64) -> Plan {
     let (protocols, placed) = (node::protocols(), env("TRIUNE_SIM_PLACED", 0));
     let replay = format!(
-        "TRIUNE_SIM_PROTOCOL={protocols} TRIUNE_SIM_PLACED={placed} TRIUNE_SIM_SEEDS=1 TRIUNE_SIM_SEED={{seed}} cargo test \
+        "TRIUNE_SIM_PROTOCOL={protocols} TRIUNE_SIM_PLACED={placed} SEEDS=1 SEED={{seed}} cargo test \
          -p triune-node --test sim_member any_seed_keeps_every_promise -- --nocapture"
     );
     Plan { first_seed, seeds, steps_max: 0, replay }
@@ -84,7 +84,7 @@ fn plan(first_seed: u64, seeds: u64) -> Plan {
 
 #[test]
 fn any_seed_keeps_every_promise() {
-    let (first, seeds, steps) = (env("TRIUNE_SIM_SEED", 1), env("TRIUNE_SIM_SEEDS", 2), env("TRIUNE_SIM_STEPS", 6_000));
+    let (first, seeds, steps) = (env("SEED", 1), env("SEEDS", 2), env("TRIUNE_SIM_STEPS", 6_000));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
     let summary = plan(first, seeds).run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Normal));

@@ -4,7 +4,7 @@
 //! 2. What was not covered comes back as a prefix of the appends, or not at all.
 //! 3. Damage to what is proven durable is reported; it never reads as an earlier, shorter or empty log.
 //!
-//! A failure prints its seed; `ATTACK_SEED=n` runs that history alone, `ATTACK_HISTORIES=n` sets how many.
+//! A failure prints its seed; `SEED=n` runs that history alone, `SEEDS=n` sets how many.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a test")]
 
@@ -391,9 +391,9 @@ fn number(variable: &str) -> Option<u64> {
 #[test]
 fn histories_of_writes_faults_and_crashes_match_the_model() {
     let mut tally = Tally::default();
-    let seeds = match number("ATTACK_SEED") {
+    let seeds = match number("SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..number("ATTACK_HISTORIES").unwrap_or(3_000),
+        None => 0..number("SEEDS").unwrap_or(3_000),
     };
     for seed in seeds.clone() {
         history(seed, &mut tally);

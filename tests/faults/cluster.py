@@ -6,7 +6,7 @@
             cluster.until("the clients make progress", ...)
 
 The members reach each other through proxies in this process. Clients connect directly, so they still reach a member
-that is cut off from the others. TRIUNE names the binary. TRIUNE_PORT_OFFSET moves the ports, and TRIUNE_FAULT_SEED
+that is cut off from the others. TRIUNE names the binary. TRIUNE_PORT_OFFSET moves the ports, and SEED
 repeats the choice of faults. After a failure, the data and the logs are kept.
 """
 
@@ -50,7 +50,7 @@ class Cluster:
 
     def __init__(self, flags=(), proxied=True):
         self.binary, self.flags = os.environ["TRIUNE"], list(flags)
-        self.seed = int(os.environ.get("TRIUNE_FAULT_SEED", random.randrange(1 << 32)))
+        self.seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
         self.random = random.Random(self.seed)
         self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
         self.free_ports = free = free_ports()
@@ -69,7 +69,7 @@ class Cluster:
         self.stop(*self.processes)
         self.network.close()
         if failure:
-            print(f"TRIUNE_FAULT_SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
+            print(f"SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
         else:
             shutil.rmtree(self.directory)
 

@@ -1,5 +1,5 @@
 //! The bug museum: each known bug is found by the seeded world, in every protocol that can have it, and the seed that
-//! finds it holds without the bug. `TRIUNE_MUTANT_SEEDS` is the budget in seeds.
+//! finds it holds without the bug. `SEEDS` is the budget in seeds.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 
 mod world;
@@ -13,7 +13,7 @@ const STEPS: u64 = 3_000;
 
 /// Every one of `kinds` must find the bug.
 fn dies(mutant: Mutant, kinds: &[Kind]) {
-    let budget = std::env::var("TRIUNE_MUTANT_SEEDS").map_or(2_000, |text| text.parse().expect("a number"));
+    let budget = std::env::var("SEEDS").map_or(2_000, |text| text.parse().expect("a number"));
     std::panic::set_hook(Box::new(|_| ()));
     let mut survivors = Vec::new();
     for kind in kinds {

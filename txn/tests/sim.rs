@@ -1,7 +1,7 @@
 //! Every protocol in the seeded world: ten transactions at a time over overlapping resources, with all faults at once.
 //!
-//! `TRIUNE_SIM_KIND` names one protocol (`presumed-abort`, `e3pc`, …), `TRIUNE_SIM_SEED` the first seed, or `fresh` for
-//! one drawn from the clock, `TRIUNE_SIM_SEEDS` how many, `TRIUNE_SIM_STEPS` the steps of each; `TRIUNE_SIM_VERBOSE` adds
+//! `TRIUNE_SIM_KIND` names one protocol (`presumed-abort`, `e3pc`, …), `SEED` the first seed, or `fresh` for
+//! one drawn from the clock, `SEEDS` how many, `TRIUNE_SIM_STEPS` the steps of each; `TRIUNE_SIM_VERBOSE` adds
 //! the last steps to a failure. The seeds run on all cores. Their range is printed, and a failure prints the one command
 //! that replays it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
@@ -22,12 +22,12 @@ fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// The first seed: as `TRIUNE_SIM_SEED` says, or for `fresh` the microseconds since 1970, which no earlier run began at.
+/// The first seed: as `SEED` says, or for `fresh` the microseconds since 1970, which no earlier run began at.
 fn first_seed() -> u64 {
-    if std::env::var("TRIUNE_SIM_SEED").is_ok_and(|text| text == "fresh") {
+    if std::env::var("SEED").is_ok_and(|text| text == "fresh") {
         return SystemTime::UNIX_EPOCH.elapsed().expect("a clock after 1970").as_micros() as u64;
     }
-    env("TRIUNE_SIM_SEED", 1)
+    env("SEED", 1)
 }
 
 /// Runs the seeds of one kind, and wants to have seen everything that its world has.
@@ -37,7 +37,7 @@ fn keeps_every_promise(kind: Kind) {
     }
     let summary = {
         let _turn = CORES.lock().unwrap_or_else(PoisonError::into_inner);
-        run_seeds(kind, first_seed(), env("TRIUNE_SIM_SEEDS", 6))
+        run_seeds(kind, first_seed(), env("SEEDS", 6))
     };
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if summary.seeds >= 100 {
@@ -49,7 +49,7 @@ fn run_seeds(kind: Kind, first_seed: u64, seeds: u64) -> Summary {
     println!("{}: {seeds} seeds from {first_seed}", kind.name());
     let steps = env("TRIUNE_SIM_STEPS", 3_000);
     let replay = format!(
-        "TRIUNE_SIM_KIND={} TRIUNE_SIM_SEEDS=1 TRIUNE_SIM_SEED={{seed}} TRIUNE_SIM_STEPS={steps} TRIUNE_SIM_VERBOSE=1 \
+        "TRIUNE_SIM_KIND={} SEEDS=1 SEED={{seed}} TRIUNE_SIM_STEPS={steps} TRIUNE_SIM_VERBOSE=1 \
          cargo test -p triune-txn --profile sim --test sim -- --nocapture",
         kind.name()
     );

@@ -1,7 +1,7 @@
 //! Sends the same random commands to a keyspace and to `redis-server` 8.8, and compares the replies byte for byte.
 //!
 //! [`Leeway::of`] lists the exceptions, where Redis' own reply depends on its hash seed, on chance or on its clock.
-//! `TRIUNE_CACHE_SEEDS` sets the length of the run.
+//! `SEEDS` sets the length of the run.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};

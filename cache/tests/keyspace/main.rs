@@ -66,5 +66,5 @@ fn readable(reply: &[u8]) -> String {
 }
 
 fn seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("TRIUNE_CACHE_SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
+    0..std::env::var("SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
 }

@@ -20,7 +20,7 @@ fn random_pipelines_over_sockets() {
     let setting = |name| std::env::var(name).expect(name).parse::<u64>().unwrap();
     let (redis, end) = (Redis::start("sockets"), Instant::now() + Duration::from_secs(setting("FUZZ_SECONDS")));
     let (mut compared, mut failures) = (0, Vec::new());
-    for seed in setting("FUZZ_SEED").. {
+    for seed in setting("SEED").. {
         let port = (setting("FUZZ_PORT") + seed % 3) as u16;
         let connect = || {
             let ours = TcpStream::connect(("127.0.0.1", port)).unwrap();

@@ -7,7 +7,7 @@
 //! 3. A refused write is never read, and no command runs twice at one owner.
 //! 4. Once the faults end, every client is served again.
 //!
-//! `CACHE_SEEDS=N` runs the first N seeds.
+//! `SEEDS=N` runs the first N seeds.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::failover::set_txn;
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn no_read_is_stale_under_crashes_pauses_and_partitions() {
-    for seed in 0..std::env::var("CACHE_SEEDS").map_or(12, |count| count.parse().unwrap()) {
+    for seed in 0..std::env::var("SEEDS").map_or(12, |count| count.parse().unwrap()) {
         assert_eq!(World::new(seed, LEASE).run(), Ok(()), "seed {seed}");
     }
 }

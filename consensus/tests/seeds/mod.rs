@@ -12,9 +12,9 @@ fn env(name: &str, default: u64) -> u64 {
 
 /// Runs the seeds that the environment names; with enough of them, everything must have been seen.
 pub(crate) fn keep_every_promise<S: Subject>(test: &str) {
-    let (first_seed, seeds) = (env("TRIUNE_SIM_SEED", 1), env("TRIUNE_SIM_SEEDS", 10));
+    let (first_seed, seeds) = (env("SEED", 1), env("SEEDS", 10));
     let replay = format!(
-        "TRIUNE_SIM_SEEDS=1 TRIUNE_SIM_SEED={{seed}} TRIUNE_SIM_LINES=400 cargo test -p triune-consensus --profile sim \
+        "SEEDS=1 SEED={{seed}} TRIUNE_SIM_LINES=400 cargo test -p triune-consensus --profile sim \
          --features world,{} --test {test} any_seed_keeps_every_promise -- --nocapture",
         S::NAME
     );

@@ -118,8 +118,8 @@ struct Model {
 
 #[test]
 fn power_loss_keeps_every_call_that_returned_and_tears_none() {
-    let seed = std::env::var("TRIUNE_SIM_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let seeds = std::env::var("TRIUNE_SIM_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
+    let seed = std::env::var("SEED").map_or(0, |seed| seed.parse().unwrap());
+    let seeds = std::env::var("SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     let mut removed = 0;
     for seed in seed..seed + seeds {
         let (mut rng, mut disk, mut model) = (Rng::new(seed), MemDisk::new(), Model::default());

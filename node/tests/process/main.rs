@@ -3,7 +3,7 @@
 //!
 //! `cargo test --test process` runs Raft's short form, `.ci/run` all of it; `TRIUNE_FULL=1` runs 55,000 requests and 20
 //! faults. With `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server
-//! known to be good. `TRIUNE_SEED` repeats the choice of requests and faults, but not their interleaving.
+//! known to be good. `SEED` repeats the choice of requests and faults, but not their interleaving.
 
 #![allow(
     clippy::unwrap_used,
@@ -131,7 +131,7 @@ fn alone<F: Future<Output = Result<(), Violation>>>(
 ) {
     let _alone = lock();
     let (seed, full) = (seed(), is_full());
-    eprintln!("{protocol}: TRIUNE_SEED={seed}");
+    eprintln!("{protocol}: SEED={seed}");
     let ended = on_this_thread(scenario(protocol, seed, full));
     ended.unwrap_or_else(|violation| panic!("{violation}"));
 }
@@ -145,7 +145,7 @@ fn run(server: Server, protocol: &'static str) -> Result<(), Violation> {
     };
     let (requests, faults) = if is_full() { (55_000, 20) } else { (4_000, 4) };
     let seed = seed();
-    eprintln!("{server:?} {flags:?}: {requests} requests, {faults} faults, TRIUNE_SEED={seed}");
+    eprintln!("{server:?} {flags:?}: {requests} requests, {faults} faults, SEED={seed}");
     on_this_thread(load_and_check(Cluster::start_with(server, flags), requests, faults, seed))
 }
 
@@ -161,7 +161,7 @@ fn is_full() -> bool {
 
 fn seed() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").subsec_nanos();
-    std::env::var("TRIUNE_SEED").map_or(now.into(), |seed| seed.parse().expect("TRIUNE_SEED is a number"))
+    std::env::var("SEED").map_or(now.into(), |seed| seed.parse().expect("SEED is a number"))
 }
 
 fn on_this_thread<T>(run: impl Future<Output = T>) -> T {

@@ -1,4 +1,4 @@
-//! Seeded runs of durable scripts. `CACHE_SEEDS=N` runs the first N seeds.
+//! Seeded runs of durable scripts. `SEEDS=N` runs the first N seeds.
 
 #[path = "../../keyspace/grammar.rs"]
 #[allow(dead_code, reason = "the tests of the keyspace use more of it")]
@@ -125,5 +125,5 @@ impl World {
 }
 
 fn seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("CACHE_SEEDS").map_or(default, |count| count.parse().unwrap())
+    0..std::env::var("SEEDS").map_or(default, |count| count.parse().unwrap())
 }

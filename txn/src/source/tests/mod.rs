@@ -1,6 +1,6 @@
 //! The round under random faults, single cases of it, and the store's conformance.
 //!
-//! `TRIUNE_SIM_SEED` is the first seed or `fresh`, and `TRIUNE_SIM_SEEDS` their number.
+//! `SEED` is the first seed or `fresh`, and `SEEDS` their number.
 
 mod database;
 mod world;
@@ -16,7 +16,7 @@ use super::{Mark, Op, Query, SOURCES_MAX, SourceStore, TxnId};
 const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
 
 fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>) -> Summary {
-    let replay = "TRIUNE_SIM_SEED={seed} TRIUNE_SIM_SEEDS=1 cargo test --workspace --lib source::tests::nothing".into();
+    let replay = "SEED={seed} SEEDS=1 cargo test --workspace --lib source::tests::nothing".into();
     Plan { first_seed, seeds, steps_max: 0, replay }.run(|seed| {
         let mut rng = Rng::new(seed).fork("limits");
         let (transactions_max, calls_max) = (rng.range(1, 8) as usize, rng.range(2, 20) as usize);
@@ -30,10 +30,9 @@ fn run_seeds(first_seed: u64, seeds: u64, mistake: Option<Mistake>) -> Summary {
 #[test]
 fn nothing_is_lost_repeated_torn_or_out_of_order() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    let is_fresh = std::env::var("TRIUNE_SIM_SEED").is_ok_and(|text| text == "fresh");
+    let is_fresh = std::env::var("SEED").is_ok_and(|text| text == "fresh");
     let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_micros() as u64;
-    let summary =
-        run_seeds(if is_fresh { now() } else { number("TRIUNE_SIM_SEED", 1) }, number("TRIUNE_SIM_SEEDS", 200), None);
+    let summary = run_seeds(if is_fresh { now() } else { number("SEED", 1) }, number("SEEDS", 200), None);
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     println!("{summary}");
     if summary.seeds >= 100 {

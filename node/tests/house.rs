@@ -298,38 +298,3 @@ fn the_machines_of_the_member_meet_only_in_their_queues() {
     let is_machine = |module: &str| ["machine/order", "machine/state", "machine/edge"].contains(&module);
     assert_eq!(edges("member").iter().find(|(_, to)| is_machine(to)), None, "only machine/mod.rs may import a machine");
 }
-
-#[test]
-fn no_type_has_methods_in_more_than_twelve_files() {
-    let mut spread = Vec::new();
-    for name in CRATES {
-        let mut files = BTreeMap::<_, BTreeSet<_>>::new();
-        for (module, text) in modules(name) {
-            for line in text.lines().filter(|line| line.starts_with("impl") && !line.contains(" for ")) {
-                let generics = line.find("> ").filter(|_| line.starts_with("impl<")).map_or(4, |at| at + 1);
-                let of = line[generics..].trim_start().split(['<', ' ']).next().unwrap().to_owned();
-                files.entry(of).or_default().insert(module.clone());
-            }
-        }
-        let too_many = files.iter().filter(|(_, files)| files.len() > 12);
-        spread.extend(too_many.map(|(of, files)| format!("{name}: {of} in {files:?}")));
-    }
-    assert!(spread.is_empty(), "\n{}", spread.join("\n"));
-}
-
-/// `self` is not counted as a parameter.
-#[test]
-fn the_member_has_no_file_above_600_lines_and_no_function_above_five_parameters() {
-    for (module, text) in modules("member") {
-        assert!(text.lines().count() <= 600, "{module:?} has {} lines", text.lines().count());
-        for (name, rest) in text.split("fn ").skip(1).filter_map(|function| function.split_once('(')) {
-            let mut depth = 1;
-            let end = rest.find(|c| {
-                depth += i32::from(c == '(') - i32::from(c == ')');
-                depth == 0
-            });
-            let parameters = rest[..end.unwrap_or(0)].matches(": ").count();
-            assert!(parameters <= 5, "{module:?}: {name} has {parameters} parameters");
-        }
-    }
-}

@@ -49,7 +49,7 @@ impl Settings {
             }
             (CompactionMode::Periodic, Retention::Time(time)) => time,
         };
-        Ok((!time.is_zero()).then(|| Keep::Time(time.into())))
+        Ok(if time.is_zero() { None } else { Some(Keep::Time(time.into())) })
     }
 }
 
@@ -65,9 +65,9 @@ pub enum CompactionMode {
 /// How much history is kept. Zero keeps all of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// Its unit depends on the [`CompactionMode`].
+    /// A number without a unit: hours or revisions, as the [`CompactionMode`] says.
     Number(u64),
-    /// Only with [`CompactionMode::Periodic`].
+    /// A duration, valid only with [`CompactionMode::Periodic`].
     Time(Duration),
 }
 
@@ -85,9 +85,13 @@ fn compaction_mode(text: &str) -> Parsed<CompactionMode> {
 }
 
 fn retention(text: &str) -> Parsed<Retention> {
+    if let Ok(number) = text.parse() {
+        return Ok(Retention::Number(number));
+    }
     let seconds = |(unit, each): (char, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(each);
-    let time = [('h', 3_600), ('m', 60), ('s', 1)].into_iter().find_map(seconds).map(Duration::from_secs);
-    text.parse().map(Retention::Number).or(time.map(Retention::Time).ok_or(TIME))
+    let seconds = [('h', 3_600), ('m', 60), ('s', 1)].into_iter().find_map(seconds).ok_or(TIME)?;
+    Ok(Retention::Time(Duration::from_secs(seconds)))
 }
 
+/// What a valid retention looks like, for error messages.
 const TIME: &str = "0, a number of hours, or a time such as 30m, 72h or 90s";

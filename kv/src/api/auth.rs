@@ -40,6 +40,7 @@ impl EtcdApi {
     }
 }
 
+/// Serves one call of the Auth service with the rights of its caller.
 struct Auth<'a> {
     logins: &'a Logins,
     caller: Principal,
@@ -62,13 +63,14 @@ impl Auth<'_> {
         if !self.logins.catch_up().await.is_enabled() {
             return Err(self.logins.if_ready(AuthError::NotEnabled).into());
         }
-        let (from, login) = (remote_ip(request.extensions()), request.into_inner());
+        let from = remote_ip(request.extensions());
+        let login = request.into_inner();
         let principal = self.logins.login(from, login.name.as_bytes(), login.password.as_bytes()).await?;
         let (h, token) = self.logins.issue_token(principal).await?;
         Ok(pb::AuthenticateResponse { header: header(h), token })
     }
 
-    /// A user may read its own record and its own roles.
+    /// Serves the methods that only read. A user may read its own record and its own roles.
     async fn read(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         if method == "AuthStatus" && self.logins.catch_up().await.authorize(&self.caller, |_| true).is_err() {
             // Unlike etcd, no revisions: they count the changes.
@@ -78,8 +80,9 @@ impl Auth<'_> {
                 auth_revision: 0,
             });
         }
-        let (pb::AuthNameRequest { name }, (h, accounts)) =
-            (parse(request)?, self.logins.read().await.map_err(status)?);
+
+        let pb::AuthNameRequest { name } = parse(request)?;
+        let (h, accounts) = self.logins.read().await.map_err(status)?;
         accounts
             .authorize(&self.caller, |account| match method {
                 "UserGet" => account.user.name == name,
@@ -87,6 +90,7 @@ impl Auth<'_> {
                 _ => method == "AuthStatus",
             })
             .map_err(status)?;
+
         let header = header(h);
         match method {
             "UserList" => {
@@ -137,6 +141,7 @@ impl Auth<'_> {
         self.edit(&request.name, Edit::SetPassword(password)).await
     }
 
+    /// Hashes `plain`, or else takes the client's own bcrypt hash.
     async fn password(&self, plain: String, hashed: &str) -> Result<Password, Refusal> {
         if hashed.is_empty() || !plain.is_empty() {
             return Ok(self.logins.blocking(move || Password::hash(plain.as_bytes())).await);
@@ -163,7 +168,8 @@ impl Edit {
             (_, false) => return Err(AuthError::UserNotFound),
             (Self::GrantRole(role), true) => user.roles.push(role),
             (Self::RevokeRole(role), true) => {
-                user.roles.remove(user.roles.binary_search(&role).map_err(|_| AuthError::RoleNotGranted)?);
+                let position = user.roles.binary_search(&role).map_err(|_| AuthError::RoleNotGranted)?;
+                user.roles.remove(position);
             }
         }
         Ok(())

@@ -18,7 +18,7 @@ use triune_member::Gauges;
 
 use crate::store::limits;
 
-/// The accounts of one API.
+/// The memory that the messages of all connections take.
 #[derive(Clone, Debug)]
 pub(super) struct Buffers(Arc<Mutex<Usage>>);
 
@@ -47,34 +47,41 @@ impl Buffers {
         Self(usage)
     }
 
+    /// Counts a message of `bytes`, or returns `None` if its connection may not have another one.
     pub(super) fn charge(&self, owner: Owner, bytes: usize) -> Option<Charge> {
         let usage = &mut *self.0.lock();
         let messages = usage.messages.entry(owner).or_default();
-        (*messages < MESSAGES_FREE || usage.bytes + bytes <= usage.bytes_max).then(|| {
-            *messages += 1;
-            usage.bytes += bytes;
-            Charge { buffers: self.clone(), owner, bytes }
-        })
+        if *messages >= MESSAGES_FREE && usage.bytes + bytes > usage.bytes_max {
+            return None;
+        }
+        *messages += 1;
+        usage.bytes += bytes;
+        Some(Charge { buffers: self.clone(), owner, bytes })
     }
 
     /// Counts a unary answer until its last byte has left the HTTP/2 library.
-    pub(super) fn hold(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
+    pub(super) fn charge_body(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
         if let Some(charge) = self.charge_answer(owner, body.size_hint().lower() as usize)? {
             *body = Body::new(Charged(std::mem::take(body), Arc::new(charge)));
         }
         Ok(())
     }
 
-    /// Returns `None` if the answer is too small to count.
+    /// Counts an answer of `bytes`. Returns `None` if it is too small to count.
     pub(super) fn charge_answer(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
-        // The request has run, so the code must be the one for an unknown outcome.
-        let refusal = || Status::unavailable("etcdserver: too many unread responses on this connection");
-        (bytes >= COUNTED_BYTES_MIN).then(|| self.charge(owner, bytes).ok_or_else(refusal)).transpose()
+        if bytes < COUNTED_BYTES_MIN {
+            return Ok(None);
+        }
+        match self.charge(owner, bytes) {
+            Some(charge) => Ok(Some(charge)),
+            // The request has run, so the code must be the one for an unknown outcome.
+            None => Err(Status::unavailable("etcdserver: too many unread responses on this connection")),
+        }
     }
 }
 
 impl Charge {
-    /// The charge ends when the returned bytes are dropped.
+    /// Ties the charge to `bytes`: it ends when the returned bytes are dropped.
     pub(super) fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Charged(bytes, Arc::new(self)))
     }
@@ -90,6 +97,7 @@ impl Drop for Charge {
     }
 }
 
+/// A body or a buffer that keeps a charge alive.
 struct Charged<T>(T, Arc<Charge>);
 
 impl hyper::body::Body for Charged<Body> {
@@ -108,6 +116,7 @@ impl AsRef<[u8]> for Charged<Bytes> {
     }
 }
 
+/// The messages that a connection may have whatever the others hold.
 const MESSAGES_FREE: usize = 64;
 /// A smaller answer costs no more than the call's own state, which the limit on open calls bounds.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
@@ -119,7 +128,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_connection_with_unread_answers_is_refused_until_it_reads_one() {
-        let (buffers, stalled) = (Buffers::new(&Gauges::default()), "127.0.0.1:1".parse().ok());
+        let buffers = Buffers::new(&Gauges::default());
+        let stalled = "127.0.0.1:1".parse().ok();
         let answer = |owner| {
             let mut body = Body::new(Encoded::whole(&vec![0; COUNTED_BYTES_MIN]).unwrap());
             buffers.hold(owner, &mut body).map(|()| body)

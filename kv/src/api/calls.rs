@@ -22,6 +22,7 @@ use super::buffers::Owner;
 use super::status_of;
 use crate::store::limits;
 
+/// The open calls of the port: ordinary ones, and those that wait for events or locks.
 #[derive(Clone, Debug)]
 pub(super) struct Calls {
     short: Pool,
@@ -39,14 +40,18 @@ struct Counts {
 }
 
 /// Counts one call until it is dropped.
-pub(super) struct OpenCall(Pool, Owner);
+pub(super) struct OpenCall {
+    pool: Pool,
+    owner: Owner,
+}
 
 impl Calls {
     pub(super) fn new(gauges: &Gauges) -> Self {
         Self { short: Pool::new(gauges, limits::CALLS), watching: Pool::new(gauges, limits::WATCH_STREAMS) }
     }
 
-    /// Returns `None` for the methods that an operator needs during an overload, and for renewals of leases.
+    /// Counts a call of the method `path`, or refuses it. Returns `None` for the methods that are never refused: those
+    /// that an operator needs during an overload, and renewals of leases.
     pub(super) fn admit(&self, owner: Owner, path: &str) -> Result<Option<OpenCall>, Status> {
         Ok(Some(match path.rsplit_once('/').unwrap_or_default() {
             // etcd's client opens a watch again only after `Unavailable`.
@@ -70,16 +75,18 @@ impl Pool {
     fn admit(&self, owner: Owner) -> Option<OpenCall> {
         let Counts { open, max, by_owner } = &mut *self.0.lock();
         let own = by_owner.get(&owner).copied().unwrap_or(0);
-        (own < GUARANTEED || own / SHARE < max.saturating_sub(*open)).then(|| {
-            *by_owner.entry(owner).or_default() += 1;
-            *open += 1;
-            OpenCall(self.clone(), owner)
-        })
+        let free = max.saturating_sub(*open);
+        if own >= GUARANTEED && own / SHARE >= free {
+            return None;
+        }
+        *by_owner.entry(owner).or_default() += 1;
+        *open += 1;
+        Some(OpenCall { pool: self.clone(), owner })
     }
 }
 
 impl OpenCall {
-    /// A stream counts until its last message. A response of a known size is complete already.
+    /// Keeps counting the call until a streamed `body` ends. A response of a known size is complete already.
     pub(super) fn until_end_of(self, body: &mut Body) {
         if hyper::body::Body::size_hint(body).exact().is_none() {
             *body = Body::new(Counted { body: std::mem::take(body), _call: self });
@@ -89,10 +96,10 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let mut counts = self.0.0.lock();
+        let mut counts = self.pool.0.lock();
         counts.open -= 1;
-        if let Some(own @ 2..) = counts.by_owner.remove(&self.1) {
-            counts.by_owner.insert(self.1, own - 1);
+        if let Some(own @ 2..) = counts.by_owner.remove(&self.owner) {
+            counts.by_owner.insert(self.owner, own - 1);
         }
     }
 }
@@ -111,6 +118,7 @@ impl hyper::body::Body for Counted {
     }
 }
 
+/// The calls that a connection may always have.
 const GUARANTEED: usize = 8;
 
 #[cfg(test)]

@@ -69,6 +69,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         else {
             return Err(mismatch());
         };
+        // etcd's message has no place for the names of these members, so they travel as metadata.
         let unstarted = members.iter().filter(|member| !member.is_started() && !member.name.is_empty());
         let names =
             Vec::from_iter(unstarted.flat_map(|member| format!("{}={}", member.member_id, member.name).parse()));
@@ -95,7 +96,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
 }
 
 impl EtcdApi {
-    /// A call that is answered with the members.
+    /// Makes a call that is answered with the list of members.
     async fn ask_members(
         &self,
         options: &CallOptions,
@@ -113,7 +114,7 @@ const fn bare(h: Header) -> Option<pb::ResponseHeader> {
     header(Header { revision: 0, ..h })
 }
 
-/// In the order of their ids, as etcd lists them.
+/// Converts the members, in the order of their ids as etcd lists them.
 fn list(members: Vec<MemberRecord>, peer_scheme: &str) -> Vec<pb::Member> {
     let mut members: Vec<pb::Member> = members.into_iter().map(|record| member(record, peer_scheme)).collect();
     members.sort_by_key(|member| member.id);
@@ -163,7 +164,9 @@ mod tests {
     #[test]
     fn a_member_that_has_not_started_has_no_name_yet() {
         let mut record = MemberRecord::default();
-        (record.name, record.member_id, record.learner) = ("m3".into(), 7, true);
+        record.name = "m3".into();
+        record.member_id = 7;
+        record.learner = true;
         assert_eq!(member(record.clone(), "http").name, "");
         record.disk = 3;
         assert_eq!(member(record, "http").name, "m3");

@@ -94,7 +94,7 @@ fn response(result: OpResult) -> pb::ResponseOp {
     pb::ResponseOp { response: Some(response) }
 }
 
-/// The outer answer's header in full; an inner one's holds the revision only, as etcd's does.
+/// The header of an answer: complete for the outermost (`h` is set), and only the revision for a step, as in etcd.
 const fn inner(h: Option<Header>, revision: i64) -> Option<pb::ResponseHeader> {
     match h {
         Some(h) => header(Header { revision, ..h }),

@@ -44,6 +44,7 @@ fn auth_status(error: AuthError) -> Status {
     Status::new(code, format!("etcdserver: {error}"))
 }
 
+/// The code and the text of a refusal that carries no text of its own.
 fn entry(refusal: &Refusal) -> (Code, &'static str) {
     match refusal {
         Refusal::Own(_) => kv(refusal.as_own().unwrap_or(&KvError::Unnamed)),

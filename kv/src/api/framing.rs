@@ -42,19 +42,20 @@ impl Incoming {
             Some(message) if self.body.is_end_stream() && message.len() <= self.message_bytes_max => message,
             _ => {
                 let bytes = first.as_ref().and_then(Frame::data_ref).and_then(announced_bytes).unwrap_or(usize::MAX);
-                let _charge = buffers
-                    .charge(self.owner(), bytes.min(self.message_bytes_max))
-                    .ok_or_else(|| status(Refusal::Busy))?;
+                let limit = bytes.min(self.message_bytes_max);
+                let _charge = buffers.charge(self.owner(), limit).ok_or_else(|| status(Refusal::Busy))?;
                 // The limit also applies to a surplus message, which is an error anyway.
-                let (body, limit) = (Rewound { first, rest: self.body }, bytes.min(self.message_bytes_max));
+                let body = Rewound { first, rest: self.body };
                 Box::pin(only_message(Streaming::new_request(Undecoded, body, compression, Some(limit)))).await?
             }
         };
         Ok(request(self.headers, self.extensions, message))
     }
 
+    /// Reads the request as a stream of messages.
     pub(super) fn stream<M: Message + Default + 'static>(self) -> Result<Request<Streaming<M>>, Status> {
-        let (compression, limit) = (self.compression()?, Some(self.message_bytes_max));
+        let compression = self.compression()?;
+        let limit = Some(self.message_bytes_max);
         Ok(request(
             self.headers,
             self.extensions,
@@ -102,6 +103,7 @@ pub fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Result<Reque
 /// If it is too large.
 pub fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
     let (metadata, message, mut extensions) = answer.into_parts();
+    // The handler of a large answer has encoded it already. See `large`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
     Ok(response(metadata, Body::new(encoded)))
 }
@@ -126,7 +128,10 @@ fn response(metadata: MetadataMap, body: Body) -> http::Response<Body> {
 async fn only_message(mut messages: Streaming<Bytes>) -> Result<Bytes, Status> {
     let reading = async {
         let message = messages.message().await?.ok_or_else(|| Status::internal("Missing request message."))?;
-        messages.message().await?.map_or(Ok(message), |_| Err(Status::internal("more than one request message")))
+        match messages.message().await? {
+            None => Ok(message),
+            Some(_) => Err(Status::internal("more than one request message")),
+        }
     };
     let result = tokio::time::timeout(MESSAGE_TIMEOUT, reading).await;
     result.map_err(|_| Status::deadline_exceeded("timed out reading the request"))?

@@ -1,6 +1,7 @@
-//! Gives the fuzz targets in `fuzz` access to the API's private decoders.
+//! The API's private decoders, for fuzz targets.
 
 pub use super::gateway::fuzz::json_request;
+pub use super::port::fuzz::rewrite_authority;
 use crate::mvcc::TxnOp;
 use crate::pb::etcdserverpb as pb;
 

@@ -1,4 +1,7 @@
-//! The KV service.
+//! The KV service: ranges, puts, deletions, transactions and compactions.
+//!
+//! Each handler makes a call to the member and converts its reply. A request with a *reserved* key addresses another
+//! store, and goes to the [`Extension`](super::Extension) instead. The member answers a large range in chunks.
 
 use std::pin::Pin;
 
@@ -24,17 +27,17 @@ impl pb::kv_server::Kv for EtcdApi {
                 _ => Err(mismatch()),
             };
         }
+
         let (first, mut rest) = self.range_chunk(&options, range_call(request.into_inner())).await?;
         if rest.is_none() {
             let bytes = weight(&first.kvs);
             return self.encoder.respond(first, bytes).await;
         }
+        // Each chunk is encoded as it arrives, so that no single step takes long.
         let mut encoded = Encoded::default();
         encoded.push(&first)?;
         while let Some(unread) = rest {
-            let (chunk, more) = self
-                .range_chunk(&CallOptions::default(), Call::read::<kv::KvStore>(kv::Query::RangeRest(unread), false))
-                .await?;
+            let (chunk, more) = self.range_chunk(&CallOptions::default(), rest_call(unread)).await?;
             encoded.push(&chunk)?;
             rest = more;
         }
@@ -48,12 +51,15 @@ impl pb::kv_server::Kv for EtcdApi {
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
-        let (order, is_sorted) = (request.get_ref().sort_order(), request.get_ref().sort_target() != SortTarget::Key);
+        let order = request.get_ref().sort_order();
+        let is_sorted = request.get_ref().sort_target() != SortTarget::Key;
         // As in etcd, another target than the key is accepted only without an explicit order.
         if order == SortOrder::Descend || (order == SortOrder::Ascend && is_sorted) {
             return Err(unsupported());
         }
-        let (principal, range) = (CallOptions::of(&request).principal, request.get_ref().clone());
+
+        let principal = CallOptions::of(&request).principal;
+        let range = request.get_ref().clone();
         let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
         // A chunk is read only when HTTP/2 flow control asks for it.
         let chunks = futures_util::stream::try_unfold(start, move |(etcd, options, call)| async move {
@@ -67,15 +73,10 @@ impl pb::kv_server::Kv for EtcdApi {
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
-            Ok(Some((
-                response,
-                (
-                    etcd,
-                    CallOptions::default(),
-                    rest.map(|rest| Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), false)),
-                ),
-            )))
+            let next = (etcd, CallOptions::default(), rest.map(rest_call));
+            Ok(Some((response, next)))
         });
+
         // The member checks the rights only for the first chunk.
         let accounts = self.logins.subscribe();
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
@@ -150,7 +151,7 @@ impl pb::kv_server::Kv for EtcdApi {
 }
 
 impl EtcdApi {
-    /// Without an extension, the store refuses a reserved key.
+    /// Whether the extension serves this key. Without an extension, the store refuses a reserved key.
     fn is_extended(&self, key: &[u8]) -> bool {
         self.extension.is_some() && is_reserved(key)
     }
@@ -187,6 +188,10 @@ fn range_call(op: pb::RangeRequest) -> Call {
     Call::read::<kv::KvStore>(kv::Query::Range(op), linearizable)
 }
 
+fn rest_call(rest: Box<kv::RangeRest>) -> Call {
+    Call::read::<kv::KvStore>(kv::Query::RangeRest(rest), false)
+}
+
 /// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.
 fn weight(kvs: &[KeyValue]) -> usize {
     kvs.iter().take(LARGE_BYTES / PAIR_WEIGHT).map(|kv| PAIR_WEIGHT + kv.key.len() + kv.value.len()).sum()
@@ -202,4 +207,5 @@ fn txn_weight(result: &TxnResult) -> usize {
     result.responses.iter().map(step_weight).sum()
 }
 
+/// What encoding a pair costs in addition to its bytes.
 const PAIR_WEIGHT: usize = 256;

@@ -38,7 +38,8 @@ impl Encoder {
         if bytes >= LARGE_BYTES {
             let encoding = tokio::task::spawn_blocking(move || {
                 let mut encoded = Encoded::default();
-                encoded.push(&message).map(|()| encoded.into_response())
+                encoded.push(&message)?;
+                Ok(encoded.into_response())
             });
             return encoding.await.map_err(|error| Status::internal(error.to_string()))?;
         }
@@ -93,9 +94,10 @@ impl hyper::body::Body for Encoded {
         if let Some(piece) = self.pieces.pop_front() {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
-        if std::mem::replace(&mut self.trailers_sent, true) {
+        if self.trailers_sent {
             return Poll::Ready(None);
         }
+        self.trailers_sent = true;
         let mut trailers = http::HeaderMap::new();
         trailers.insert(Status::GRPC_STATUS, http::HeaderValue::from_static("0"));
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
@@ -112,6 +114,7 @@ fn too_large() -> Status {
     Status::resource_exhausted("the response exceeds 2 GiB; set a limit or use RangeStream")
 }
 
-/// About half a millisecond of encoding.
+/// From this size on, an answer is encoded on another thread. It takes about half a millisecond.
 pub(super) const LARGE_BYTES: usize = 2 << 20;
+/// From this size on, an answer lets other tasks run before it is encoded.
 const MEDIUM_BYTES: usize = 64 << 10;

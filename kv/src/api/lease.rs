@@ -1,4 +1,5 @@
-//! The Lease service.
+//! The Lease service. Grants and revocations are log entries. Renewals and questions about the remaining time are
+//! not: they go to the leader, which alone has the clock.
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
@@ -46,7 +47,8 @@ impl pb::lease_server::Lease for EtcdApi {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (etcd, options) = (self.clone(), CallOptions::of(&request));
+        let etcd = self.clone();
+        let options = CallOptions::of(&request);
         Ok(Response::new(streams::spawn(BATCH_MAX, |out| etcd.keep_alive(request.into_inner(), options, out))))
     }
 
@@ -88,7 +90,7 @@ impl pb::lease_server::Lease for EtcdApi {
 }
 
 impl EtcdApi {
-    /// Answers renewals in order. Those that have already arrived go to the member together and share a round trip.
+    /// Answers renewals in order. Renewals that have already arrived go to the member together and share a round trip.
     async fn keep_alive(
         self,
         requests: Streaming<pb::LeaseKeepAliveRequest>,
@@ -116,12 +118,15 @@ impl EtcdApi {
         options: &CallOptions,
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let id = request.map_err(decoding::translate)?.id;
+
+        // A renewal reaches the leader without its user. Unless the caller may do everything, check its rights first.
         if self.logins.accounts().authorize(&options.principal, |_| false).is_err() {
             let check = || {
                 Call::read::<kv::KvStore>(kv::Query::CheckLease(Access::Write, id), true).by(options.principal.clone())
             };
             retry_busy(|| self.bridge.call(check(), None, options.needs_leader).map_err(|error| error.refusal)).await?;
         }
+
         let attempt = || {
             self.bridge
                 .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)), None, options.needs_leader)
@@ -139,5 +144,6 @@ impl EtcdApi {
 
 /// Renewals of one stream that wait in the member at the same time.
 const BATCH_MAX: usize = 256;
-/// Renewals read ahead on all streams. Those of five members fill half of the leader's 10,000 places for waiting calls.
+/// Renewals read ahead on all streams. The renewals of five members fill half of the leader's 10,000 places for waiting
+/// calls.
 pub(super) const READ_AHEAD_MAX: usize = 4 * BATCH_MAX;

@@ -1,4 +1,10 @@
 //! The etcd v3 API: its gRPC services and their JSON gateway, with etcd's codes and texts.
+//!
+//! [`serve`] adds the store to a member and opens the port. A request then takes this way:
+//!
+//! ```text
+//! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ Bridge ─▶ member
+//! ```
 
 mod auth;
 mod auto_compaction;
@@ -11,6 +17,7 @@ mod decoding;
 mod errors;
 mod extension;
 mod framing;
+#[cfg(feature = "testing")]
 pub mod fuzz;
 pub(crate) mod gateway;
 mod health;
@@ -50,13 +57,12 @@ use crate::store::{KvStore, Limits};
 pub use errors::{status, status_of};
 pub use extension::{Extension, is_reserved, key_of, spans_stores};
 pub use framing::{decode, unary};
-pub use maintenance::minor_version;
-pub use port::{fuzz as port_fuzz, listen};
+pub use port::listen;
 pub use router::Router;
 pub use streams::{Responder, Responses, spawn as spawn_stream};
 
 /// The version reported in `Status`. Clients enable features according to it.
-pub const ETCD_VERSION: &str = "3.5.21";
+const ETCD_VERSION: &str = "3.5.21";
 
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";
@@ -83,7 +89,8 @@ pub fn add_store(
     if let Some(keep) = settings.history()? {
         host.spawn(auto_compaction::run(Arc::clone(host.bridge()), keep, boot_time));
     }
-    (host.request_bytes_max, host.quota_bytes) = (settings.request_bytes_max, settings.quota_bytes);
+    host.request_bytes_max = settings.request_bytes_max;
+    host.quota_bytes = settings.quota_bytes;
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
     Ok(host.add_store(Limits {
         txn_ops_max: settings.txn_ops_max,
@@ -109,8 +116,10 @@ pub async fn serve(
     addr: SocketAddr,
     settings: &Settings,
 ) -> anyhow::Result<Handle<KvStore>> {
-    let (advertise, store) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, Vec::new())?);
-    let (request_bytes_max, peer_scheme) = (settings.request_bytes_max, listeners.peer_scheme());
+    let advertise = HostPort::advertising(addr)?;
+    let store = add_store(host, listeners, settings, Vec::new())?;
+    let request_bytes_max = settings.request_bytes_max;
+    let peer_scheme = listeners.peer_scheme();
     let config = EtcdConfig { request_bytes_max, peer_scheme, ..EtcdConfig::default() };
     let api = EtcdApi::new(listeners.logins().clone(), config);
     listen(host, listeners, (addr, &advertise), &api, axum::Router::new()).await?;
@@ -159,7 +168,8 @@ pub struct EtcdApi {
 impl EtcdApi {
     /// Serves the member that `logins` belongs to. Create it before that member starts.
     pub fn new(logins: Logins, config: EtcdConfig) -> Self {
-        let (bridge, watches) = (Arc::clone(logins.bridge()), Arc::new(Watches::default()));
+        let bridge = Arc::clone(logins.bridge());
+        let watches = Arc::new(Watches::default());
         bridge.observe(watches.clone());
         Self {
             buffers: buffers::Buffers::new(bridge.gauges()),
@@ -185,7 +195,7 @@ impl EtcdApi {
         &self.logins
     }
 
-    /// All its services.
+    /// Returns all gRPC services as one HTTP service.
     pub fn routes(&self) -> Router {
         Router(Arc::new(self.clone()))
     }
@@ -204,12 +214,13 @@ impl EtcdApi {
     /// Like [`Self::ask`], for a call that a store answers with an `A`.
     ///
     /// # Errors
-    /// The same.
+    /// The member's refusal, or an internal error if the reply has another type.
     pub async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
         let (header, reply) = self.ask(options, call).await?;
         Ok((header, reply.answer().ok_or_else(mismatch)?))
     }
 
+    /// Whether the extension serves the gRPC method `path`.
     fn extends(&self, path: &str) -> bool {
         self.extension.as_ref().is_some_and(|extension| extension.methods().contains(&path))
     }
@@ -218,7 +229,7 @@ impl EtcdApi {
         self.watches.open(&self.bridge, needs_leader)
     }
 
-    /// A write to a key that has copies returns when they have been dropped.
+    /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
     async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), Refusal> {
         let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
@@ -249,7 +260,7 @@ pub struct CallOptions {
 }
 
 impl CallOptions {
-    /// Reads them from the metadata of a request that the router has admitted.
+    /// Reads the options from the metadata of a request that the router has admitted.
     pub fn of<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         Self {
@@ -271,7 +282,10 @@ impl CallOptions {
 /// Reads gRPC's `TimeoutValue TimeoutUnit`.
 fn grpc_timeout(text: &str) -> Option<Nanos> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let value: u64 = if digits.len() <= 8 { digits.parse().ok()? } else { return None };
+    if digits.len() > 8 {
+        return None;
+    }
+    let value: u64 = digits.parse().ok()?;
     let nanos = match unit {
         "H" => 3_600_000_000_000,
         "M" => 60_000_000_000,
@@ -284,7 +298,7 @@ fn grpc_timeout(text: &str) -> Option<Nanos> {
     Some(Nanos(value.saturating_mul(nanos)))
 }
 
-/// The reply has the wrong type for the call, which is a bug in Triune.
+/// The status for a reply of the wrong type for its call, which is a bug in Triune.
 pub fn mismatch() -> tonic::Status {
     tonic::Status::internal("unexpected reply from the member")
 }

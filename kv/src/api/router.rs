@@ -67,26 +67,33 @@ async fn admit(logins: &Logins, audience: Audience, incoming: &mut Incoming) -> 
             return Err(error.into());
         }
         Ok(None) => {}
-        Err(error) => _ = incoming.extensions.insert(error),
+        // `Watch` reports the reason when the client creates a watch.
+        Err(error) => {
+            incoming.extensions.insert(error);
+        }
     }
+
     let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(Refusal::Busy)?);
     incoming.extensions.insert(Arc::clone(&guest));
     incoming.message_bytes_max = ANONYMOUS_BYTES_MAX;
     Ok(Some(guest))
 }
 
+/// Admits the caller and the call, runs the handler, and counts its response against the limits.
 async fn serve(etcd: &EtcdApi, path: &str, mut incoming: Incoming) -> Result<Response<Body>, Status> {
-    let (owner, audience) = (incoming.owner(), audience_of(path));
+    let owner = incoming.owner();
+    let audience = audience_of(path);
     let _guest = admit(&etcd.logins, audience, &mut incoming).await.map_err(status)?;
     let call = etcd.calls.admit(owner, path)?;
     let mut response = dispatch(etcd, path, audience, incoming).await?;
     if let Some(call) = call {
         call.until_end_of(response.body_mut());
     }
-    etcd.buffers.hold(owner, response.body_mut())?;
+    etcd.buffers.charge_body(owner, response.body_mut())?;
     Ok(response)
 }
 
+/// Reads the request's message and calls the handler of `path`.
 async fn dispatch(
     etcd: &EtcdApi,
     path: &str,
@@ -150,7 +157,7 @@ async fn dispatch(
     }
 }
 
-/// The same as in etcd 3.7. A method that is not listed needs the role `root`.
+/// Who may call a method, as in etcd 3.7. A method that is not listed needs the role `root`.
 fn audience_of(path: &str) -> Audience {
     match path.rsplit_once('/').unwrap_or_default() {
         ("/etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn")

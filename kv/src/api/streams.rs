@@ -56,7 +56,11 @@ pub(super) fn holding<T: 'static>(
     extensions: tonic::Extensions,
     responses: Responses<T>,
 ) -> tonic::Response<Responses<T>> {
-    tonic::Response::new(Box::pin(responses.inspect(move |_| _ = &extensions)))
+    let responses = responses.inspect(move |_| {
+        // The closure owns the extensions, and is dropped with the stream.
+        let _kept = &extensions;
+    });
+    tonic::Response::new(Box::pin(responses))
 }
 
 /// Repeats `attempt`, with growing pauses, for as long as the member is too busy to accept it.
@@ -76,7 +80,7 @@ where
 }
 
 const BUSY_PAUSE_MIN: Duration = Duration::from_millis(5);
-/// Well below the shortest lease.
+/// The longest pause between attempts, well below the shortest lease.
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
@@ -113,7 +117,8 @@ mod tests {
     }
 
     fn etcd_with_inbox(len_max: usize) -> (EtcdApi, Arc<Inbox>) {
-        let (bridge, inbox) = (Arc::new(Bridge::default()), Arc::new(Inbox { len_max, requests: Mutex::default() }));
+        let bridge = Arc::new(Bridge::default());
+        let inbox = Arc::new(Inbox { len_max, requests: Mutex::default() });
         bridge.connect(Box::new(Sender(Arc::clone(&inbox))));
         (EtcdApi::new(triune_listener::login::Logins::new(bridge, Default::default()), EtcdConfig::default()), inbox)
     }

@@ -34,7 +34,9 @@ impl pb::watch_server::Watch for EtcdApi {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let CallOptions { principal, needs_leader, .. } = CallOptions::of(&request);
-        let (logins, watched) = (&self.logins, Watched::new(principal));
+        let logins = &self.logins;
+        let watched = Watched::new(principal);
+        // This member's user table may lag, so a refusal is checked again after catching up.
         if watched.check_all(&logins.accounts()).is_err()
             && let Err(error) = watched.check_all(&*logins.catch_up().await)
         {
@@ -72,7 +74,8 @@ async fn run(
     mut requests: Streaming<pb::WatchRequest>,
     out: Responder<pb::WatchResponse>,
 ) -> Result<(), Status> {
-    let (mut half_closed, mut forwarded) = (false, 0_u64);
+    let mut half_closed = false;
+    let mut forwarded = 0_u64;
     let mut accounts = etcd.logins.subscribe();
     accounts.mark_changed();
     loop {
@@ -133,7 +136,7 @@ async fn send_refusals(watched: &mut Watched, out: &Responder<pb::WatchResponse>
     Ok(())
 }
 
-/// The reason is the text of a Go gRPC error, which etcd's clients compare.
+/// The response that refuses a watch. Its reason is the text of a Go gRPC error, which etcd's clients compare.
 fn refusal(error: AuthError) -> pb::WatchResponse {
     let status = status(error);
     pb::WatchResponse {

@@ -7,15 +7,17 @@ use triune_member::users::{Access, Accounts, Principal, Resource};
 
 use crate::mvcc::{WatchCreate, WatchResponse};
 
+/// The user of one watch stream, and the ranges that it has asked for.
 #[derive(Debug)]
 pub(super) struct Watched {
     principal: Principal,
     /// Requests to create a watch that have no response yet. Clients match responses to them by their order.
     pending: VecDeque<Result<Range, AuthError>>,
+    /// The ranges of the running watches, by watch id.
     active: BTreeMap<i64, Range>,
 }
 
-/// Copies, because a slice would pin the connection's read buffer.
+/// A key and a range end. They are copies, because a slice would pin the connection's read buffer.
 type Range = (Vec<u8>, Vec<u8>);
 
 impl Watched {
@@ -23,11 +25,13 @@ impl Watched {
         Self { principal, pending: VecDeque::new(), active: BTreeMap::new() }
     }
 
+    /// Checks the user's right to read the range of a new watch.
     pub(super) fn check(&self, accounts: &Accounts, create: &WatchCreate) -> Result<(), AuthError> {
         let range = Resource::Keys(&create.key, &create.range_end);
         accounts.authorize(&self.principal, |account| account.allows(Access::Read, range))
     }
 
+    /// Checks the user's login, and its right to read every range of the stream.
     pub(super) fn check_all(&self, accounts: &Accounts) -> Result<(), AuthError> {
         let mut ranges = self.pending.iter().flatten().chain(self.active.values());
         accounts.authorize(&self.principal, |account| {
@@ -35,14 +39,21 @@ impl Watched {
         })
     }
 
+    /// Records a request to create a watch, which was allowed or refused.
     pub(super) fn on_request(&mut self, create: &WatchCreate, verdict: Result<(), AuthError>) {
         self.pending.push_back(verdict.map(|()| (create.key.to_vec(), create.range_end.to_vec())));
     }
 
+    /// Records a response of the member, which may create or end a watch.
     pub(super) fn on_response(&mut self, response: &WatchResponse) {
-        match (response.created.then(|| self.pending.pop_front()).flatten(), response.canceled) {
-            (Some(Ok(range)), None) => _ = self.active.insert(response.watch_id, range),
-            (None, Some(_)) => _ = self.active.remove(&response.watch_id),
+        let request = if response.created { self.pending.pop_front() } else { None };
+        match (request, response.canceled) {
+            (Some(Ok(range)), None) => {
+                self.active.insert(response.watch_id, range);
+            }
+            (None, Some(_)) => {
+                self.active.remove(&response.watch_id);
+            }
             _ => {}
         }
     }

@@ -19,11 +19,11 @@ use crate::store::{self, Event, KvStore, StreamId, WatchRequest};
 /// What a watch stream's task receives.
 #[derive(Debug)]
 pub(super) enum WatchItem {
-    /// Write these, then give the bytes back with [`WatchStream::taken`].
+    /// Responses to write to the client. Afterwards, give the bytes back with [`WatchStream::taken`].
     Responses {
         /// The header of all these responses.
         header: Header,
-        /// Must be sent in this order.
+        /// The responses, in the order in which they must be sent.
         responses: Vec<mvcc::WatchResponse>,
         /// The credit that these responses consumed.
         bytes: usize,
@@ -39,6 +39,7 @@ pub(super) struct Watches {
 }
 
 impl Watches {
+    /// Opens a stream at the store. With `needs_leader`, it ends when the cluster has lost its leader.
     pub(super) fn open(self: &Arc<Self>, bridge: &Arc<Bridge>, needs_leader: bool) -> Result<WatchStream, Refusal> {
         // A member may have several ports, and their streams must not share an id.
         static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -63,6 +64,7 @@ impl Watches {
 }
 
 impl Observer for Watches {
+    /// Takes the events of this port's streams, and passes all other output on.
     fn observe(&self, output: Output) -> Option<Output> {
         let is_ours = |event: Option<&Event>| match event {
             Some(Event::Responses { stream, .. } | Event::End { stream, .. }) => {
@@ -118,9 +120,13 @@ impl WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.watches.streams.lock().remove(&self.id);
-        // Without a runtime, the member is ending too.
-        if let (Err(Refusal::Busy), Ok(runtime)) = (self.send(WatchRequest::Close), Handle::try_current()) {
-            let (bridge, id) = (Arc::clone(&self.bridge), self.id);
+
+        // A busy member refuses the request, so a task repeats it. Without a runtime, the member is ending too.
+        if matches!(self.send(WatchRequest::Close), Err(Refusal::Busy))
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let bridge = Arc::clone(&self.bridge);
+            let id = self.id;
             runtime.spawn(async move { bridge.tell(|| store::watch(id, WatchRequest::Close)).await });
         }
     }
@@ -153,7 +159,8 @@ mod tests {
     }
 
     fn open(error: Option<PortError>) -> (WatchStream, Inbox) {
-        let (bridge, inbox) = (Arc::new(Bridge::default()), Inbox::default());
+        let bridge = Arc::new(Bridge::default());
+        let inbox = Inbox::default();
         inbox.0.lock().0 = error;
         bridge.connect(Box::new(inbox.clone()));
         (Arc::new(Watches::default()).open(&bridge, false).unwrap(), inbox)

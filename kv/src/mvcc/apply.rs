@@ -141,12 +141,15 @@ impl Store {
     }
 
     pub(super) fn put_in(&mut self, write: &mut Write, op: &PutOp) -> Result<PutResult, StoreError> {
+        // The previous pair may be on disk, so it is read only if the request needs it.
         let previous = if op.prev_kv || op.ignore_value || op.ignore_lease {
             self.reader().get(&op.key, write.current())?
         } else {
             None
         };
-        let (mut value, mut lease) = (op.value.clone(), op.lease);
+
+        let mut value = op.value.clone();
+        let mut lease = op.lease;
         if op.ignore_value || op.ignore_lease {
             // The key existed before the transaction, but an earlier step may have deleted it. In that case, use the
             // pair from before the transaction.
@@ -155,10 +158,15 @@ impl Store {
                 None => self.reader().get(&op.key, write.main() - 1)?,
             };
             if let Some(kept) = kept {
-                value = if op.ignore_value { kept.value } else { value };
-                lease = if op.ignore_lease { kept.lease } else { lease };
+                if op.ignore_value {
+                    value = kept.value;
+                }
+                if op.ignore_lease {
+                    lease = kept.lease;
+                }
             }
         }
+
         self.write_put(write, op.key.clone(), value, lease);
         Ok(PutResult { revision: write.main(), prev_kv: previous.filter(|_| op.prev_kv) })
     }
@@ -178,6 +186,7 @@ impl Store {
     }
 }
 
+// These numbers tell the kinds of entries apart in the digest.
 const TAG_COMPACT: i64 = 1;
 const TAG_GRANT: i64 = 2;
 const TAG_REVOKE: i64 = 3;

@@ -151,7 +151,8 @@ impl History {
         let mut due =
             self.events.iter().filter(|past| past.event.kv.mod_revision >= start && wanted(record, &past.event));
         let mut last = start - 1;
-        for (event, first) in came(record).zip(std::iter::once(true).chain(std::iter::repeat(false))) {
+        for (position, event) in came(record).enumerate() {
+            let first = position == 0;
             let revision = event.kv.mod_revision;
             if !wanted(record, event) || revision < start {
                 return Err(Violation::Filter(revision));
@@ -195,6 +196,7 @@ fn check_one(record: &Recorded, event: &Event, expected: &Past, known: Known) ->
     if right { Ok(()) } else { Err(Violation::PrevKv(revision)) }
 }
 
+/// The events that the watch received, in order.
 fn came(record: &Recorded) -> impl Iterator<Item = &Event> {
     record.responses.iter().flat_map(|response| response.events.iter())
 }
@@ -298,7 +300,8 @@ mod tests {
 
     #[test]
     fn a_violation_of_each_guarantee_is_detected() {
-        let (two, four) = (response(2, &[put("a", 2, 2)]), response(4, &[put("a", 4, 2)]));
+        let two = response(2, &[put("a", 2, 2)]);
+        let four = response(4, &[put("a", 4, 2)]);
         let three = response(3, &[put("a", 3, 2), put("b", 3, 3)]);
         let good = [two.clone(), three.clone(), response(3, &[]), four.clone(), response(5, &[])];
         check(&good, Ok(()));

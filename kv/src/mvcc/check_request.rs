@@ -119,6 +119,8 @@ struct Footprint {
 }
 
 impl Footprint {
+    /// Adds a deleted range, and merges it with the ranges that it touches.
+    ///
     /// etcd compares the range end literally, so an open-ended deletion overlaps nothing. We also allow such a
     /// transaction, and apply its steps in order.
     fn delete(&mut self, mut from: Bytes, end: Bytes) {
@@ -130,7 +132,8 @@ impl Footprint {
             && *last >= from
         {
             let first = first.clone();
-            (from, end) = (from.min(first.clone()), end.max(last.clone()));
+            from = from.min(first.clone());
+            end = end.max(last.clone());
             self.deletes.remove(&first);
         }
         self.deletes.insert(from, end);
@@ -148,7 +151,9 @@ impl Footprint {
     }
 }
 
-/// Costs O(n log n) a level: nested transactions can hold tens of thousands of steps.
+/// Refuses a branch in which one path writes a key twice, or writes a key that it deletes. Returns its footprint.
+///
+/// The cost is O(n log n) for each level, because nested transactions can hold tens of thousands of steps.
 fn check_overlaps(steps: &[RequestOp]) -> Result<Footprint, RequestError> {
     let mut all = Footprint::default();
     for step in steps {

@@ -1,4 +1,6 @@
 //! A position in a key range that stays valid while the index changes.
+//!
+//! Ranges, compares and deletions run in slices, and keep a cursor in between. It stores the next key, not an iterator.
 
 use bytes::Bytes;
 use triune_storage::StoreError;

@@ -1,5 +1,7 @@
-//! A chain over (index, effects). Two members that applied the same log up to the same index hold the same value; a
-//! difference proves that one of them computed another state. It guards against faults, not against forgers.
+//! The store's digest: a hash chain over the index and the effects of every applied entry.
+//!
+//! Two members that applied the same log up to the same index hold the same value; a difference proves that one of them
+//! computed another state. It guards against faults, not against forgers.
 
 use triune_storage::Index;
 
@@ -18,6 +20,7 @@ impl Digest {
         self.0
     }
 
+    /// Adds an entry that made these changes of keys.
     pub(crate) fn events<'a>(&mut self, index: Index, events: impl ExactSizeIterator<Item = &'a Change>) {
         self.mix(index.0);
         self.mix(events.len() as u64);
@@ -32,6 +35,7 @@ impl Digest {
         }
     }
 
+    /// Adds an entry that changed something other than keys, described by `numbers`.
     pub(crate) fn effect(&mut self, index: Index, numbers: &[i64]) {
         self.mix(index.0);
         for number in numbers {
@@ -39,6 +43,7 @@ impl Digest {
         }
     }
 
+    /// Adds an entry that was refused.
     pub(crate) fn refusal(&mut self, index: Index) {
         self.effect(index, &[-1]);
     }

@@ -39,14 +39,14 @@ pub enum RequestError {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RangeError {
-    /// It is below the compaction; read a later one.
+    /// The revision is below the compaction; read a later one.
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
     #[error("the revision has been compacted, the oldest is {compacted}")]
     Compacted {
         /// The oldest revision that can be read.
         compacted: Revision,
     },
-    /// It does not exist yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
+    /// The revision does not exist yet. etcd: `etcdserver: mvcc: required revision is a future revision`.
     #[error("the revision is in the future; the current revision is {current}")]
     FutureRev { current: Revision },
     /// The underlying store failed. Stop.
@@ -93,7 +93,7 @@ pub enum TxnError {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum CompactError {
-    /// It is done already. etcd: `etcdserver: mvcc: required revision has been compacted`.
+    /// The history is already compacted this far. etcd: `etcdserver: mvcc: required revision has been compacted`.
     #[error("already compacted at {compacted}")]
     Compacted { compacted: Revision },
     /// etcd: `etcdserver: mvcc: required revision is a future revision`.

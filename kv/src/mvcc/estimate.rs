@@ -8,6 +8,7 @@ use super::index::Span;
 use super::op::{CompareTarget, RangeOp, Request, RequestOp, Revision, SortOrder, SortTarget, TxnOp};
 use super::store::Store;
 
+/// The running total for one path through a transaction.
 struct Estimate<'a> {
     store: &'a Store,
     /// In the units of [`Budget`](super::Budget).
@@ -15,6 +16,7 @@ struct Estimate<'a> {
     work_max: usize,
     /// What the earlier puts may add to any read.
     written: usize,
+    /// Whether an earlier step deleted a range.
     has_deleted: bool,
 }
 
@@ -30,7 +32,7 @@ impl Store {
 }
 
 impl Estimate<'_> {
-    /// The depth of nesting is limited when the request is decoded.
+    /// Adds the compares and the more expensive branch. The depth of nesting is limited when the request is decoded.
     fn txn(&mut self, op: &TxnOp) {
         for compare in &op.compares {
             let needs_rows = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
@@ -39,7 +41,8 @@ impl Estimate<'_> {
         let mut other = Self { ..*self };
         self.branch(&op.success);
         other.branch(&op.failure);
-        (self.work, self.written) = (self.work.max(other.work), self.written.max(other.written));
+        self.work = self.work.max(other.work);
+        self.written = self.written.max(other.written);
         self.has_deleted |= other.has_deleted;
     }
 
@@ -71,10 +74,13 @@ impl Estimate<'_> {
                 return;
             }
             let head = versions.head();
+            // A tombstone below the compaction is gone on some members and not yet on others, so it must not count.
             if !head.is_tombstone() || head.rev().main >= *compacted {
                 self.work += 4 * cost::KEY;
             }
-            if let Some(point) = versions.live_at(revision).filter(|_| rows > 0) {
+            if rows > 0
+                && let Some(point) = versions.live_at(revision)
+            {
                 rows -= 1;
                 self.work += cost::SEEK + cost::row(point.bytes() as usize);
             }
@@ -82,6 +88,7 @@ impl Estimate<'_> {
     }
 }
 
+/// The most pairs that a range reads. Its limit helps only if the answer is the first keys in key order.
 fn rows_read(op: &RangeOp) -> usize {
     let filters = [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
     let reads_the_first =

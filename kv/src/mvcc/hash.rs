@@ -64,16 +64,18 @@ impl Store {
     /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the underlying store
     /// fails.
     pub fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
+        // The sweep of a later compaction has begun to remove rows that this walk would count.
         if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;
         }
-        let mut over = true;
+
+        let mut is_complete = true;
         self.reader().scan(walk.next, &mut |change| {
             if change.rev.main > walk.hash_revision {
                 return false;
             }
             if budget.is_spent() {
-                over = false;
+                is_complete = false;
                 walk.next = change.rev;
                 return false;
             }
@@ -84,8 +86,9 @@ impl Store {
             }
             true
         })?;
+
         let &mut HashWalk { hash, compacted: compact_revision, hash_revision, .. } = walk;
-        Ok(over.then_some(HashKv { hash, compact_revision, hash_revision, revision: self.revision }))
+        Ok(is_complete.then_some(HashKv { hash, compact_revision, hash_revision, revision: self.revision }))
     }
 
     /// Whether a read at `revision` finds this change.

@@ -51,11 +51,11 @@ impl Point {
 #[derive(Clone, Debug)]
 pub(crate) struct Versions {
     head: Point,
-    /// Of the current generation. 0 after a deletion.
+    /// The revision that last created the key. 0 after a deletion.
     pub(crate) create_revision: Revision,
-    /// Of the current generation. 0 after a deletion.
+    /// The number of puts since then. 0 after a deletion.
     pub(crate) version: i64,
-    /// Ascending, all below `head`. Boxed: most keys have none.
+    /// The other versions in ascending order, all below `head`. Boxed, because most keys have none.
     #[expect(clippy::box_collection, reason = "8 bytes in each of a million entries, where a Vec takes 24")]
     older: Option<Box<Vec<Point>>>,
 }
@@ -105,14 +105,16 @@ impl Versions {
             let after = older.get(below).copied().unwrap_or(self.head);
             let last = below.checked_sub(1).and_then(|last| older.get(last));
             // Where the head itself is below `at`, it is the last one, and `after` is the head.
-            let read_at = after.main > at && last.is_some_and(|last| !last.is_tombstone());
-            doomed.extend(older.drain(..below - usize::from(read_at)));
+            let is_last_readable = after.main > at && last.is_some_and(|last| !last.is_tombstone());
+            doomed.extend(older.drain(..below - usize::from(is_last_readable)));
+
             if older.is_empty() {
                 self.older = None;
             } else if older.capacity() > 2 * older.len() {
                 older.shrink_to_fit();
             }
         }
+
         let gone = self.older.is_none() && self.head.is_tombstone() && self.head.main < at;
         if gone {
             doomed.push(self.head);
@@ -290,7 +292,9 @@ mod tests {
             put(&mut index, &format!("k{n}"), 2 * n + 2, 1);
             delete(&mut index, &format!("k{n}"), 2 * n + 3);
         }
-        let (mut cursor, mut doomed, mut slices) = (None, Vec::new(), 0);
+        let mut cursor = None;
+        let mut doomed = Vec::new();
+        let mut slices = 0;
         loop {
             cursor = index.sweep(cursor.as_deref(), 100, 3, &mut doomed);
             slices += 1;

@@ -22,7 +22,7 @@ pub struct Lease {
     pub ttl_s: i64,
     /// Seconds left at the last checkpoint; 0 if there is none.
     pub remaining_s: i64,
-    /// The log index of the grant, which distinguishes leases that reuse an id. 0 in older data.
+    /// The log index of the grant, which distinguishes leases that reuse an id. 0 if it was imported from etcd.
     pub granted: u64,
     /// The keys attached to it.
     pub keys: BTreeSet<Bytes>,
@@ -195,24 +195,29 @@ impl LeaseClock {
     }
 
     /// Starts the clock on a new leader. Each lease gets its time plus `extend`, the election timeout during which
-    /// renewal was impossible. At most [`LEASE_EXPIRIES_PER_S_MAX`] leases expire per second.
+    /// renewal was impossible. At most 750 leases expire per second.
     pub fn promote(&mut self, now: Nanos, table: &LeaseTable, extend: Nanos) {
         self.demote();
         self.leading = true;
+
         let mut by_deadline: Vec<(Nanos, &Lease)> =
             table.iter().map(|lease| (now.after(extend).after(lease.full()), lease)).collect();
         by_deadline.sort_by_key(|(deadline, lease)| (*deadline, lease.id));
+
         let second = Nanos::from_secs(1);
-        let mut window = (Nanos::ZERO, 0);
+        // The second that is being filled, and the expiries in it. A full one pushes what follows into the next.
+        let mut window_start = Nanos::ZERO;
+        let mut expiries = 0;
         for (deadline, lease) in by_deadline {
-            // `window.0` is the second being filled; a full one pushes what follows into the next.
-            if deadline >= window.0.after(second) {
-                window = (deadline, 0);
-            } else if window.1 == LEASE_EXPIRIES_PER_S_MAX {
-                window = (window.0.after(second), 0);
+            if deadline >= window_start.after(second) {
+                window_start = deadline;
+                expiries = 0;
+            } else if expiries == LEASE_EXPIRIES_PER_S_MAX {
+                window_start = window_start.after(second);
+                expiries = 0;
             }
-            window.1 += 1;
-            self.insert(lease.id, Timer::starting(lease.ttl_s, deadline.max(window.0), lease.remaining_s > 0));
+            expiries += 1;
+            self.insert(lease.id, Timer::starting(lease.ttl_s, deadline.max(window_start), lease.remaining_s > 0));
         }
     }
 
@@ -230,7 +235,8 @@ impl LeaseClock {
     /// Moves every deadline by `span`, a time in which this member could not take renewals. Costs O(leases).
     pub fn extend_all(&mut self, span: Nanos) {
         for timer in self.timers.values_mut().filter(|timer| !timer.expired) {
-            (timer.deadline, timer.due) = (timer.deadline.after(span), timer.due.after(span));
+            timer.deadline = timer.deadline.after(span);
+            timer.due = timer.due.after(span);
         }
         self.queue = self.timers.iter().map(|(id, timer)| (timer.due, *id)).collect();
     }
@@ -247,7 +253,7 @@ impl LeaseClock {
         self.remove(id);
     }
 
-    /// A keep-alive. The caller has just proved that this member leads.
+    /// Restarts the time of a lease for a keep-alive. The caller has just proved that this member leads.
     pub fn renew(&mut self, now: Nanos, id: LeaseId) -> Renewal {
         if !self.leading {
             return Renewal::NotLeader;
@@ -274,7 +280,7 @@ impl LeaseClock {
         ids.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns up to `max` expired leases to revoke. Each is returned again after [`REVOKE_RETRY`], in case its
+    /// Returns up to `max` expired leases to revoke. Each is returned again after 3 s, in case its
     /// proposal was lost.
     pub fn expired(&mut self, now: Nanos, max: usize) -> Vec<LeaseId> {
         let mut ids = Vec::new();
@@ -296,7 +302,7 @@ impl LeaseClock {
     }
 
     /// Up to `max` leases whose remaining time is to be recorded, with the seconds. Call before
-    /// [`LeaseClock::expired`]. Only leases longer than [`CHECKPOINT_INTERVAL`] get checkpoints.
+    /// [`LeaseClock::expired`]. Only leases longer than five minutes get checkpoints.
     pub fn checkpoints(&mut self, now: Nanos, max: usize) -> Vec<(LeaseId, i64)> {
         let due: Vec<LeaseId> = self
             .queue
@@ -362,7 +368,7 @@ fn seconds(ttl_s: i64) -> Nanos {
 pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 /// The limit on expiries per second after a leader change. etcd uses ¾ of 1,000.
 pub const LEASE_EXPIRIES_PER_S_MAX: usize = 750;
-/// After this, a revoke that did not apply is proposed again.
+/// The time after which a revoke that did not apply is proposed again.
 pub const REVOKE_RETRY: Nanos = Nanos::from_secs(3);
 /// How often a long lease's remaining time is recorded; etcd's five minutes.
 pub const CHECKPOINT_INTERVAL: Nanos = Nanos::from_secs(300);

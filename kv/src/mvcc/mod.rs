@@ -1,33 +1,22 @@
 //! A multi-version key-value store with etcd's semantics, as a pure state machine.
 //!
-//! One thread owns a `Store` and its `WatcherHub`. The calls, in order of use:
+//! Every write that changes a key creates a *revision*, and old revisions stay readable until a *compaction*. The
+//! *sweep* then removes their rows, a slice with each flush.
 //!
-//! ```text
-//! open      Store::open(Arc<dyn OrderedStore>, Tables, Limits) -> Result<Store, OpenError>
-//!           store.applied() -> Index           replay the log from the entry after it
-//!           store.tables() -> [Table; 3]       the rows of a snapshot; install = import them, open again, hub.resync
-//! propose   check_put | check_range | check_delete_range | check_txn(&op, &limits) -> Result<(), RequestError>
-//!           floor_ttl(&mut LeaseGrantOp, &limits)
-//! apply     store.apply_put(Index, &PutOp)                       -> Result<Applied<PutResult>, ApplyError<PutError>>
-//!           store.apply_delete_range(Index, &DeleteRangeOp)      -> … DeleteRangeResult, NoRefusal
-//!           store.apply_txn(Index, &TxnOp)                       -> … TxnResult, TxnError
-//!           store.apply_compact(Index, &CompactOp)               -> … CompactResult, CompactError
-//!           store.apply_lease_grant | _revoke | _checkpoint      -> … Lease…Result, Lease…Error
-//!           store.skip(Index)                                    an entry that is not for this store
-//!           hub.notify(&store, &applied.events)                  after each apply
-//!           in slices: DeleteWrite, TxnWrite or RevokeWrite, then hub.publish(&store, &mut Budget)
-//! read      store.range(&RangeOp) -> Result<RangeResult, RangeError>; store.hash_kv(revision)
-//!           in slices: store.pin(), then store.range_begin, TxnScan::new or store.hash_begin
-//!           store.revision(), compacted(), digest(), approx_bytes(), leases()
-//! flush     store.wants_flush(); store.take_flush() -> Option<FlushBatch{batch: StoreBatch, mark: FlushMark}>; commit; store.flushed(mark)
-//!           or, where the disk has no room, store.flush_refused(mark): its rows go with the next batch
-//! watch     hub.open_stream() -> StreamKey; hub.create(stream, &store, &WatchCreate); hub.cancel(stream, &store, id);
-//!           hub.request_progress(stream); hub.tick_progress(&store); hub.ready() -> streams with something to send;
-//!           hub.poll(stream, &store, budget_bytes) -> Vec<WatchResponse>; hub.close_stream(stream)
-//!           hub.catch_up(&store, &mut Budget)                    while hub.is_catching_up()
-//! lease     clock.promote(now, store.leases(), extend); demote(); granted(now, &lease); revoked(id);
-//!           renew(now, id) -> Renewal; remaining(now, id); expired(now, max) -> ids to revoke; next_deadline()
-//! ```
+//! One thread owns a [`Store`], its [`WatcherHub`] and its [`LeaseClock`]:
+//!
+//! | to | call |
+//! |---|---|
+//! | start | [`Store::open`], then replay the log from the entry after [`Store::applied`] |
+//! | validate a request | [`check_put`], [`check_range`], [`check_delete_range`], [`check_txn`], [`floor_ttl`] |
+//! | apply an entry | [`Store::apply_put`] and its like, then [`WatcherHub::notify`]; or [`Store::skip`] |
+//! | read | [`Store::range`], [`Store::hash_kv`] |
+//! | flush | [`Store::take_flush`], commit the batch, then [`Store::flushed`] or [`Store::flush_refused`] |
+//! | watch | [`WatcherHub::open_stream`], [`WatcherHub::create`], [`WatcherHub::catch_up`], [`WatcherHub::poll`] |
+//! | expire leases | [`LeaseClock::promote`] at the leader, [`LeaseClock::renew`], [`LeaseClock::expired`] |
+//! | install a snapshot | import the rows of [`Store::tables`], open again, then [`WatcherHub::resync`] |
+//!
+//! These calls run to their end. The module `store` uses forms of them that pause when a [`Budget`] is spent.
 
 mod apply;
 mod budget;

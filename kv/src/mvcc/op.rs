@@ -1,7 +1,6 @@
 //! The operations in the replicated log, and the stored key-value pair.
 //!
-//! Field numbers match etcd's, so stored and hashed bytes are identical. Our own fields use numbers above 1000. A
-//! number is never reused.
+//! Field numbers match etcd's, so stored and hashed bytes are identical.
 
 use bytes::Bytes;
 
@@ -173,7 +172,7 @@ pub enum CompareTarget {
     Lease = 4,
 }
 
-/// A condition of a transaction. Over a range it must hold forevery key.
+/// A condition of a transaction. Over a range it must hold for every key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Compare {
     /// A [`CompareResult`]. An unknown operator evaluates to true.

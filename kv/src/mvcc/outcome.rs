@@ -7,9 +7,9 @@ use super::op::{KeyValue, LeaseId, Revision};
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
-    /// It was written.
+    /// The key was written.
     Put,
-    /// It was deleted; the pair holds the key and the revision alone.
+    /// The key was deleted. The pair holds only the key and the revision.
     Delete,
 }
 
@@ -63,7 +63,7 @@ pub struct PutResult {
 /// Answer to a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The CURRENT revision, also for a read at an old one.
+    /// The store's current revision, also for a read at an old one.
     pub revision: Revision,
     /// The matching pairs, in the requested order.
     pub kvs: Vec<KeyValue>,

@@ -10,7 +10,7 @@ use super::op::{KeyValue, Revision};
 use super::revision::Rev;
 use super::store::{Change, Store, decode_change, decode_change_shared};
 
-/// Opens a view of the disk when the first read needs one.
+/// Reads changes from a store. It opens a view of the disk when the first read needs one.
 pub(super) struct Reader<'a> {
     store: &'a Store,
     view: Option<Box<dyn StoreView>>,
@@ -60,7 +60,9 @@ impl Reader<'_> {
     /// this includes rows that the sweep has not removed yet.
     pub(super) fn scan(&mut self, start: Rev, visit: &mut dyn FnMut(&Change) -> bool) -> Result<(), StoreError> {
         let store = self.store;
-        let mut on = true;
+        let mut wants_more = true;
+
+        // The changes before the tail are only on disk.
         let split = store.tail.first();
         if split.is_none_or(|first| first > start) {
             let table = store.tables.revisions;
@@ -70,20 +72,21 @@ impl Reader<'_> {
             let mut corrupt = false;
             self.view()?.scan(table, (Bound::Included(&from), to), false, &mut |key, row| {
                 match decode_change(key, row) {
-                    Some(change) => on = visit(&change),
+                    Some(change) => wants_more = visit(&change),
                     None => corrupt = true,
                 }
-                on && !corrupt
+                wants_more && !corrupt
             })?;
             if corrupt {
                 return Err(StoreError::Corrupt { table: table.0 });
             }
         }
+
         for change in store.tail.since(start) {
-            if !on {
+            if !wants_more {
                 break;
             }
-            on = visit(change);
+            wants_more = visit(change);
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ pub(crate) struct Rev {
     pub(crate) sub: u32,
 }
 
-/// `main` big-endian, `_`, `sub` big-endian as i64.
+/// The length of a put's row key: `main` big-endian, `_`, and `sub` big-endian as i64.
 const PLAIN_LEN: usize = 17;
 /// The mark behind the key of a deletion's row.
 const TOMBSTONE_MARK: u8 = b't';
@@ -33,7 +33,7 @@ impl Rev {
         key
     }
 
-    /// Reads a row key; whether it marks a deletion comes with it.
+    /// Parses a row key. Also returns whether the row is a deletion.
     pub(crate) fn parse(row_key: &[u8]) -> Option<(Self, bool)> {
         let (main, rest) = row_key.split_first_chunk::<8>()?;
         let (sep, rest) = rest.split_first()?;

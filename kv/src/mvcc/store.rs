@@ -1,5 +1,9 @@
 //! The store: current state, history and flushing.
 //!
+//! Every change of a key is one row. The `index` finds a key's rows, the `tail` has the newest rows in memory, and the
+//! disk has those that were flushed. After a compaction, the *sweep* removes the rows that no read can reach, a slice
+//! with each flush. Other files of this module add the reads and writes to [`Store`].
+//!
 //! Invariants:
 //! 1. State is a function of the applied entries alone; nothing of it depends on when a flush ran.
 //! 2. What is on disk is the state after exactly one index, named in its mark row.
@@ -82,13 +86,15 @@ pub struct Store {
     pub(super) digest: Digest,
     /// The number of changes that the last write made.
     pub(super) last_changes: usize,
+    /// The size of the rows that can still be read.
     bytes: u64,
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
     freeable: VecDeque<(Revision, u64)>,
     sweep: Sweep,
+    /// The number of batches taken, which tells their marks apart.
     flush_seq: u64,
     in_flight: Option<FlushMark>,
-    /// The last batch was refused, and nothing was flushed since.
+    /// Whether the last batch was refused, and nothing was flushed since.
     refused: bool,
     /// The contents of the mark row on disk.
     durable: Durable,
@@ -119,6 +125,7 @@ struct Durable {
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) index: Index,
+    /// The revision that the changes get.
     main: Revision,
     /// The number of changes so far. They are the newest in the tail.
     pub(super) changes: u32,
@@ -270,8 +277,10 @@ impl Store {
         if !self.wants_flush() {
             return None;
         }
+
         let mut doomed = Vec::new();
         let swept = self.sweep_slice(&mut doomed);
+
         let mut ops = Vec::new();
         let table = self.tables.revisions;
         for change in self.tail.depart() {
@@ -288,6 +297,7 @@ impl Store {
             let row = self.leases.get(id).map(row);
             ops.push((self.tables.leases, lease_key(id), row.map(|row| row.encode_to_vec().into())));
         }
+
         let row = MarkRow {
             applied: self.applied.0,
             revision: self.revision,
@@ -297,6 +307,7 @@ impl Store {
             ..MarkRow::BLANK
         };
         ops.push(row.row(self.tables));
+
         self.flush_seq += 1;
         let mark = FlushMark { applied: self.applied, revision: self.revision, seq: self.flush_seq, swept };
         self.in_flight = Some(mark);
@@ -352,7 +363,8 @@ impl Store {
         self.revision = write.current();
     }
 
-    /// Iterates over the events of the write that has just advanced the revision. Call it before the next write or flush.
+    /// Iterates over the events of the write that has just advanced the revision. Call it before the next write or
+    /// flush.
     pub fn last_changes(&self) -> impl ExactSizeIterator<Item = super::Event> {
         self.tail.newest(self.last_changes).map(Change::event)
     }
@@ -375,6 +387,7 @@ impl Store {
         self.digest.effect(index, effect);
     }
 
+    /// Records a put. A key that does not exist begins again at version 1.
     pub(super) fn write_put(&mut self, write: &mut Write, key: Bytes, value: Bytes, lease: LeaseId) {
         let (create_revision, version) = match self.index.get(&key) {
             Some(versions) if versions.version > 0 => (versions.create_revision, versions.version + 1),
@@ -415,7 +428,7 @@ impl Store {
         self.leases.attach(&kv.key, kv.lease);
     }
 
-    /// A compaction at or above `at` frees `bytes`.
+    /// Records that a compaction at or above `at` frees `bytes`.
     fn freeable_at(&mut self, at: Revision, bytes: u64) {
         if at <= self.compacted {
             self.bytes -= bytes;
@@ -448,10 +461,12 @@ impl Store {
         }
     }
 
-    /// Returns the compaction whose removal is complete once `doomed` is gone.
+    /// Sweeps some keys, and adds the versions to remove to `doomed`. Returns the compaction whose removal is complete
+    /// once those are gone.
     fn sweep_slice(&mut self, doomed: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
         let keys_max = if self.refused { SWEEP_KEYS_FULL } else { usize::MAX }.min(self.limits.sweep_keys_max);
+        // A long read may still need what the compaction removes (invariant 5).
         self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
         let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
         if let Some((at, from)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) {
@@ -512,10 +527,12 @@ pub(super) fn row_value(change: &Change) -> Bytes {
     }
 }
 
+/// Decodes a row, or returns `None` if it is invalid.
 pub(super) fn decode_change(key: &[u8], row: &[u8]) -> Option<Change> {
     decode_change_shared(key, Bytes::copy_from_slice(row))
 }
 
+/// Like [`decode_change`], but the key and the value share the buffer of `row`.
 pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
     let (rev, tombstone) = Rev::parse(key)?;
     let mut kv = KeyValue::decode(row).ok()?;
@@ -527,6 +544,7 @@ pub(super) fn decode_change_shared(key: &[u8], row: Bytes) -> Option<Change> {
     Some(Change { rev, kind, kv })
 }
 
+/// What the row of a change counts for the quota. The key of a put's row has 17 bytes, that of a deletion's 18.
 fn row_bytes(change: &Change) -> u64 {
     match change.kind {
         EventKind::Put => row_bytes_of(17, change.kv.encoded_len()),

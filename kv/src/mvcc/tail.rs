@@ -40,6 +40,7 @@ impl Change {
 
 #[derive(Debug, Default)]
 pub(crate) struct Tail {
+    // The numbers of changes in the first two parts of the drawing above.
     changes: VecDeque<Change>,
     cached: usize,
     in_flight: usize,

@@ -66,8 +66,8 @@ struct Choice {
     op: TxnOp,
     /// Set if the branch was chosen elsewhere.
     verdict: Option<bool>,
-    /// The number of compares that are known to hold.
-    held: usize,
+    /// The number of compares that are known to be true.
+    passed: usize,
     /// The position in the next compare's range, and whether that range had a key so far.
     cursor: Option<(KeyCursor, bool)>,
 }
@@ -96,7 +96,8 @@ impl TxnScan {
     }
 }
 
-/// For a transaction that is part of a larger one. These calls are not sliced: a compare over a range visits all its keys.
+/// For a transaction that is part of a larger one. These calls are not sliced: a compare over a range visits all its
+/// keys.
 impl Store {
     /// Returns whether all of `compares` hold at the current revision.
     ///
@@ -157,12 +158,14 @@ impl TxnRun {
             self.choice = self.extend_path();
             if self.choice.is_none() {
                 // etcd checks all puts first, then all ranges.
-                self.check_puts(store).and_then(|()| self.check_ranges()).map_err(ApplyError::Refused)?;
+                self.check_puts(store).map_err(ApplyError::Refused)?;
+                self.check_ranges().map_err(ApplyError::Refused)?;
             }
         }
         Ok(())
     }
 
+    /// Adds the result of a step to the answer of the innermost open transaction.
     pub(super) fn record(&mut self, result: OpResult) {
         self.open.last_mut().expect("a step is inside a transaction").responses.push(result);
     }
@@ -215,6 +218,7 @@ impl TxnRun {
         Ok(())
     }
 
+    /// Runs the steps of the chosen path up to the next write, the end, or the end of the budget.
     fn follow_path(&mut self, store: &Store, current: Revision, budget: &mut Budget) -> Result<Next, StoreError> {
         loop {
             if let Some(scan) = &mut self.scan {
@@ -246,7 +250,7 @@ impl TxnRun {
 
 impl Choice {
     const fn new(op: TxnOp) -> Self {
-        Self { op, verdict: None, held: 0, cursor: None }
+        Self { op, verdict: None, passed: 0, cursor: None }
     }
 
     /// Returns whether all compares hold, or `None` if the budget ran out first.
@@ -255,7 +259,8 @@ impl Choice {
             return Ok(self.verdict);
         }
         let mut reader = store.reader();
-        while let Some(compare) = self.op.compares.get_mut(self.held) {
+        while let Some(compare) = self.op.compares.get_mut(self.passed) {
+            // The walk over a compare's range may pause, and then continues with the same cursor.
             let begin = || (KeyCursor::new(take(&mut compare.key), take(&mut compare.range_end), revision), false);
             let (cursor, any_key) = self.cursor.get_or_insert_with(begin);
             let needs_row = matches!(compare.target(), CompareTarget::Value | CompareTarget::Lease);
@@ -265,12 +270,15 @@ impl Choice {
                     true => reader.charged(found.point, budget)?.kv,
                     false => found.numbers(&mut reader, budget)?,
                 };
-                (*any_key, holds) = (true, relates(compare, &kv));
+                *any_key = true;
+                holds = relates(compare, &kv);
                 Ok(holds)
             })?;
+
             if holds && !cursor.is_done() {
                 return Ok(None);
             }
+
             if !*any_key {
                 // An empty value and a missing one look the same on the wire, so a value compare needs a key.
                 holds = compare.target() != CompareTarget::Value && relates(compare, &KeyValue::default());
@@ -278,12 +286,14 @@ impl Choice {
             if !holds {
                 return Ok(Some(false));
             }
-            (self.held, self.cursor) = (self.held + 1, None);
+            self.passed += 1;
+            self.cursor = None;
         }
         Ok(Some(true))
     }
 }
 
+/// Whether `kv` satisfies `compare`.
 fn relates(compare: &Compare, kv: &KeyValue) -> bool {
     let operand = compare.operand.as_ref();
     let number = |stored: i64, asked: Option<i64>| stored.cmp(&asked.unwrap_or(0));

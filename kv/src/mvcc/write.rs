@@ -65,7 +65,11 @@ impl DeleteWrite {
     /// # Errors
     /// A failure of the disk.
     pub fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<DeleteRangeResult, NoRefusal> {
-        Ok(self.deletion.step(store, &mut self.write, budget)?.inspect(|_| store.end(&self.write)))
+        let result = self.deletion.step(store, &mut self.write, budget)?;
+        if result.is_some() {
+            store.end(&self.write);
+        }
+        Ok(result)
     }
 }
 
@@ -101,7 +105,8 @@ impl TxnWrite {
                 Next::Paused => return Ok(None),
                 Next::Put(op) => {
                     budget.spend(cost::WRITE + if op.prev_kv { cost::SEEK } else { 0 });
-                    self.run.record(OpResult::Put(store.put_in(&mut self.write, &op)?));
+                    let result = store.put_in(&mut self.write, &op)?;
+                    self.run.record(OpResult::Put(result));
                 }
                 Next::DeleteRange(op) => self.deletion = Some(Deletion::new(&self.write, op)),
                 Next::Done(result) => {
@@ -162,8 +167,10 @@ impl Deletion {
     ) -> Result<Option<DeleteRangeResult>, StoreError> {
         if let Some(scan) = &mut self.scan {
             let RangeStep::Done(previous) = scan.advance(store, budget)? else { return Ok(None) };
-            (self.scan, self.prev_kvs) = (None, previous.kvs);
+            self.scan = None;
+            self.prev_kvs = previous.kvs;
         }
+        // The walk borrows the store, so the keys of this slice are collected first and deleted afterwards.
         let mut keys = Vec::new();
         self.cursor.walk(store, budget, |found, budget| {
             budget.spend(cost::WRITE);
@@ -174,10 +181,11 @@ impl Deletion {
             self.deleted += 1;
             store.write_delete(write, key);
         }
-        Ok(self.cursor.is_done().then(|| DeleteRangeResult {
-            revision: write.current(),
-            deleted: self.deleted,
-            prev_kvs: std::mem::take(&mut self.prev_kvs),
-        }))
+
+        if !self.cursor.is_done() {
+            return Ok(None);
+        }
+        let prev_kvs = std::mem::take(&mut self.prev_kvs);
+        Ok(Some(DeleteRangeResult { revision: write.current(), deleted: self.deleted, prev_kvs }))
     }
 }

@@ -6,6 +6,7 @@
 //! | revision | the newest minus the count kept | each 5 minutes |
 //!
 //! Every member samples the revision, so a new leader can continue at once. Only the leader requests compactions.
+//! `api::auto_compaction` supplies the clock and makes the calls.
 
 use std::collections::VecDeque;
 
@@ -24,11 +25,13 @@ pub enum Keep {
 #[derive(Clone, Debug)]
 pub struct Compactor {
     keep: Keep,
-    /// Revisions seen, one each [`Compactor::every`], the oldest first; with [`Keep::Time`].
+    /// Samples of the revision at intervals of [`Compactor::every`], the oldest first. Only for [`Keep::Time`].
     seen: VecDeque<i64>,
+    /// When the next sample is due.
     look_at: Nanos,
-    /// When it last compacted, or began.
+    /// The time of the last compaction, or of the start.
     done_at: Nanos,
+    /// The revision of the last compaction.
     done: i64,
 }
 
@@ -43,7 +46,9 @@ impl Compactor {
         if now < self.look_at {
             return None;
         }
+
         self.look_at = now.after(self.every());
+
         let target = match self.keep {
             Keep::Revisions(count) => revision.saturating_sub(i64::try_from(count).unwrap_or(i64::MAX)),
             Keep::Time(_) => {
@@ -57,6 +62,7 @@ impl Compactor {
                 self.seen.front().copied().unwrap_or(0)
             }
         };
+
         (leads && target > 0 && target != self.done).then_some(target)
     }
 
@@ -93,7 +99,7 @@ impl Compactor {
 
 const TIME_EVERY_MAX: Nanos = Nanos::from_secs(3_600);
 const REVISION_EVERY: Nanos = Nanos::from_secs(300);
-/// Eleven years at the longest interval.
+/// The limit on samples: eleven years at the longest interval.
 const MARKS_MAX: usize = 1_000_000;
 
 #[cfg(test)]

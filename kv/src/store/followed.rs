@@ -1,4 +1,7 @@
-//! Tells this member's process about changes of the keys that it follows, before their writes are answered.
+//! Reports changes of *followed* keys to the program around this member, before their writes are answered.
+//!
+//! A key is followed if it has a prefix of [`Limits::followed`](super::Limits::followed). The server uses this to drop
+//! the cache's copies of such keys.
 
 use triune_member::store::Context;
 
@@ -6,15 +9,18 @@ use super::{Event, KvStore};
 use crate::mvcc::EventKind;
 
 impl KvStore {
-    /// Follows every completed write, before it is answered.
+    /// Reports the changes of the write that has just ended. Call it after every write, before the answer.
     pub(super) fn report_followed_changes(&mut self, cx: &mut Context<Self>) {
         let revision = self.store.revision();
-        if self.followed.is_empty() || std::mem::replace(&mut self.reported_revision, revision) == revision {
+        if self.followed.is_empty() || self.reported_revision == revision {
             return;
         }
+        self.reported_revision = revision;
+
         let changes = self.store.last_changes();
         if changes.len() > CHANGES_MAX {
-            return cx.emit(Event::AnyChanged);
+            cx.emit(Event::AnyChanged);
+            return;
         }
         let changes: Vec<_> = changes
             .filter(|change| self.followed.iter().any(|prefix| change.kv.key.starts_with(prefix)))
@@ -25,6 +31,7 @@ impl KvStore {
         }
     }
 
+    /// Reports that a snapshot has replaced the store, so that any key may have changed.
     pub(super) fn report_installed(&mut self, cx: &mut Context<Self>) {
         self.reported_revision = self.store.revision();
         if !self.followed.is_empty() {
@@ -33,5 +40,5 @@ impl KvStore {
     }
 }
 
-/// Looking at more would take too long for one turn.
+/// The most changes of one write that are listed. Looking at more would take too long for one turn.
 const CHANGES_MAX: usize = 10_000;

@@ -73,8 +73,10 @@ impl LeaderState for KvStore {
         if !renew {
             return LeaderReply::Now(self.time_to_live(cx.now, id, keys));
         }
+
         let ttl = match self.lease_clock.renew(cx.now, id) {
             Renewal::Renewed { ttl_s, checkpointed } => {
+                // Clear the old checkpoint, or the next leader would give the lease less than its full time.
                 if checkpointed {
                     cx.propose(self.checkpoint(vec![(id, 0)]));
                 }
@@ -121,5 +123,5 @@ impl KvStore {
         self.store.leases().get(id).map_or(0, |lease| lease.granted)
     }
 }
-
+/// The most checkpoints, and the most revocations, that one tick proposes.
 const LEASES_PER_TICK: usize = 1_000;

@@ -26,12 +26,10 @@ pub enum Op {
     Put(mvcc::PutOp),
     DeleteRange(mvcc::DeleteRangeOp),
     Txn(mvcc::TxnOp),
-    /// A transaction from before the limit on work. Only old logs have it.
-    UnlimitedTxn(mvcc::TxnOp),
     /// A transaction without etcd's rules on its steps: any number of them, and a key may be written several times.
     Sequence(mvcc::TxnOp),
     Compact(mvcc::CompactOp),
-    /// For id 0, the member draws an id.
+    /// Creates a lease. For id 0, the member draws an id.
     LeaseGrant(mvcc::LeaseGrantOp),
     LeaseRevoke(mvcc::LeaseRevokeOp),
     LeaseCheckpoint(mvcc::LeaseCheckpointOp),
@@ -40,11 +38,11 @@ pub enum Op {
 /// A read.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// A large range is answered in chunks.
+    /// Reads a range of keys. A large range is answered in chunks.
     Range(mvcc::RangeOp),
     /// Continues a range after an [`KvReply::RangeChunk`] from this member.
     RangeRest(Box<RangeRest>),
-    /// Refused if any branch writes.
+    /// A transaction that only reads. It is refused if any branch writes.
     Txn(mvcc::TxnOp),
     /// The hash of all revisions up to this one. 0 selects the current revision.
     HashKv(mvcc::Revision),
@@ -60,7 +58,7 @@ pub enum Query {
 pub enum KvReply {
     /// A whole range, or the last chunk of a large one.
     Range(mvcc::RangeResult),
-    /// Pass `rest` to [`Query::RangeRest`] for more, or drop it.
+    /// A part of a large range. Pass `rest` to [`Query::RangeRest`] for more, or drop it.
     RangeChunk {
         kvs: Vec<mvcc::KeyValue>,
         rest: Box<RangeRest>,
@@ -150,7 +148,8 @@ impl Default for Limits {
 
 impl Limits {
     fn of_requests(&self) -> mvcc::RequestLimits {
-        let (txn_ops_max, lease_ttl_min_s) = (self.txn_ops_max, self.lease_ttl_s_min);
+        let txn_ops_max = self.txn_ops_max;
+        let lease_ttl_min_s = self.lease_ttl_s_min;
         mvcc::RequestLimits { txn_ops_max, lease_ttl_min_s, ..mvcc::RequestLimits::default() }
     }
 }
@@ -162,7 +161,6 @@ impl Operation for Op {
         match &self {
             Self::Put(op) => body.put_field(32, op),
             Self::DeleteRange(op) => body.put_field(33, op),
-            Self::UnlimitedTxn(op) => body.put_field(34, op),
             Self::Compact(op) => body.put_field(35, op),
             Self::LeaseGrant(op) => body.put_field(36, op),
             Self::LeaseRevoke(op) => body.put_field(37, op),
@@ -176,7 +174,6 @@ impl Operation for Op {
         Ok(match number {
             32 => Self::Put(Message::decode(field)?),
             33 => Self::DeleteRange(Message::decode(field)?),
-            34 => Self::UnlimitedTxn(Message::decode(field)?),
             35 => Self::Compact(Message::decode(field)?),
             36 => Self::LeaseGrant(Message::decode(field)?),
             37 => Self::LeaseRevoke(Message::decode(field)?),
@@ -190,7 +187,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,
-            Self::Txn(txn) | Self::UnlimitedTxn(txn) | Self::Sequence(txn) if has_put(txn) => Weight::Growing,
+            Self::Txn(txn) | Self::Sequence(txn) if has_put(txn) => Weight::Growing,
             _ => Weight::Neutral,
         }
     }
@@ -201,11 +198,12 @@ impl Operation for Op {
 }
 
 impl Op {
+    /// Validates the operation before it is proposed. Gives a new lease its id and its minimum time to live.
     pub(super) fn admit(&mut self, limits: &Limits, rng: &mut Rng) -> Result<(), Refusal> {
         match self {
             Self::Put(op) => mvcc::check_put(op).map_err(refusal).and_then(|()| check_new_key(&op.key)),
             Self::DeleteRange(op) => mvcc::check_delete_range(op).map_err(refusal).and_then(|()| check_key(&op.key)),
-            Self::Txn(op) | Self::UnlimitedTxn(op) => check_txn(op, limits),
+            Self::Txn(op) => check_txn(op, limits),
             Self::Sequence(op) => mvcc::check_sequence(op).map_err(refusal).and_then(|()| check_txn_keys(op)),
             Self::LeaseGrant(op) => {
                 while op.id == 0 {
@@ -220,13 +218,14 @@ impl Op {
 
     pub(super) fn as_txn(&self) -> Result<&mvcc::TxnOp, Refusal> {
         match self {
-            Self::Txn(txn) | Self::UnlimitedTxn(txn) | Self::Sequence(txn) => Ok(txn),
+            Self::Txn(txn) | Self::Sequence(txn) => Ok(txn),
             _ => Err(Refusal::Invalid("only a transaction can commit together with other stores".into())),
         }
     }
 }
 
 impl Query {
+    /// Validates the query. While the alarm `CORRUPT` is raised (`corrupt`), keys cannot be read.
     pub(super) fn admit(&self, limits: &Limits, corrupt: bool) -> Result<(), Refusal> {
         match self {
             Self::Range(op) => mvcc::check_range(op).map_err(refusal).and_then(|()| check_key(&op.key))?,
@@ -249,7 +248,8 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A mistyped store name must not become an ordinary key: the commit would succeed without its cache entry or event.
+/// Checks the key of a put. A mistyped store name must not become an ordinary key: the commit would succeed without
+/// its cache entry or event.
 fn check_new_key(key: &[u8]) -> Result<(), Refusal> {
     check_key(key)?;
     if key.starts_with(b".triune/") {
@@ -266,14 +266,19 @@ fn check_txn(txn: &mvcc::TxnOp, limits: &Limits) -> Result<(), Refusal> {
 }
 
 fn check_txn_keys(txn: &mvcc::TxnOp) -> Result<(), Refusal> {
-    txn.compares.iter().try_for_each(|compare| check_key(&compare.key))?;
-    txn.success.iter().chain(&txn.failure).try_for_each(|step| match &step.request {
-        Some(mvcc::Request::Range(op)) => check_key(&op.key),
-        Some(mvcc::Request::Put(op)) => check_new_key(&op.key),
-        Some(mvcc::Request::DeleteRange(op)) => check_key(&op.key),
-        Some(mvcc::Request::Txn(op)) => check_txn_keys(op),
-        None => Ok(()),
-    })
+    for compare in &txn.compares {
+        check_key(&compare.key)?;
+    }
+    for step in txn.success.iter().chain(&txn.failure) {
+        match &step.request {
+            Some(mvcc::Request::Range(op)) => check_key(&op.key)?,
+            Some(mvcc::Request::Put(op)) => check_new_key(&op.key)?,
+            Some(mvcc::Request::DeleteRange(op)) => check_key(&op.key)?,
+            Some(mvcc::Request::Txn(op)) => check_txn_keys(op)?,
+            None => {}
+        }
+    }
+    Ok(())
 }
 
 fn has_put(txn: &mvcc::TxnOp) -> bool {

@@ -1,6 +1,10 @@
 //! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0.
+//!
+//! The member calls [`KvStore`] as an [`Engine`]: it applies an [`Op`], answers a [`Query`] with a [`KvReply`], and
+//! takes the changed rows for each flush. Work that can be long runs in *slices*, one in each *turn* of the member, so
+//! that heartbeats continue. While a write is paused between two slices, nothing else uses the store.
 
-pub mod compactor;
+pub(crate) mod compactor;
 mod error;
 mod followed;
 mod lease;
@@ -28,6 +32,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::Nanos;
 
 use crate::mvcc::{self, Budget};
+pub use compactor::Keep;
 pub use error::KvError;
 pub use lease::{Request, Response};
 pub use messages::{CACHE_PREFIX, KvReply, Limits, OFFSET_PREFIX, Op, QUEUE_PREFIX, Query, RangeRest};
@@ -69,21 +74,28 @@ pub struct KvStore {
     pub store: mvcc::Store,
     watches: Watches,
     reads: Reads,
-    /// Runs only at the leader.
+    /// The expiry times of the leases. It runs only at the leader.
     lease_clock: mvcc::LeaseClock,
+    /// The write that is half applied.
     paused: Option<SlicedWrite>,
     /// What entries may still do in this turn.
     write_budget: Budget,
     /// Physical compactions that wait until the compacted rows are removed.
     removals: Vec<Ticket>,
+    /// The flush whose rows the member is writing.
     flush_in_flight: Option<mvcc::FlushMark>,
+    /// See [`Limits::slice_work`].
     slice_work: usize,
+    /// The replicated limit on what one writing transaction may read: [`limits::WORK`].
     work_max: usize,
     /// The estimate of the longest transaction since `peak_since`.
     peak_work: Cell<usize>,
     peak_since: Nanos,
+    /// The shortest election timeout, which a new leader adds to every lease.
     election_min: Nanos,
+    /// See [`Limits::followed`].
     followed: Vec<Bytes>,
+    /// The last revision whose changes of followed keys were reported.
     reported_revision: mvcc::Revision,
 }
 
@@ -105,7 +117,8 @@ impl Engine for KvStore {
             mvcc::Store::open(Arc::clone(rows), TABLES, mvcc::StoreLimits::default()).map_err(StateError::invalid)?;
         let index = applied_mark(&*rows.view()?)?.map(|mark| mark.position.index).unwrap_or_default();
         if store.applied() != index {
-            let (own, group) = (store.applied().0, index.0);
+            let own = store.applied().0;
+            let group = index.0;
             let reason = format!("the key-value store is at index {own}, but its group is at index {group}");
             return Err(StateError::Invalid(reason));
         }
@@ -166,13 +179,13 @@ impl Engine for KvStore {
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<KvReply> {
         self.check_work(&op)?;
-        let (index, store) = (origin.index, &mut self.store);
+        let index = origin.index;
+        let store = &mut self.store;
         self.watches.on_write(cx.now);
+
         let sliced = match op {
             Op::DeleteRange(op) => SlicedWrite::Delete(mvcc::DeleteWrite::new(store, index, op)),
-            Op::Txn(op) | Op::UnlimitedTxn(op) | Op::Sequence(op) => {
-                SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op))
-            }
+            Op::Txn(op) | Op::Sequence(op) => SlicedWrite::Txn(mvcc::TxnWrite::new(store, index, op)),
             Op::LeaseRevoke(op) => SlicedWrite::Revoke(mvcc::RevokeWrite::new(store, index, op), op.id),
             Op::Put(op) => {
                 let mvcc::Applied { result, events } = store.apply_put(index, &op)?;
@@ -205,9 +218,7 @@ impl Engine for KvStore {
     }
 
     fn execute(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op, held: bool) -> Outcome<KvReply> {
-        let (Op::Txn(txn) | Op::UnlimitedTxn(txn) | Op::Sequence(txn)) = op else {
-            unreachable!("`check` accepts only transactions")
-        };
+        let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
         self.write_slice(cx, SlicedWrite::Txn(mvcc::TxnWrite::decided(&self.store, origin.index, txn, held)))
     }
@@ -244,7 +255,8 @@ impl Engine for KvStore {
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.write_budget = write_budget(self.slice_work);
         if cx.now.since(self.peak_since) > PEAK_KEPT {
-            (self.peak_work, self.peak_since) = (Cell::new(0), cx.now);
+            self.peak_work = Cell::new(0);
+            self.peak_since = cx.now;
         }
         self.watches.turn(cx, &self.store)?;
         self.reads.turn(&self.store, |ticket, result| cx.answer(ticket, result))
@@ -268,8 +280,11 @@ impl Engine for KvStore {
             Some(mark) => self.store.flush_refused(mark),
             None => {}
         }
+
         if self.store.compaction_done() {
-            self.removals.drain(..).for_each(|ticket| cx.answer(ticket, Ok(KvReply::Compact)));
+            for ticket in self.removals.drain(..) {
+                cx.answer(ticket, Ok(KvReply::Compact));
+            }
         } else {
             // Each flush removes a slice of the compacted rows.
             cx.request_flush(!self.removals.is_empty());
@@ -304,7 +319,7 @@ impl Engine for KvStore {
 }
 
 impl KvStore {
-    /// A transaction that writes holds up the log while it reads.
+    /// Refuses a writing transaction that reads too much, because every later entry waits for it.
     fn check_work(&self, op: &Op) -> Result<(), Refusal> {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { return Ok(()) };
         let work =
@@ -313,6 +328,7 @@ impl KvStore {
         if work > self.work_max { Err(Refusal::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
     }
 
+    /// Runs one slice of `write`, and keeps the write for the next turn if it is not done.
     fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite) -> Outcome<KvReply> {
         match write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)? {
             Sliced::Done(result) => {
@@ -332,7 +348,11 @@ impl KvStore {
         if !op.physical || self.store.compaction_done() {
             return Ok(Step::Done(KvReply::Compact));
         }
-        self.removals.extend(origin.ticket);
+
+        // A physical compaction is answered in `rows_done`. Only the member that the client called has a ticket.
+        if let Some(ticket) = origin.ticket {
+            self.removals.push(ticket);
+        }
         cx.request_flush(true);
         Ok(Step::Deferred)
     }
@@ -354,6 +374,7 @@ const fn write_budget(slice_work: usize) -> Budget {
 
 /// The setting counts in microseconds, and a [`Budget`] in steps of about 20 ns.
 const UNITS_PER_LIMIT: usize = 50;
+/// How long the largest estimate of work stays in the status.
 const PEAK_KEPT: Nanos = Nanos::from_secs(60);
 const TOO_MUCH_WORK: &str =
     "the transaction writes and reads too many keys; read them in a separate request, or raise --etcd-work-max";
@@ -378,7 +399,8 @@ mod tests {
             4 => Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: 1 + below(2), granted: 0 }),
             5 => Op::Compact(mvcc::CompactOp { revision: below(40), physical: false }),
             6 => {
-                let (put, delete) = (mvcc::Request::Put(put), mvcc::Request::DeleteRange(delete));
+                let put = mvcc::Request::Put(put);
+                let delete = mvcc::Request::DeleteRange(delete);
                 let success = [put.clone(), put.clone(), delete, put].map(Into::into).into();
                 Op::Sequence(mvcc::TxnOp { success, ..Default::default() })
             }

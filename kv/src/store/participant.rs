@@ -1,4 +1,5 @@
-//! This store's part in a transaction across stores.
+//! This store's part in a transaction across stores: a [`TxnOp`] or a [`Sequence`] is a [`Participant`] of
+//! `triune-txn`.
 
 use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};

@@ -26,9 +26,18 @@ use crate::mvcc::{self, Budget, HistoryPin, Store};
 #[derive(Debug)]
 pub(super) struct Reads {
     limits: Limits,
-    queue: VecDeque<(Ticket, Scan, Option<HistoryPin>)>,
+    queue: VecDeque<Read>,
     /// The hashes of the latest compactions, oldest first. As in etcd, they are lost at a restart.
     compactions: VecDeque<(mvcc::Revision, CompactionHash)>,
+}
+
+/// A read that has begun.
+#[derive(Debug)]
+struct Read {
+    ticket: Ticket,
+    scan: Scan,
+    /// Keeps the read's revision from being removed. `None` for a range that its client paces.
+    pin: Option<HistoryPin>,
 }
 
 #[derive(Debug)]
@@ -50,7 +59,8 @@ impl Reads {
         Self { limits, queue: VecDeque::new(), compactions: VecDeque::new() }
     }
 
-    pub(super) fn read(&mut self, store: &Store, id: Ticket, query: Query) -> Deferrable<KvReply> {
+    /// Begins a read. Returns `None` if the read is queued, and a later turn answers it.
+    pub(super) fn read(&mut self, store: &Store, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
         let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
         let (scan, pin) = match query {
             Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
@@ -68,8 +78,10 @@ impl Reads {
                 None => (Scan::Hash(store.hash_begin(revision)?), Some(store.pin())),
             },
         };
+
+        // A read that ends in its first slice needs no place in the queue, so the limit is enforced afterwards.
         let mut budget = Budget::new(self.limits.slice_work.div_ceil(FIRST_SLICE_DIVISOR));
-        let reply = self.step(store, (id, scan, pin), &mut budget)?;
+        let reply = self.step(store, Read { ticket, scan, pin }, &mut budget)?;
         if reply.is_none() && !may_queue {
             self.queue.pop_back();
             return Err(Failure::Refused(Refusal::Busy));
@@ -85,12 +97,13 @@ impl Reads {
     ) -> Result<(), StoreError> {
         let mut budget = Budget::new(self.limits.slice_work);
         while !budget.is_spent()
-            && let Some(read @ (id, ..)) = self.queue.pop_front()
+            && let Some(read) = self.queue.pop_front()
         {
+            let ticket = read.ticket;
             match self.step(store, read, &mut budget) {
                 Ok(None) => {}
-                Ok(Some(reply)) => answer(id, Ok(reply)),
-                Err(Failure::Refused(refusal)) => answer(id, Err(refusal)),
+                Ok(Some(reply)) => answer(ticket, Ok(reply)),
+                Err(Failure::Refused(refusal)) => answer(ticket, Err(refusal)),
                 Err(Failure::Store(error)) => return Err(error),
             }
         }
@@ -101,8 +114,8 @@ impl Reads {
         !self.queue.is_empty() || matches!(self.compactions.back(), Some((_, CompactionHash::Running(..))))
     }
 
-    pub(super) fn cancel(&mut self, ids: &BTreeSet<Ticket>) {
-        self.queue.retain(|(queued, ..)| !ids.contains(queued));
+    pub(super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
+        self.queue.retain(|read| !tickets.contains(&read.ticket));
     }
 
     /// Call this before a compaction is applied, so that the hash at its revision stays the same afterwards.
@@ -117,19 +130,14 @@ impl Reads {
         }
     }
 
-    /// A snapshot has replaced the store. The new one may lack the rows that unfinished hashes need.
+    /// Drops the unfinished hashes after a snapshot has replaced the store. The new store may lack their rows.
     pub(super) fn on_installed(&mut self) {
         self.compactions.retain(|(_, hash)| matches!(hash, CompactionHash::Done(_)));
     }
 
     /// Runs one slice of a read, and queues the read if that gives no answer.
-    fn step(
-        &mut self,
-        store: &Store,
-        read: (Ticket, Scan, Option<HistoryPin>),
-        budget: &mut Budget,
-    ) -> Deferrable<KvReply> {
-        let (id, mut scan, pin) = read;
+    fn step(&mut self, store: &Store, read: Read, budget: &mut Budget) -> Deferrable<KvReply> {
+        let Read { ticket, mut scan, pin } = read;
         if let Scan::Range(scan) = &mut scan {
             let share = READ_AHEAD_BYTES / (self.queue.len() + 1);
             scan.set_read_ahead(if pin.is_some() { share } else { share.min(STREAM_READ_AHEAD_BYTES) });
@@ -138,6 +146,7 @@ impl Reads {
             // Only after a snapshot. The client did nothing wrong, so it gets an error that makes it retry.
             return Err(Failure::Refused(Refusal::Unknown));
         }
+
         let paused = match scan {
             Scan::Range(mut scan) => match scan.step(store, budget)? {
                 mvcc::RangeStep::Done(result) => return Ok(Some(KvReply::Range(result))),
@@ -155,11 +164,12 @@ impl Reads {
                 None => Scan::Hash(walk),
             },
         };
-        self.queue.push_back((id, paused, pin));
+        self.queue.push_back(Read { ticket, scan: paused, pin });
         Ok(None)
     }
 
-    /// Has a budget of its own, because the removal of compacted rows waits for it.
+    /// Advances the oldest unfinished hash. It has a budget of its own, because the removal of compacted rows waits for
+    /// it.
     fn hash_compaction(&mut self, store: &Store) -> Result<(), StoreError> {
         for (_, hash) in &mut self.compactions {
             let CompactionHash::Running(walk, _) = hash else { continue };
@@ -191,9 +201,9 @@ const fn hash_reply(mvcc::HashKv { hash, compact_revision, hash_revision, .. }: 
 
 /// A read's first slice is this much shorter than a turn's, because many reads can begin in one turn.
 const FIRST_SLICE_DIVISOR: usize = 8;
-/// Shared by the ranges in progress.
+/// The bytes that all ranges in progress may read ahead together.
 const READ_AHEAD_BYTES: usize = 256 << 20;
-/// For a range without a pin: its client may stop reading at any time.
+/// The read-ahead of a range without a pin, whose client may stop reading at any time.
 const STREAM_READ_AHEAD_BYTES: usize = 4 << 20;
-/// As in etcd.
+/// The number of compactions whose hashes are kept, as in etcd.
 const COMPACTION_HASHES_MAX: usize = 10;

@@ -9,6 +9,7 @@ use triune_member::users::{Access, Account, Resource};
 use super::messages::{Op, Query};
 use crate::mvcc::{self, Request};
 
+/// Checks one user's rights against the current state of the store.
 pub(super) struct Checker<'a> {
     pub(super) account: &'a Account,
     pub(super) store: &'a mvcc::Store,
@@ -19,7 +20,7 @@ impl Checker<'_> {
         match op {
             Op::Put(op) => self.put(op),
             Op::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
-            Op::Txn(op) | Op::UnlimitedTxn(op) | Op::Sequence(op) => self.txn(op),
+            Op::Txn(op) | Op::Sequence(op) => self.txn(op),
             Op::LeaseGrant(_) => Ok(()),
             Op::LeaseRevoke(op) => self.lease(Write, op.id),
             Op::Compact(_) | Op::LeaseCheckpoint(_) => Err(AuthError::PermissionDenied.into()),
@@ -38,17 +39,22 @@ impl Checker<'_> {
 
     /// As in etcd, both branches need their rights.
     fn txn(&self, txn: &mvcc::TxnOp) -> Result<(), Refusal> {
-        let mut steps = txn.success.iter().chain(&txn.failure).filter_map(|step| step.request.as_ref());
-        txn.compares.iter().try_for_each(|compare| self.keys(Read, &compare.key, &compare.range_end))?;
-        steps.try_for_each(|step| match step {
-            Request::Range(op) => self.keys(Read, &op.key, &op.range_end),
-            Request::Put(op) => self.put(op),
-            Request::DeleteRange(op) => self.change(&op.key, &op.range_end, op.prev_kv),
-            Request::Txn(nested) => self.txn(nested),
-        })
+        for compare in &txn.compares {
+            self.keys(Read, &compare.key, &compare.range_end)?;
+        }
+        for step in txn.success.iter().chain(&txn.failure) {
+            match &step.request {
+                Some(Request::Range(op)) => self.keys(Read, &op.key, &op.range_end)?,
+                Some(Request::Put(op)) => self.put(op)?,
+                Some(Request::DeleteRange(op)) => self.change(&op.key, &op.range_end, op.prev_kv)?,
+                Some(Request::Txn(nested)) => self.txn(nested)?,
+                None => {}
+            }
+        }
+        Ok(())
     }
 
-    /// A key on another user's lease would keep that user from renewing or revoking it.
+    /// Checks the key and its lease. A key on another user's lease would keep that user from renewing or revoking it.
     fn put(&self, op: &mvcc::PutOp) -> Result<(), Refusal> {
         self.change(&op.key, &[], op.prev_kv)?;
         self.lease(Write, op.lease)
@@ -59,7 +65,7 @@ impl Checker<'_> {
         if returns_previous { self.keys(Read, key, range_end) } else { Ok(()) }
     }
 
-    /// The cost is linear in the granted ranges that the lease's keys fall into, not in the keys.
+    /// Checks every key of a lease. The cost is linear in the granted ranges that the keys fall into, not in the keys.
     fn lease(&self, access: Access, id: mvcc::LeaseId) -> Result<(), Refusal> {
         if self.store.leases().get(id).is_none_or(|lease| self.account.allows_each(access, &lease.keys)) {
             return Ok(());

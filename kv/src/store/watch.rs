@@ -62,19 +62,23 @@ pub enum Event {
     AnyChanged,
 }
 
+/// The watch streams of this member: the hub that routes events, and the credit of each stream.
 #[derive(Debug)]
 pub(super) struct Watches {
     pub(super) hub: mvcc::WatcherHub,
     streams: BTreeMap<StreamId, Stream>,
+    /// The streams by the hub's key for them.
     by_key: BTreeMap<StreamKey, StreamId>,
     /// Scratch space for `feed`.
     ready: Vec<StreamKey>,
     /// The first stream that the last turn had no time for.
     feed_from: StreamKey,
+    /// Whether the last turn left work that can be done at once.
     has_backlog: bool,
     last_write_at: Nanos,
     /// Watches that are behind get their next slice no earlier than this.
     catch_up_at: Nanos,
+    /// When the periodic progress notifications are due.
     progress_at: Nanos,
     has_leader: bool,
     /// When the streams that need a leader end, unless one is elected first.
@@ -143,10 +147,13 @@ impl Watches {
     }
 
     pub(super) fn set_leader(&mut self, now: Nanos, has_leader: bool) {
-        if std::mem::replace(&mut self.has_leader, has_leader) != has_leader {
-            let at_risk = !has_leader && self.streams.values().any(|stream| stream.needs_leader);
-            self.leader_deadline = at_risk.then(|| now.after(self.election_max));
+        if self.has_leader == has_leader {
+            return;
         }
+        self.has_leader = has_leader;
+
+        let at_risk = !has_leader && self.streams.values().any(|stream| stream.needs_leader);
+        self.leader_deadline = at_risk.then(|| now.after(self.election_max));
     }
 
     pub(super) fn stop(&mut self, cx: &mut Context<KvStore>) {
@@ -162,14 +169,17 @@ impl Watches {
             self.progress_at = now.after(self.limits.progress_every);
             self.hub.tick_progress(store);
         }
-        if self.leader_deadline.take_if(|deadline| *deadline <= now).is_some() {
+        if self.leader_deadline.is_some_and(|deadline| deadline <= now) {
+            self.leader_deadline = None;
             self.end_all(cx, |stream| stream.needs_leader, &Refusal::NoLeader);
         }
+
         let is_due = now >= self.catch_up_at;
         if is_due {
             self.hub.catch_up(store, &mut Budget::new(self.limits.slice_work.div_ceil(CATCH_UP_DIVISOR)))?;
         }
         let fed_bytes = self.feed(cx, store);
+
         if now.since(self.last_write_at) >= WRITERS_GONE {
             self.catch_up_at = now;
             self.has_backlog |= self.hub.is_catching_up();
@@ -218,23 +228,28 @@ impl Watches {
 
     fn end_all(&mut self, cx: &mut Context<KvStore>, which: impl Fn(&Stream) -> bool, refusal: &Refusal) {
         let ids: Vec<_> = self.streams.iter().filter(|(_, stream)| which(stream)).map(|(id, _)| *id).collect();
-        ids.into_iter().for_each(|id| self.end(cx, id, refusal.clone()));
+        for id in ids {
+            self.end(cx, id, refusal.clone());
+        }
     }
 
-    /// Returns the bytes sent.
+    /// Sends responses to the streams that have some and have credit, round robin. Returns the bytes sent.
     fn feed(&mut self, cx: &mut Context<KvStore>, store: &Store) -> usize {
         self.ready.extend(self.hub.ready());
         let first = self.ready.partition_point(|key| *key < self.feed_from);
         self.ready.rotate_left(first);
+
         let mut fed_bytes = 0;
         for key in self.ready.drain(..) {
             if fed_bytes >= FEED_BYTES_MAX {
-                (self.feed_from, self.has_backlog) = (key, true);
+                self.feed_from = key;
+                self.has_backlog = true;
                 break;
             }
             let Some(id) = self.by_key.get(&key).copied() else { continue };
             let has_credit = |stream: &&mut Stream| stream.bytes_in_flight < WATCH_CREDIT_BYTES;
             let Some(stream) = self.streams.get_mut(&id).filter(has_credit) else { continue };
+
             let responses = self.hub.poll(key, store, WATCH_CREDIT_BYTES - stream.bytes_in_flight);
             let bytes = responses.iter().map(response_bytes).sum();
             stream.bytes_in_flight += bytes;

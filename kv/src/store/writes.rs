@@ -14,6 +14,7 @@ use super::KvError;
 use super::messages::KvReply;
 use crate::mvcc::{self, Budget, Store, WatcherHub};
 
+/// A write in progress. [`KvStore`](super::KvStore) keeps it between two turns.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost every transaction an allocation")]
 pub(super) enum SlicedWrite {
@@ -32,6 +33,7 @@ pub(super) enum Sliced {
 }
 
 impl SlicedWrite {
+    /// Runs until the write is done or `budget` is spent.
     pub(super) fn step(
         mut self,
         store: &mut Store,
@@ -42,10 +44,13 @@ impl SlicedWrite {
         let result = match self {
             Self::Delete(ref mut write) => result_of(write.step(store, budget), KvReply::DeleteRange)?,
             Self::Txn(ref mut write) => result_of(write.step(store, budget), KvReply::Txn)?,
-            Self::Revoke(ref mut write, id) => result_of(write.step(store, budget), |_| {
-                leases.revoked(id);
-                KvReply::LeaseRevoke
-            })?,
+            Self::Revoke(ref mut write, id) => {
+                let result = result_of(write.step(store, budget), |_| KvReply::LeaseRevoke)?;
+                if matches!(result, Some(Ok(_))) {
+                    leases.revoked(id);
+                }
+                result
+            }
             Self::Publishing(result) => {
                 let done = hub.publish(store, budget)?;
                 return Ok(if done { Sliced::Done(result) } else { Sliced::Paused(Self::Publishing(result)) });
@@ -58,6 +63,7 @@ impl SlicedWrite {
     }
 }
 
+/// Converts the outcome of a slice into the client's answer, or into `None` if the write is paused.
 fn result_of<T, E: std::error::Error + Into<KvError>>(
     step: mvcc::WriteStep<T, E>,
     answer: impl FnOnce(T) -> KvReply,

@@ -1,4 +1,4 @@
-//! The Election service.
+//! The Election service. The leader is the oldest key of the waiting list that the parent module keeps.
 
 use bytes::Bytes;
 use tonic::{Code, Request, Response, Status};
@@ -25,7 +25,10 @@ impl pb::election_server::Election for EtcdApi {
         let leads = created_at(&key, rev);
         let put = PutOp { key, value, lease: caller.lease_or_new(lease).await?, ..Default::default() };
         let (h, result) = caller.txn(Some(leads), vec![Step::RequestPut(put)]).await?;
-        result.succeeded.then(|| Response::new(pb::ProclaimResponse { header: header(h) })).ok_or_else(not_leader)
+        if !result.succeeded {
+            return Err(not_leader());
+        }
+        Ok(Response::new(pb::ProclaimResponse { header: header(h) }))
     }
 
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> Result<Response<pb::LeaderResponse>, Status> {
@@ -54,14 +57,22 @@ impl pb::election_server::Election for EtcdApi {
 impl Caller {
     /// Sends every leader and every proclamation in order. Continues with the current leader after a compaction.
     async fn observe(self, name: Bytes, out: Responder<pb::LeaderResponse>) -> Result<(), Status> {
-        let (mut revision, mut sent) = (None, None);
+        let mut revision = None;
+        let mut sent = None;
         loop {
             let (h, kv) = match self.leader_at(&name, revision).await {
                 Err(compacted) if compacted.code() == Code::OutOfRange => self.leader_at(&name, None).await?,
                 result => result?,
             };
-            let RangeOp { key, range_end, .. } = oldest(&name);
-            let (key, range_end) = kv.as_ref().map_or((key, range_end), |leader| (leader.key.clone(), Bytes::new()));
+
+            // Watch the leader's key, or the whole list while it is empty.
+            let (key, range_end) = match &kv {
+                Some(leader) => (leader.key.clone(), Bytes::new()),
+                None => {
+                    let list = oldest(&name);
+                    (list.key, list.range_end)
+                }
+            };
             if kv.is_some() && kv != sent {
                 sent.clone_from(&kv);
                 out.send(pb::LeaderResponse { header: header(h), kv }).await?;

@@ -66,6 +66,7 @@ impl Caller {
         }
     }
 
+    /// Writes the candidate's key and waits until it is the oldest. Deletes the key if the wait fails or is cancelled.
     async fn join_and_wait(
         mut self,
         name: &[u8],
@@ -80,12 +81,14 @@ impl Caller {
         let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let steps = vec![Step::RequestPut(put), get(&key), Step::RequestRange(oldest(name))];
         let (header, joined) = self.txn(None, steps).await?;
+
         let own = first_key(&joined, 1).ok_or_else(mismatch)?;
         let is_first = first_key(&joined, 2).is_some_and(|first| first.key == key);
         if is_first && own.version > 1 {
             // The lease held the lock before this call, so cancelling the call must not release it.
             return Ok(Some((header, own)));
         }
+
         let result = tokio::select! {
             biased;
             () = cancelled => Err(Status::cancelled("the call was cancelled")),
@@ -102,6 +105,7 @@ impl Caller {
         Ok(result?.map(|header| (header, own)))
     }
 
+    /// Waits until no older key is left. Returns `None` if the candidate's own key is gone by then.
     async fn wait_until_first(&self, name: &[u8], own: &KeyValue) -> Result<Option<Header>, Status> {
         let previous = pb::RangeRequest {
             sort_order: SortOrder::Descend.into(),

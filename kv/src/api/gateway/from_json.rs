@@ -29,7 +29,9 @@ impl<'de> Visitor<'de> for &'static Message {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
-        let (mut out, mut seen, mut one_of) = (Vec::new(), Vec::new(), None);
+        let mut out = Vec::new();
+        let mut seen = Vec::new();
+        let mut one_of = None;
         while let Some(name) = map.next_key::<String>()? {
             let Some(field) = self.0.iter().find(|field| field.name == name || field.json_name == name) else {
                 map.next_value::<IgnoredAny>()?;
@@ -60,7 +62,7 @@ struct FieldWriter<'a> {
 }
 
 impl FieldWriter<'_> {
-    /// `None` if a list is expected.
+    /// The kind of value that comes next, or `None` if a list is expected.
     fn kind(&self) -> Option<Kind> {
         (self.in_list || self.field.label != Label::Repeated).then_some(self.field.kind)
     }
@@ -89,7 +91,7 @@ impl FieldWriter<'_> {
         Ok(())
     }
 
-    /// The text omits the value, which may be a password.
+    /// The error for a value of the wrong kind. Its text omits the value, which may be a password.
     fn invalid<E: Error>(&self) -> E {
         E::custom(format!("invalid value for field `{}`: expected {}", self.field.name, self.expected()))
     }
@@ -149,10 +151,15 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         match self.kind() {
             Some(Kind::String) => self.delimited(text.as_bytes()),
-            Some(Kind::Bytes) => decode_base64(text).ok_or_else(|| self.invalid()).and_then(|b| self.delimited(&b)),
-            Some(Kind::Enum(names)) => {
-                names.iter().position(|name| *name == text).map_or(Ok(()), |number| self.varint(number as u64))
-            }
+            Some(Kind::Bytes) => match decode_base64(text) {
+                Some(bytes) => self.delimited(&bytes),
+                None => Err(self.invalid()),
+            },
+            Some(Kind::Enum(names)) => match names.iter().position(|name| *name == text) {
+                Some(number) => self.varint(number as u64),
+                None => Ok(()),
+            },
+            // Numbers may be quoted.
             _ => match (text.parse(), text.parse()) {
                 (Ok(integer), _) => self.integer(integer),
                 (_, Ok(float)) => self.visit_f64(float),

@@ -12,7 +12,8 @@ use super::{from_json, to_json};
 pub fn json_request(route: usize, json: &[u8]) -> bool {
     let Some(method) = ROUTES.get(route).and_then(|(_, path)| Method::find(path)) else { return false };
     let normalize = |json: &[u8]| {
-        let (wire, mut out) = (from_json::convert(method.request, json).ok()?, String::new());
+        let wire = from_json::convert(method.request, json).ok()?;
+        let mut out = String::new();
         to_json::convert(method.request, &wire, &mut out).expect("the message matches its schema");
         Some(out)
     };

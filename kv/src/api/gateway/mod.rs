@@ -8,6 +8,7 @@
 //! Bodies are converted as they are read, so a slow client holds back its stream as it does with gRPC.
 
 mod from_json;
+#[cfg(feature = "testing")]
 pub(super) mod fuzz;
 mod request;
 mod response;

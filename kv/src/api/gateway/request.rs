@@ -47,6 +47,7 @@ pub(in crate::api) fn translate_body(incoming: &mut Incoming) {
     incoming.body = Reader::new(exchange, body, bytes_max).into_frames();
 }
 
+/// The rest of `path` after the gateway's prefix, if it has that prefix.
 fn route(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
@@ -65,6 +66,7 @@ fn find_method(head: &http::request::Parts) -> Result<&'static Method, Status> {
     Ok(method)
 }
 
+/// Selects the HTTP headers that become gRPC metadata.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
     let rename = |name: &HeaderName| match name.as_str() {
         "authorization" | "grpc-timeout" => Some(name.clone()),
@@ -97,7 +99,8 @@ impl Reader {
 
     /// The next message with gRPC's prefix.
     async fn next_frame(&mut self) -> Result<Option<Vec<u8>>, Status> {
-        let (Some(json), method) = (self.next_json().await?, self.exchange.method) else { return Ok(None) };
+        let Some(json) = self.next_json().await? else { return Ok(None) };
+        let method = self.exchange.method;
         let _charge = self.charge(&json).map_err(status)?;
         let message = offload(json.len(), move || from_json::convert(method.request, &json)).await?;
         let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -106,7 +109,8 @@ impl Reader {
 
     /// The next object of a stream, or else the whole body.
     async fn next_json(&mut self) -> Result<Option<Vec<u8>>, Status> {
-        let (mut json, mut splitter) = (Vec::new(), self.exchange.method.streams_requests.then(Splitter::default));
+        let mut json = Vec::new();
+        let mut splitter = self.exchange.method.streams_requests.then(Splitter::default);
         while !self.ended {
             let end = splitter.as_mut().and_then(|splitter| splitter.find_end(&self.unread));
             let part = self.unread.split_to(end.unwrap_or(self.unread.len()));
@@ -117,6 +121,7 @@ impl Reader {
             if end.is_some() {
                 return Ok(Some(json));
             }
+
             let _charge = self.charge(&json).map_err(status)?;
             let Some(frame) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await else {
                 self.ended = true;
@@ -127,9 +132,12 @@ impl Reader {
         Ok(None)
     }
 
-    /// An idle stream costs nothing.
+    /// Counts the JSON that is buffered. An idle stream has none, and costs nothing.
     fn charge(&self, json: &[u8]) -> Result<Option<Charge>, Refusal> {
         let Exchange { buffers, owner, .. } = &self.exchange;
-        (!json.is_empty()).then(|| buffers.charge(*owner, json.len()).ok_or(Refusal::Busy)).transpose()
+        if json.is_empty() {
+            return Ok(None);
+        }
+        buffers.charge(*owner, json.len()).map(Some).ok_or(Refusal::Busy)
     }
 }

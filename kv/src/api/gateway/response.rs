@@ -27,11 +27,14 @@ pub(crate) async fn translate_response(exchange: Exchange, response: Response<Bo
     }
 }
 
+/// The HTTP response for a call that failed.
 pub(super) fn failure(status: &Status) -> Response<Body> {
-    let (code, text) = (i32::from(status.code()), Value::from(status.message()));
+    let code = i32::from(status.code());
+    let text = Value::from(status.message());
     json_response(status.code(), format!(r#"{{"error":{text},"code":{code},"message":{text}}}"#).into())
 }
 
+/// Converts the messages of `response`. An error before the first message is returned, and a later one ends the body.
 async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body::Body, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
@@ -54,11 +57,12 @@ async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body
 
 async fn next_json(exchange: &Exchange, messages: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
     let Some(wire) = messages.message().await? else { return Ok(None) };
-    let (method, charge) = (exchange.method, exchange.buffers.charge_answer(exchange.owner, wire.len() / 3 * 4)?);
+    let method = exchange.method;
+    let charge = exchange.buffers.charge_answer(exchange.owner, wire.len() / 3 * 4)?;
     let (before, after) = if method.streams_responses { (r#"{"result":"#, "}\n") } else { ("", "") };
     let converted = offload(wire.len(), move || {
         let mut json = before.to_owned();
-        to_json::convert(method.response, &wire, &mut json)?;
+        to_json::convert(method.response, &wire, &mut json).ok()?;
         let json = Bytes::from(json + after);
         Some(match charge {
             Some(charge) => charge.attach(json),
@@ -69,7 +73,9 @@ async fn next_json(exchange: &Exchange, messages: &mut Streaming<Bytes>) -> Resu
 }
 
 fn error_line(status: &Status) -> String {
-    let (code, http, text) = (i32::from(status.code()), http_code(status.code()), Value::from(status.message()));
+    let code = i32::from(status.code());
+    let http = http_code(status.code());
+    let text = Value::from(status.message());
     format!(r#"{{"error":{{"grpc_code":{code},"http_code":{http},"code":{code},"message":{text}}}}}"#) + "\n"
 }
 

@@ -1,4 +1,4 @@
-//! The gateway's paths.
+//! The gateway's paths, which are etcd's. `request` looks up the gRPC method of each call here.
 
 /// Each path under `/v3/`, with its gRPC method.
 pub(super) const ROUTES: &[(&str, &str)] = &[

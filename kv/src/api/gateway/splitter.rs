@@ -1,5 +1,6 @@
 //! Finds the ends of consecutive JSON objects in a stream, in one pass. It does not validate them.
 
+/// The position in the stream: how many objects are open, and whether a string or an escape is.
 #[derive(Default)]
 pub(super) struct Splitter {
     depth: usize,

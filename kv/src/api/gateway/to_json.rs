@@ -9,35 +9,43 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 use super::schema::{Field, Kind, Label, Message};
 
-/// Appends `wire` as an object. Returns `None` if it does not match `message`.
-pub(super) fn convert(message: &Message, wire: &[u8], out: &mut String) -> Option<()> {
+/// The bytes are not an encoding of the expected message.
+#[derive(Debug)]
+pub(super) struct Malformed;
+
+/// Appends the encoded `message` in `wire` to `out`, as a JSON object.
+pub(super) fn convert(message: &Message, wire: &[u8], out: &mut String) -> Result<(), Malformed> {
     out.push('{');
     // One pass for each field, because the elements of a list are not adjacent in an answer encoded in pieces.
     for field in message.0 {
         write_field(field, wire, out)?;
     }
     out.push('}');
-    Some(())
+    Ok(())
 }
 
-fn write_field(field: &Field, mut wire: &[u8], out: &mut String) -> Option<()> {
+/// Appends the name and all values of `field`, or nothing if `wire` does not have it.
+fn write_field(field: &Field, mut wire: &[u8], out: &mut String) -> Result<(), Malformed> {
     let (open, close) = if field.label == Label::Repeated { ("[", "]") } else { ("", "") };
     let mut found = false;
     while !wire.is_empty() {
-        let (number, value) = read_field(&mut wire)?;
+        let (number, value) = read_field(&mut wire).ok_or(Malformed)?;
         if number != field.number {
             continue;
         }
         if !out.ends_with('{') {
             out.push(',');
         }
-        if !std::mem::replace(&mut found, true) {
+        if !found {
+            found = true;
             out.extend(["\"", field.name, "\":", open]);
         }
         write_value(field.kind, value, out)?;
     }
-    out.extend(found.then_some(close));
-    Some(())
+    if found {
+        out.push_str(close);
+    }
+    Ok(())
 }
 
 enum Value<'a> {
@@ -55,7 +63,7 @@ fn read_field<'a>(wire: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     }
 }
 
-fn write_value(kind: Kind, value: Value<'_>, out: &mut String) -> Option<()> {
+fn write_value(kind: Kind, value: Value<'_>, out: &mut String) -> Result<(), Malformed> {
     match (kind, value) {
         (Kind::Bool, Value::Varint(n)) => out.push_str(if n == 0 { "false" } else { "true" }),
         (Kind::Int64, Value::Varint(n)) => quote(&n.cast_signed().to_string(), out),
@@ -66,16 +74,17 @@ fn write_value(kind: Kind, value: Value<'_>, out: &mut String) -> Option<()> {
             None => out.push_str(&n.cast_signed().to_string()),
         },
         (Kind::String, Value::Delimited(text)) => {
-            out.push_str(&serde_json::to_string(str::from_utf8(text).ok()?).ok()?)
+            let text = str::from_utf8(text).map_err(|_| Malformed)?;
+            out.push_str(&serde_json::to_string(text).map_err(|_| Malformed)?);
         }
         (Kind::Bytes, Value::Delimited(bytes)) => quote(&STANDARD.encode(bytes), out),
         (Kind::Message(message), Value::Delimited(wire)) => convert(message, wire, out)?,
-        _ => return None,
+        _ => return Err(Malformed),
     }
-    Some(())
+    Ok(())
 }
 
-/// For text that needs no escapes.
+/// Appends `text` in quotes. It must need no escapes.
 fn quote(text: &str, out: &mut String) {
     out.extend(["\"", text, "\""]);
 }

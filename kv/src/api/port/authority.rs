@@ -28,6 +28,7 @@ const REPLACEMENT: &[u8] = b"localhost";
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
     state: State,
+    /// Input that is not passed on yet.
     held: BytesMut,
 }
 
@@ -89,17 +90,21 @@ impl AuthorityRewriter {
         }
     }
 
+    /// Handles the frame at the start of the input. Returns `false` if it needs more input.
     fn frame(&mut self, rewriting: bool, out: &mut BytesMut) -> bool {
         let Some(header) = self.held.get(..FRAME_HEADER_BYTES) else { return false };
-        let (mut header, mut kind) = header.split_at(3);
+        let mut header = header;
         let len = usize::try_from(header.get_uint(3)).unwrap_or(usize::MAX);
-        let (kind, flags) = (kind.get_u8(), kind.get_u8());
+        let kind = header.get_u8();
+        let flags = header.get_u8();
+
         if kind != HEADERS || flags & END_HEADERS == 0 || len > HEADERS_BYTES_MAX {
             out.put(self.held.split_to(FRAME_HEADER_BYTES));
             // The affected Go clients send their first request in a single HEADERS frame.
             self.state = if kind == HEADERS && !rewriting { State::Off } else { State::Skip { left: len, rewriting } };
             return true;
         }
+
         if self.held.len() < FRAME_HEADER_BYTES + len {
             return false;
         }
@@ -129,6 +134,7 @@ fn rewritten(payload: &Bytes, flags: u8) -> Option<BytesMut> {
     let end = payload.len().checked_sub(padding)?;
     let block = payload.get(before..end)?;
     let (start, len) = bad_authority(block)?;
+
     let mut out = BytesMut::with_capacity(payload.len());
     out.put(payload.get(..before + start)?);
     out.put_u8(u8::try_from(REPLACEMENT.len()).ok()?);
@@ -141,12 +147,15 @@ fn rewritten(payload: &Bytes, flags: u8) -> Option<BytesMut> {
 fn bad_authority(block: &[u8]) -> Option<(usize, usize)> {
     let mut at = 0;
     while let Some(first) = block.get(at).copied() {
+        // The first bits give the kind of field, and so the width of its index (RFC 7541 6).
         let bits = match first {
+            // An indexed field has no value of its own.
             0x80.. => {
                 at += integer(block.get(at..)?, 7)?.1;
                 continue;
             }
             0x40.. => 6,
+            // A change of the table's size.
             0x20.. => {
                 at += integer(block.get(at..)?, 5)?.1;
                 continue;
@@ -201,13 +210,16 @@ fn needs_replacement(value: &[u8], huffman: bool) -> bool {
 /// The code is canonical: codes of one length are consecutive numbers, and longer codes follow them.
 fn decode_huffman(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    let (mut bits, mut rank) = (0, 0);
+    let mut bits = 0;
+    let mut rank = 0;
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
-        (bits, rank) = (bits + 1, rank * 2 + usize::from(bit));
+        bits += 1;
+        rank = rank * 2 + usize::from(bit);
         let symbols = SYMBOLS_BY_CODE_BITS.get(bits)?;
         if let Some(symbol) = symbols.get(rank) {
             text.push(*symbol);
-            (bits, rank) = (0, 0);
+            bits = 0;
+            rank = 0;
         } else {
             rank -= symbols.len();
         }
@@ -270,7 +282,8 @@ mod tests {
     /// Also checks that the result is the same for every read size.
     fn rewrite(bytes: &[u8]) -> (Vec<u8>, bool) {
         let mut results = (1..=bytes.len()).map(|cut| {
-            let (mut rewriter, mut out) = (AuthorityRewriter::default(), BytesMut::new());
+            let mut rewriter = AuthorityRewriter::default();
+            let mut out = BytesMut::new();
             bytes.chunks(cut).for_each(|piece| rewriter.push(piece, &mut out));
             (out.to_vec(), rewriter.is_off())
         });

@@ -24,7 +24,8 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Its user must run in the same task, before [`Calls::poll`]: adding a call wakes nobody.
+    /// Returns the executor for the HTTP library. That must run in the same task, before [`Calls::poll`], because
+    /// adding a call wakes nobody.
     pub(super) fn executor(&self) -> Executor {
         self.executor.clone()
     }

@@ -84,7 +84,8 @@ fn is_full_member(Topology { node, members, placement, .. }: &Topology) -> bool 
 /// Runs `checks`. The result of each is listed if one fails or the request has the parameter `verbose`.
 fn endpoint(checks: &'static [Check], excludable: bool) -> MethodRouter<Arc<Bridge>> {
     get(move |State(bridge): State<Arc<Bridge>>, uri: Uri| async move {
-        let (mut report, mut failed) = (String::new(), false);
+        let mut report = String::new();
+        let mut failed = false;
         for check in checks {
             let name = check.name();
             if excludable && is_excluded(&uri, name) {

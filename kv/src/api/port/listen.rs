@@ -25,7 +25,7 @@ use super::connection;
 use super::metrics::Measured;
 use super::pages::Routes;
 
-/// As on the Redis and Kafka ports. Running calls get as long again, and the client can connect again.
+/// The time for a login, as on the Redis and Kafka ports. Running calls then get as long again.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
@@ -50,6 +50,7 @@ pub(super) async fn serve_grpc(
                 }
             };
             // A graceful end waits for open calls, which the client may never finish.
+            // So the connection is dropped after a second period.
             let abort = async {
                 login_overdue(&place, &accounts).await;
                 login_overdue(&place, &accounts).await;
@@ -64,6 +65,7 @@ pub(super) async fn serve_grpc(
     acceptor.serve(closing, serve).await;
 }
 
+/// Returns after a period of [`LOGIN_TIMEOUT`] at whose end a login is required and missing. Otherwise never returns.
 async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>) {
     while !place.has_logged_in() {
         sleep(LOGIN_TIMEOUT).await;

@@ -155,7 +155,9 @@ impl GrpcMetrics {
 
     /// Adds all series to a scrape.
     fn export(&self, page: &mut Page) {
-        let (mut started, mut handled, mut latency) = (Vec::new(), Vec::new(), Vec::new());
+        let mut started = Vec::new();
+        let mut handled = Vec::new();
+        let mut latency = Vec::new();
         for ((path, kind), method) in METHODS.iter().zip(&self.methods) {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
             let labels = [("grpc_method", name), ("grpc_service", service), ("grpc_type", *kind)];

@@ -3,7 +3,8 @@
 mod authority;
 mod calls;
 mod connection;
-pub mod fuzz;
+#[cfg(feature = "testing")]
+pub(super) mod fuzz;
 mod health;
 mod listen;
 mod metrics;
@@ -37,7 +38,8 @@ pub async fn listen(
     Ok(())
 }
 
-/// Not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
+/// Starts to serve. This is not part of [`listen`], whose future is compiled in each crate that calls it, with all
+/// that it spawns.
 fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &EtcdApi, pages: axum::Router) {
     let metrics = Arc::new(GrpcMetrics::default());
     listeners.collectors().add(metrics.clone());

@@ -78,15 +78,23 @@ impl<T: AsyncWrite + Unpin> Pacer<T> {
         calls.poll(cx);
         let ended = connection.poll(cx);
         calls.poll(cx);
+
         let mut state = self.0.lock();
         let drained = state.poll_drain(cx)?.is_ready();
         if drained {
             state.stall = None;
-        } else if state.stall.get_or_insert_with(|| Box::pin(sleep(STALL_MAX))).as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        } else {
+            let stall = state.stall.get_or_insert_with(|| Box::pin(sleep(STALL_MAX)));
+            if stall.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
         }
-        if ended.is_pending() && state.read_bytes == SLICE_BYTES && calls.all_started() && (drained || state.wrote) {
-            (state.read_bytes, state.wrote) = (0, false);
+
+        let is_slice_read = ended.is_pending() && state.read_bytes == SLICE_BYTES;
+        let accepts_output = drained || state.wrote;
+        if is_slice_read && calls.all_started() && accepts_output {
+            state.read_bytes = 0;
+            state.wrote = false;
             return Poll::Ready(Ok(None));
         }
         ended.map(|output| Ok(Some(output)))
@@ -100,7 +108,8 @@ impl<T: AsyncWrite + Unpin> State<T> {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.output.advance(written),
             }
-            (self.wrote, self.stall) = (true, None);
+            self.wrote = true;
+            self.stall = None;
         }
         // An idle connection keeps no buffer.
         self.output = BytesMut::new();
@@ -202,7 +211,8 @@ mod tests {
         tokio::spawn(async move {
             let (pacer, socket) = Pacer::wrap(server);
             let (mut input, mut output) = split(socket);
-            let (mut discard, mut answers) = (sink(), repeat(0).take(1 << 20));
+            let mut discard = sink();
+            let mut answers = repeat(0).take(1 << 20);
             let connection = async { tokio::join!(copy(&mut input, &mut discard), copy(&mut answers, &mut output)) };
             pacer.drive(connection, Calls::default()).await
         });

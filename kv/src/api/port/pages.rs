@@ -17,7 +17,8 @@ use triune_listener::login::Logins;
 
 use super::health::{self, json};
 use super::metrics::{GrpcMetrics, Measured};
-use crate::api::{self as etcd, ETCD_VERSION, EtcdApi, gateway, minor_version};
+use crate::api::maintenance::minor_version;
+use crate::api::{self as etcd, ETCD_VERSION, EtcdApi, gateway};
 use crate::pb::METHODS;
 
 /// Everything that the client port serves.
@@ -30,7 +31,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// As in etcd, the metrics count a request to the gateway as a gRPC call.
+    /// Serves a request to the JSON gateway. As in etcd, the metrics count it as a gRPC call.
     fn call_gateway(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         match gateway::translate_request(&self.grpc, request) {
             Ok((exchange, request)) => {
@@ -58,6 +59,7 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))
         } else if let Some(guest) = self.logins.admit_guest(remote_ip(request.extensions())) {
+            // Pages need no login, so each request takes a guest's place until it is answered.
             Box::pin(self.pages.call(request).inspect_ok(|_| drop(guest)).map_ok(|page| page.map(Body::new)))
         } else {
             Box::pin(std::future::ready(Ok(StatusCode::TOO_MANY_REQUESTS.into_response().map(Body::new))))

@@ -20,6 +20,7 @@ use crate::mvcc::op::{KeyValue, Revision};
 use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
 
+/// The rows that a range reads together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RowBatch {
     /// Rows not loaded yet, each with its position in `slots`.
@@ -31,9 +32,11 @@ pub(super) struct RowBatch {
     /// The block being filled.
     block: Vec<u8>,
     bytes: usize,
+    /// Whether loading has begun, so that no row may be added.
     sealed: bool,
 }
 
+/// The place of one row in `blocks`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Slot {
     block: u32,
@@ -70,8 +73,10 @@ impl RowBatch {
     /// Returns the next pair, or loads more rows and returns `None`.
     pub(super) fn next(&mut self, store: &Store, budget: &mut Budget) -> Result<Option<KeyValue>, StoreError> {
         if !self.wanted.is_empty() {
-            return self.load(store, budget).map(|()| None);
+            self.load(store, budget)?;
+            return Ok(None);
         }
+
         let slot = self.slots.pop_front().expect("a sealed batch has a row");
         let block = self.blocks.get(slot.block as usize).expect("every row is loaded");
         let row = block.slice(slot.start as usize..slot.end as usize);
@@ -95,6 +100,7 @@ impl RowBatch {
                 self.keep(&change.kv.encode_to_vec(), budget);
                 continue;
             }
+
             budget.spend(cost::SEEK);
             let view = reader.view()?;
             let row = view.get(table, &rev.row_key(false))?.ok_or(StoreError::Corrupt { table: table.0 })?;
@@ -136,7 +142,8 @@ impl RowBatch {
     fn keep(&mut self, row: &[u8], budget: &mut Budget) {
         budget.spend(cost::row(row.len()));
         let narrow = |number: usize| u32::try_from(number).expect("a row is smaller than 2 GiB");
-        let (block, start) = (narrow(self.blocks.len()), narrow(self.block.len()));
+        let block = narrow(self.blocks.len());
+        let start = narrow(self.block.len());
         self.block.extend_from_slice(row);
         let slot = self.wanted.pop_first().and_then(|(_, position)| self.slots.get_mut(position));
         *slot.expect("a wanted row has a slot") = Slot { block, start, end: narrow(self.block.len()) };

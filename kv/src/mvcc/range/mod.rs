@@ -125,7 +125,8 @@ impl RangeScan {
     pub(super) fn advance(&mut self, store: &Store, budget: &mut Budget) -> Result<RangeStep, StoreError> {
         loop {
             if self.selection.is_done() && self.batch.is_empty() {
-                let (count, more) = (self.selection.count(), self.selection.has_more());
+                let count = self.selection.count();
+                let more = self.selection.has_more();
                 let kvs = self.chunk.take();
                 return Ok(RangeStep::Done(RangeResult { revision: self.current, kvs, count, more }));
             }
@@ -144,6 +145,7 @@ impl RangeScan {
         }
     }
 
+    /// Takes the next versions from the selection: the first few straight into the chunk, the others into the batch.
     fn select(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         let Self { selection, direct_left, batch, chunk, .. } = self;
         let bytes_max = self.read_ahead_bytes.min(if self.is_first_chunk { chunk.bytes_max } else { usize::MAX });
@@ -168,7 +170,8 @@ impl Chunk {
     fn push(&mut self, mut kv: KeyValue) {
         if self.keys_only {
             // A copy, because the key shares its buffer with values that the answer must not keep alive.
-            (kv.key, kv.value) = (kv.key.to_vec().into(), bytes::Bytes::new());
+            kv.key = kv.key.to_vec().into();
+            kv.value = bytes::Bytes::new();
         }
         self.bytes += kv.key.len() + kv.value.len() + PAIR_BYTES;
         self.kvs.push(kv);
@@ -184,6 +187,7 @@ impl Chunk {
     }
 }
 
+/// The pairs that a scan reads one by one before it begins to batch.
 const DIRECT_PAIRS: usize = 2;
 const READ_AHEAD_BYTES: usize = 16 << 20;
 /// About what the numbers and tags of a pair take on the wire.

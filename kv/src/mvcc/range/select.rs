@@ -16,6 +16,7 @@ use crate::mvcc::op::{RangeOp, Revision, SortOrder, SortTarget};
 use crate::mvcc::reader::Reader;
 use crate::mvcc::store::Store;
 
+/// The first stage of a range read: walks the index, and counts, filters, sorts and limits the keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selection {
     cursor: KeyCursor,
@@ -74,6 +75,7 @@ impl Selection {
         let in_key_order = op.sort_target() == SortTarget::Key && op.sort_order() != SortOrder::Descend;
         // With a sort target but no order and no filter, etcd sorts only the first `limit + 1` keys.
         let stops_at_limit = in_key_order || (op.sort_order() == SortOrder::None && !has_filter(op));
+
         let mut reader = store.reader();
         cursor.walk(store, budget, |found, budget| {
             *count += 1;
@@ -92,11 +94,16 @@ impl Selection {
             }
             Ok(true)
         })?;
+
+        // A sorted answer can begin only when every key has been seen.
         while cursor.is_done()
             && !budget.is_spent()
             && let Some((_, point)) = sorted.pop_first()
-            && emit(point, budget)?
-        {}
+        {
+            if !emit(point, budget)? {
+                break;
+            }
+        }
         Ok(())
     }
 }
@@ -105,16 +112,19 @@ fn has_filter(op: &RangeOp) -> bool {
     [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision] != [0; 4]
 }
 
+/// Whether a key passes the request's filters on its revisions.
 fn passes(op: &RangeOp, found: Found<'_>, reader: &mut Reader<'_>, budget: &mut Budget) -> Result<bool, StoreError> {
     let within = |revision, min, max| (min == 0 || revision >= min) && (max == 0 || revision <= max);
     if !within(found.point.rev().main, op.min_mod_revision, op.max_mod_revision) {
         return Ok(false);
     }
-    let (min, max) = (op.min_create_revision, op.max_create_revision);
-    Ok((min, max) == (0, 0) || within(found.numbers(reader, budget)?.create_revision, min, max))
+    let min = op.min_create_revision;
+    let max = op.max_create_revision;
+    let has_no_create_filter = min == 0 && max == 0;
+    Ok(has_no_create_filter || within(found.numbers(reader, budget)?.create_revision, min, max))
 }
 
-/// `position` counts the matches in key order.
+/// Returns the sort key of a match. `position` counts the matches in key order.
 fn rank(
     op: &RangeOp,
     found: Found<'_>,

@@ -45,6 +45,7 @@ pub struct WatcherHub {
     catch_up: CatchUp,
     /// A large revision that [`WatcherHub::publish`] has not finished.
     publishing: Option<Publishing>,
+    /// Streams that have something to send.
     ready: BTreeSet<StreamKey>,
     /// Streams whose progress waits for a watch that has not started.
     waiting: BTreeSet<StreamKey>,
@@ -52,6 +53,7 @@ pub struct WatcherHub {
     seen: Revision,
     streams_opened: u64,
     watchers_made: u64,
+    /// Numbers everything that is queued, so that a stream sends it in that order.
     seq: u64,
 }
 
@@ -61,12 +63,13 @@ struct Stream {
     next_id: WatchId,
     /// Answers to requests, and periodic progress.
     control: VecDeque<(u64, WatchResponse)>,
+    /// The oldest queued item of each watch that has one (invariant 1).
     heads: BTreeSet<(u64, WatcherKey)>,
     /// The number of its watches that are not live.
     behind: usize,
-    /// The client asked for progress.
+    /// Whether the client waits for a progress response.
     progress_wanted: bool,
-    /// The queued response to that request.
+    /// The queued response to that request: its `seq` and its revision.
     progress: Option<(u64, Revision)>,
 }
 
@@ -80,10 +83,11 @@ struct Watcher {
     no_delete: bool,
     fragment: bool,
     progress_notify: bool,
-    /// No event since the last tick.
+    /// Whether the watch had no event since the last tick.
     quiet: bool,
+    /// Whether the watch gets events as they are applied. Otherwise it is behind.
     live: bool,
-    /// It has filled a response from history, so it probably fills the next one soon.
+    /// Whether the watch has filled a response from history, so that it probably fills the next one soon.
     dense: bool,
     /// The requested start revision. No progress is reported before it.
     start: Revision,
@@ -171,6 +175,7 @@ impl WatcherHub {
         debug_assert_eq!(revision, store.revision(), "events are handed in after each apply");
         self.seen = revision;
         self.catch_up.keep_pace(events.len(), bytes_of(events));
+
         let mut cuts = Cuts::new(store, events);
         if let [event] = &**events {
             // The common case allocates only in the queues.
@@ -209,9 +214,10 @@ impl WatcherHub {
         let mut due = Vec::new();
         for watcher in self.watchers.values_mut().filter(|watcher| watcher.progress_notify) {
             let idle = watcher.live && watcher.queue.is_empty() && watcher.start <= store.revision();
-            if std::mem::replace(&mut watcher.quiet, true) && idle {
+            if watcher.quiet && idle {
                 due.push((watcher.stream, watcher.id));
             }
+            watcher.quiet = true;
         }
         for (stream, id) in due {
             self.queue_response(stream, quiet(id, store.revision()));
@@ -272,6 +278,7 @@ impl WatcherHub {
         out
     }
 
+    /// Adds a watch to a stream and returns its id, or the reason to refuse it.
     fn admit(
         &mut self,
         stream: StreamKey,
@@ -285,6 +292,7 @@ impl WatcherHub {
         let key = Bytes::copy_from_slice(if watch_request.key.is_empty() { b"\0" } else { &watch_request.key });
         let end = Bytes::copy_from_slice(&watch_request.range_end);
         let span = KeySpan::new(key, end).ok_or(CancelReason::EmptyRange)?;
+
         let state = self.streams.entry(stream).or_default();
         if state.watches.len() >= self.limits.stream_watches_max {
             return Err(CancelReason::TooMany);
@@ -294,10 +302,12 @@ impl WatcherHub {
             taken if state.watches.contains_key(&taken) => return Err(CancelReason::DuplicateId),
             chosen => chosen,
         };
+
         self.seen = self.seen.max(store.revision());
         let live = watch_request.start_revision == 0 || watch_request.start_revision > store.revision();
         let next =
             if live { watch_request.start_revision.max(store.revision() + 1) } else { watch_request.start_revision };
+
         self.watchers_made += 1;
         let key = WatcherKey(self.watchers_made);
         state.watches.insert(id, key);
@@ -327,6 +337,7 @@ impl WatcherHub {
         Ok(id)
     }
 
+    /// Removes a watch with all that it has queued. Returns whether it existed.
     fn drop_watch(&mut self, stream: StreamKey, watch_id: WatchId) -> bool {
         let Some(state) = self.streams.get_mut(&stream) else { return false };
         let Some(key) = state.watches.remove(&watch_id) else { return false };
@@ -418,17 +429,21 @@ impl WatcherHub {
         let progress = state.progress.map_or(u64::MAX, |(seq, _)| seq);
         let (head, key) = state.heads.first().copied().unwrap_or((u64::MAX, WatcherKey(0)));
         let least = control.min(progress).min(head);
+
         if least == u64::MAX {
             return None;
         }
         if least == control {
-            out.extend(state.control.pop_front().map(|(_, response)| response));
+            let (_, response) = state.control.pop_front()?;
+            out.push(response);
             return Some(CONTROL_BYTES);
         }
         if least == progress {
-            out.extend(state.progress.take().map(|(_, revision)| quiet(WATCH_ID_NONE, revision)));
+            let (_, revision) = state.progress.take()?;
+            out.push(quiet(WATCH_ID_NONE, revision));
             return Some(CONTROL_BYTES);
         }
+
         state.heads.pop_first();
         let watcher = self.watchers.get_mut(&key)?;
         let item = watcher.queue.pop_front()?;
@@ -439,6 +454,7 @@ impl WatcherHub {
         if let Some(head) = watcher.queue.front() {
             state.heads.insert((head.seq, key));
         }
+        // The watch has taken its batch of history, and may read the next one (invariant 4).
         if !watcher.live {
             watcher.dense = true;
             self.catch_up.add(key);
@@ -447,6 +463,7 @@ impl WatcherHub {
         Some(bytes)
     }
 
+    /// Queues the progress response that the client asked for, once all its watches are live and have started.
     fn answer_progress(&mut self, stream: StreamKey, store: &Store) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         if !state.progress_wanted || state.behind > 0 {
@@ -460,6 +477,7 @@ impl WatcherHub {
         }
     }
 
+    /// Updates the stream's membership in `ready` and `waiting`.
     fn refresh_ready(&mut self, stream: StreamKey) {
         let idle = self
             .streams
@@ -478,8 +496,8 @@ impl WatcherHub {
     }
 
     /// Panics where an invariant of the hub does not hold. For tests, after each call.
-    #[doc(hidden)]
-    pub fn check_invariants(&self) {
+    #[cfg(test)]
+    pub(crate) fn check_invariants(&self) {
         for (stream_key, stream) in &self.streams {
             let queued = |key: &WatcherKey| self.watchers.get(key).and_then(|w| w.queue.front()).map(|item| item.seq);
             let heads: BTreeSet<_> = stream.watches.values().filter_map(|key| Some((queued(key)?, *key))).collect();

@@ -54,10 +54,12 @@ impl KeySpan {
     }
 }
 
+/// The watches by the keys that they cover.
 #[derive(Debug, Default)]
 pub(super) struct SpanIndex {
     points: BTreeMap<Bytes, BTreeSet<WatcherKey>>,
     ranges: Tree,
+    /// The number of priorities drawn so far.
     drawn: u64,
 }
 
@@ -106,7 +108,9 @@ impl SpanIndex {
     /// Visits the watchers of `key`, each once.
     pub(super) fn stab(&self, key: &[u8], visit: &mut dyn FnMut(WatcherKey)) {
         if let Some(watchers) = self.points.get(key) {
-            watchers.iter().copied().for_each(&mut *visit);
+            for watcher in watchers {
+                visit(*watcher);
+            }
         }
         stab(self.ranges.as_deref(), key, visit);
     }
@@ -117,6 +121,7 @@ impl Node {
         from.cmp(&self.from).then_with(|| to.cmp(&self.to))
     }
 
+    /// Computes `to_max` again after a child has changed.
     fn refresh(&mut self) {
         let children = [&self.left, &self.right].into_iter().flatten().map(|child| &child.to_max);
         self.to_max = children.chain([&self.to]).max().unwrap_or(&self.to).clone();
@@ -125,9 +130,15 @@ impl Node {
 
 fn insert(tree: &mut Tree, from: &Bytes, to: &Upper, watcher: WatcherKey, priority: u64) {
     let Some(node) = tree else {
-        let (from, to, to_max) = (from.clone(), to.clone(), to.clone());
-        let watchers = BTreeSet::from([watcher]);
-        *tree = Some(Box::new(Node { from, to, to_max, priority, watchers, left: None, right: None }));
+        *tree = Some(Box::new(Node {
+            from: from.clone(),
+            to: to.clone(),
+            to_max: to.clone(),
+            priority,
+            watchers: BTreeSet::from([watcher]),
+            left: None,
+            right: None,
+        }));
         return;
     };
     match node.order(from, to) {
@@ -183,7 +194,8 @@ fn remove(tree: &mut Tree, from: &Bytes, to: &Upper, watcher: WatcherKey) {
         Ordering::Equal => {
             node.watchers.remove(&watcher);
             if node.watchers.is_empty() {
-                let (left, right) = (node.left.take(), node.right.take());
+                let left = node.left.take();
+                let right = node.right.take();
                 *tree = merge(left, right);
                 return;
             }
@@ -192,7 +204,7 @@ fn remove(tree: &mut Tree, from: &Bytes, to: &Upper, watcher: WatcherKey) {
     node.refresh();
 }
 
-/// All of `left` is before all of `right`.
+/// Joins two trees. All ranges of `left` sort before all ranges of `right`.
 fn merge(left: Tree, right: Tree) -> Tree {
     match (left, right) {
         (None, tree) | (tree, None) => tree,
@@ -215,7 +227,9 @@ fn stab(tree: Option<&Node>, key: &[u8], visit: &mut dyn FnMut(WatcherKey)) {
     stab(node.left.as_deref(), key, visit);
     if &*node.from <= key {
         if node.to.is_above(key) {
-            node.watchers.iter().copied().for_each(&mut *visit);
+            for watcher in &node.watchers {
+                visit(*watcher);
+            }
         }
         stab(node.right.as_deref(), key, visit);
     }

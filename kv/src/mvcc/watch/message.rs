@@ -48,10 +48,10 @@ pub enum CancelReason {
     /// The range holds no key. etcd: `mvcc: watcher range is empty`.
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
-    /// The number is taken. etcd: `mvcc: duplicate watch ID provided on the WatchStream`.
+    /// The id is taken. etcd: `mvcc: duplicate watch ID provided on the WatchStream`.
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateId,
-    /// Its next revision is below the compaction; see [`WatchResponse::compact_revision`].
+    /// The watch's next revision is below the compaction; see [`WatchResponse::compact_revision`].
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
     #[error("mvcc: required revision has been compacted")]
     Compacted,

@@ -32,8 +32,10 @@ use crate::mvcc::store::Store;
 use crate::mvcc::watch::interval::{KeySpan, SpanIndex, WatcherKey};
 use crate::mvcc::watch::{CancelReason, WatchResponse};
 
+/// The watches that are behind and have no response queued.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
+    /// Watches that have no lane yet.
     arrived: BTreeSet<WatcherKey>,
     long: Lane,
     short: Lane,
@@ -43,6 +45,7 @@ pub(super) struct CatchUp {
     allowance: usize,
 }
 
+/// One pass over history, with the watches that it serves and those that wait for it.
 #[derive(Debug, Default)]
 struct Lane {
     /// By the first revision that each one needs.
@@ -69,7 +72,8 @@ impl CatchUp {
         }
     }
 
-    /// Call once for new changes, and once more for each watch that is behind and will want them.
+    /// Adds budget for new changes. Call it once for them, and once more for each watch that is behind and will want
+    /// them.
     pub(super) fn keep_pace(&mut self, changes: usize, bytes: usize) {
         if !self.is_empty() {
             let work = changes * cost::SEEK + bytes / RESPONSE_BYTES_PER_UNIT;
@@ -77,6 +81,8 @@ impl CatchUp {
         }
     }
 
+    /// In how many sets the watch is, for the hub's invariant 4.
+    #[cfg(test)]
     pub(super) fn places_of(&self, key: WatcherKey, watcher: &Watcher) -> usize {
         let places = |lane: &Lane| {
             usize::from(lane.waiting.contains(&(watcher.next, key))) + usize::from(lane.reading.contains(&key))
@@ -118,10 +124,10 @@ impl WatcherHub {
     /// A failure of the disk.
     pub fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         budget.grant(std::mem::take(&mut self.catch_up.allowance));
-        self.catch_up.is_short_turn ^= true;
+        self.catch_up.is_short_turn = !self.catch_up.is_short_turn;
         while self.is_catching_up() && !budget.is_spent() {
             if self.catch_up.lane().is_empty() {
-                self.catch_up.is_short_turn ^= true;
+                self.catch_up.is_short_turn = !self.catch_up.is_short_turn;
             }
             match self.catch_up.arrived.pop_first() {
                 Some(key) => self.receive(key, store, budget)?,
@@ -136,8 +142,10 @@ impl WatcherHub {
     fn receive(&mut self, key: WatcherKey, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         let Some(watcher) = self.watchers.get(&key) else { return Ok(()) };
         if watcher.next < store.compacted() {
-            let (stream, id) = (watcher.stream, watcher.id);
-            let (canceled, compact_revision) = (Some(CancelReason::Compacted), store.compacted());
+            let stream = watcher.stream;
+            let id = watcher.id;
+            let canceled = Some(CancelReason::Compacted);
+            let compact_revision = store.compacted();
             self.drop_watch(stream, id);
             self.queue_response(stream, WatchResponse { canceled, compact_revision, ..quiet(id, store.revision()) });
         } else if let Some(points) = self.few_changes(watcher, store) {
@@ -175,9 +183,14 @@ impl WatcherHub {
             }
             return Ok(());
         };
-        if at.main > store.revision() || at.main < store.compacted() {
+
+        let is_out_of_history = at.main > store.revision() || at.main < store.compacted();
+        if is_out_of_history {
             self.leave_pass(first, store, budget);
-        } else if let Some(key) = lane.pass.full.pop_if(|_| at.sub == 0) {
+        } else if at.sub == 0
+            && let Some(key) = lane.pass.full.pop()
+        {
+            // A full watch leaves only between two revisions (invariant 1).
             self.leave_pass(key, store, budget);
         } else if let Some((_, key)) = lane.ahead().filter(|(next, _)| *next == at.main) {
             self.join_pass(key);
@@ -200,7 +213,8 @@ impl WatcherHub {
         let lane = self.catch_up.lane();
         // `full` may still name a watch that has left for another reason.
         let Some(watcher) = self.watchers.get(&key).filter(|_| lane.reading.contains(&key)) else { return };
-        let (batch, upto) = (lane.pass.take(key), lane.pass.next.main - 1);
+        let batch = lane.pass.take(key);
+        let upto = lane.pass.next.main - 1;
         // The response is built and encoded next. Charging for that now spreads many responses over many slices.
         budget.spend(batch.as_ref().map_or(0, |batch| batch.bytes / RESPONSE_BYTES_PER_UNIT));
         self.catch_up.forget(key, watcher);
@@ -217,7 +231,9 @@ impl WatcherHub {
         watcher.live = upto >= store.revision() && has_room;
         if watcher.live {
             stream.behind -= 1;
-            self.ready.extend(stream.progress_wanted.then_some(watcher.stream));
+            if stream.progress_wanted {
+                self.ready.insert(watcher.stream);
+            }
         }
         match batch {
             Some(batch) => self.enqueue(key, upto, batch),
@@ -227,10 +243,10 @@ impl WatcherHub {
     }
 }
 
-/// Moving a watch from one state to the next.
+/// The cost of moving a watch from one state to the next.
 const WATCH_COST: usize = 4 * cost::TREE;
 const RESPONSE_BYTES_PER_UNIT: usize = 16;
-/// About 20 ms. Beyond it, heartbeats matter more than keeping pace.
+/// The most extra budget for one slice: about 20 ms. Beyond it, heartbeats matter more than keeping pace.
 const ALLOWANCE_MAX: usize = 1 << 20;
 /// Up to these limits a watch of one key reads its own rows. Above them it shares the rows of the pass.
 const INDEXED_CHANGES_MAX: usize = 64;

@@ -103,17 +103,25 @@ impl Gathering {
         let mut receivers = Vec::new();
         let mut outcome = Ok(());
         store.reader().scan(start, &mut |change| {
-            if change.rev.main >= end || budget.is_spent() || (change.rev.sub == 0 && !self.full.is_empty()) {
+            let must_hand_over = change.rev.sub == 0 && !self.full.is_empty();
+            if change.rev.main >= end || budget.is_spent() || must_hand_over {
                 self.next = self.next.min(change.rev);
                 return false;
             }
+
             budget.spend(change_cost(change.bytes()));
             spans.stab(&change.kv.key, &mut |key| {
                 budget.spend(cost::TREE);
-                let watcher = receiver(key).filter(|watcher| watcher.wants(change.kind));
-                receivers.extend(watcher.map(|watcher| (key, watcher.prev_kv)));
+                if let Some(watcher) = receiver(key)
+                    && watcher.wants(change.kind)
+                {
+                    receivers.push((key, watcher.prev_kv));
+                }
             });
-            let (mut plain, mut with_prev) = (None, None);
+
+            // The event is built at most twice: with and without the previous pair.
+            let mut plain = None;
+            let mut with_prev = None;
             outcome = receivers.drain(..).try_for_each(|(key, prev_kv)| {
                 let event = match if prev_kv { &mut with_prev } else { &mut plain } {
                     Some(event) => event,
@@ -128,7 +136,7 @@ impl Gathering {
         outcome
     }
 
-    /// Takes a watch's events. Those of a revision that is only partly read are dropped.
+    /// Takes a watch's events. The events of a revision that is only partly read are dropped.
     pub(super) fn take(&mut self, key: WatcherKey) -> Option<Batch> {
         let mut gathered = self.gathered.remove(&key)?;
         while let Some(event) = gathered.events.pop_if(|event| event.kv.mod_revision >= self.next.main) {
@@ -172,6 +180,7 @@ pub(super) struct Cuts<'a> {
     with_prev: Option<Events>,
     /// Parts made so far, by (which, with previous pairs).
     parts: BTreeMap<(Vec<u32>, bool), Batch>,
+    /// The whole revision, without and with previous pairs.
     whole: [Option<Batch>; 2],
 }
 
@@ -180,6 +189,7 @@ impl<'a> Cuts<'a> {
         Self { store, events, with_prev: None, parts: BTreeMap::new(), whole: [None, None] }
     }
 
+    /// Returns the events at the positions `which` that the watch wants, or `None` if it wants none.
     pub(super) fn cut(&mut self, watcher: &Watcher, which: &[u32]) -> Result<Option<Batch>, StoreError> {
         let all = self.source(watcher.prev_kv)?;
         let event = |at: &u32| usize::try_from(*at).ok().and_then(|at| all.get(at));
@@ -201,6 +211,7 @@ impl<'a> Cuts<'a> {
         Ok(Some(cut.clone()))
     }
 
+    /// Returns all events of the revision, with their previous pairs if `prev_kv` is set.
     fn source(&mut self, prev_kv: bool) -> Result<Events, StoreError> {
         if !prev_kv {
             return Ok(Arc::clone(self.events));

@@ -14,6 +14,7 @@ use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
 use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
 
+/// A revision that is partly handed out. A *class* is a set of watches with the same range and options.
 #[derive(Debug)]
 pub(super) struct Publishing {
     gathering: Gathering,
@@ -30,23 +31,28 @@ impl WatcherHub {
     /// # Errors
     /// A failure of the disk.
     pub fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
-        let (revision, changes) = (store.revision(), store.last_changes);
+        let revision = store.revision();
+        let changes = store.last_changes;
         if self.watchers.is_empty() || revision <= self.seen {
             self.seen = revision;
             return Ok(true);
         }
+
         // Slicing begins with a walk over all watches, which does not pay for a few changes.
         let is_small = changes <= self.watchers.len().div_ceil(WATCHES_PER_CHANGE).min(SMALL_CHANGES_MAX);
         if self.publishing.is_none() && (is_small || budget.covers(changes * cost::SEEK)) {
             budget.spend(changes * cost::SEEK);
-            return self.notify(store, &store.last_events()).map(|()| true);
+            self.notify(store, &store.last_events())?;
+            return Ok(true);
         }
+
         let mut work = self.publishing.take().unwrap_or_else(|| self.classify(revision));
         work.gathering.read(store, (&work.spans, |key| self.watchers.get(&key)), revision + 1, &self.limits, budget)?;
         if work.gathering.next.main <= revision {
             self.publishing = Some(work);
             return Ok(false);
         }
+
         self.seen = revision;
         self.catch_up.keep_pace(changes, 0);
         for (first, batch) in work.gathering.into_batches() {
@@ -59,6 +65,7 @@ impl WatcherHub {
         Ok(true)
     }
 
+    /// Sorts the live watches that want `revision` into classes.
     fn classify(&self, revision: Revision) -> Publishing {
         let mut spans = SpanIndex::default();
         let mut firsts = BTreeMap::new();

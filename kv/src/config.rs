@@ -5,7 +5,7 @@ use std::time::Duration;
 use triune_member::settings::{Invalid, Parsed, positive, positive_size, shared, size};
 use triune_member::sizes::REQUEST_BYTES_CEILING;
 
-use crate::store::compactor::Keep;
+use crate::store::Keep;
 
 triune_member::settings! {
     /// The section `etcd` of a configuration file.

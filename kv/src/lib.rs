@@ -24,9 +24,9 @@
 //! 6. Poll a stream when its client has room. Stop reading requests from a client that does not read its responses.
 //!
 //! **Its guarantees.** Responses, errors, digest, quota bytes and hash depend only on the log, not on flushes, sweeps
-//! or crashes (`tests/mvcc/model.rs`). The disk holds the state after exactly one index. A watch receives every event
+//! or crashes (`mvcc/tests/model.rs`). The disk holds the state after exactly one index. A watch receives every event
 //! in its range once and in order, or learns the oldest available revision; a revision is split only on request
-//! (`tests/mvcc/watch.rs`). [`mvcc::Store::hash_kv`] matches etcd for the same history (`tests/mvcc/fine_points.rs`).
+//! (`mvcc/tests/watch.rs`). [`mvcc::Store::hash_kv`] matches etcd for the same history (`mvcc/tests/fine_points.rs`).
 //! **Limits.** Members flush and sweep at different times. The watches of a stream are not ordered relative to each
 //! other.
 //!

@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use triune_kv::api::fuzz;
-use triune_kv::api::port_fuzz::rewrite_authority;
+use triune_kv::api::fuzz::{self, rewrite_authority};
 use triune_kv::mvcc::{self, RequestLimits};
 use triune_kv::pb::{etcdserverpb as pb, health, v3electionpb, v3lockpb};
 

@@ -20,8 +20,7 @@
 
 mod apply;
 mod budget;
-#[cfg(feature = "check")]
-pub mod check;
+
 mod check_request;
 mod cursor;
 mod digest;
@@ -41,6 +40,9 @@ mod tail;
 mod txn;
 mod watch;
 mod write;
+
+#[cfg(test)]
+mod tests;
 
 pub use self::rows::Tables;
 pub use apply::ApplyResult;

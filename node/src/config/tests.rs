@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use triune_cache::config::MemoryLimit;
-use triune_kv::store::compactor::Keep;
+use triune_kv::store::Keep;
 use triune_listener::HostPort;
 use triune_transport::Nanos;
 

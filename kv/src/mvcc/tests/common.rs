@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use triune_kv::mvcc::{
+use crate::mvcc::{
     CompactOp, Compare, CompareOperand, DeleteRangeOp, DeleteRangeResult, Event, EventKind, KeyValue, LeaseCheckpoint,
     LeaseCheckpointOp, LeaseGrantOp, LeaseRevokeOp, OpResult, PutOp, PutResult, RangeOp, RangeResult, Request,
     RequestOp, TxnOp, TxnResult,
 };
+use bytes::Bytes;
 
 /// xorshift64*: enough to wander, and the seed is all there is to replay.
 pub struct Rng(pub u64);

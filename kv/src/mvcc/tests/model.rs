@@ -13,16 +13,16 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use common::{Model, Op, Outcome, Rng};
-use triune_kv::mvcc::{
+use crate::mvcc::{
     Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteWrite, Event, FlushBatch, HistoryPin, KeyValue,
     OpenError, PutOp, RangeError, RangeResult, RangeScan, RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits,
     Tables, TxnScan, TxnWrite, WriteStep, check_txn,
 };
+use bytes::Bytes;
+use common::{Model, Op, Outcome, Rng};
 use triune_storage::{Index, MemStore, OrderedStore, StoreBatch, Table};
 
-use crate::common;
+use super::common;
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
 

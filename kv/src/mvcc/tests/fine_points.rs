@@ -8,14 +8,14 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use triune_kv::mvcc::{
+use crate::mvcc::{
     Applied, ApplyError, Budget, CancelReason, CompactError, CompactOp, Compare, CompareOperand, CompareResult,
     CompareTarget, DeleteRangeOp, Event, EventKind, LeaseCheckpoint, LeaseCheckpointOp, LeaseGrantOp, LeaseRevokeError,
     LeaseRevokeOp, OpResult, PutError, PutOp, PutResult, RangeError, RangeOp, RangeResult, Request, SortOrder,
     SortTarget, Store, StoreLimits, StreamKey, Tables, TxnError, TxnOp, TxnResult, WATCH_ID_NONE, WatchCreate,
     WatchLimits, WatchResponse, WatcherHub,
 };
+use bytes::Bytes;
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
@@ -891,8 +891,8 @@ fn a_hundred_watches_of_a_key_share_its_events() {
     assert!(told.iter().all(|events| Arc::ptr_eq(events, &told[0])));
 }
 
-/// The leader decides an expiry, a client revokes the lease and grants another under the same number, then the expiry is
-/// applied: it must not end the new one. Nor must a checkpoint of the old one shorten it. Also after a restart.
+/// The leader decides an expiry, a client revokes the lease and grants another under the same number, then the expiry
+/// is applied: it must not end the new one. Nor must a checkpoint of the old one shorten it. Also after a restart.
 #[test]
 fn an_expiry_ends_only_the_lease_that_ran_out() {
     let mut world = World::new();

@@ -13,15 +13,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use common::{Model, Op, Rng};
-use triune_kv::mvcc::check::{History, Known, Recorded};
-use triune_kv::mvcc::{
+use super::guarantees::{History, Known, Recorded};
+use crate::mvcc::{
     Budget, CancelReason, Events, RequestLimits, Store, StoreLimits, StreamKey, Tables, WATCH_ID_NONE, WatchCreate,
     WatchLimits, WatchResponse, WatcherHub, check_txn,
 };
+use common::{Model, Op, Rng};
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 
-use crate::common;
+use super::common;
 
 const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
 

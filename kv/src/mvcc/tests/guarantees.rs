@@ -17,13 +17,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::op::{KeyValue, Revision};
-use super::outcome::{Event, EventKind};
-use super::watch::{WatchCreate, WatchResponse};
+use crate::mvcc::op::{KeyValue, Revision};
+use crate::mvcc::outcome::{Event, EventKind};
+use crate::mvcc::watch::{WatchCreate, WatchResponse};
 
 /// All events since the store was empty, in order.
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub(super) struct History {
     events: Vec<Past>,
     live: BTreeMap<Bytes, KeyValue>,
 }
@@ -38,7 +38,7 @@ struct Past {
 
 /// The responses of one watch in order, including its stream's progress messages.
 #[derive(Clone, Debug, Default)]
-pub struct Recorded {
+pub(super) struct Recorded {
     /// The request that created the watch.
     pub watch_request: WatchCreate,
     /// The current revision when it was created.
@@ -49,7 +49,7 @@ pub struct Recorded {
 
 /// Facts about the run that the record does not contain.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known {
+pub(super) struct Known {
     /// The highest compaction of the run. Previous pairs below it may be missing.
     pub compacted: Revision,
     /// All events up to this revision must have arrived, unless the watch was cancelled. 0 disables the check.
@@ -58,7 +58,7 @@ pub struct Known {
 
 /// A broken guarantee. Each names the revision it was seen at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Violation {
+pub(super) enum Violation {
     /// An event of an older revision followed.
     #[error("not ordered at revision {0}")]
     Ordered(Revision),
@@ -97,12 +97,12 @@ pub enum Violation {
 impl History {
     /// The empty store.
     #[must_use]
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self::default()
     }
 
     /// Adds the events of one revision.
-    pub fn push(&mut self, events: &[Event]) {
+    pub(super) fn push(&mut self, events: &[Event]) {
         let before: Vec<_> = events.iter().map(|event| self.live.get(&event.kv.key).cloned()).collect();
         for (event, prev_kv) in events.iter().zip(before) {
             let old = match event.kind {
@@ -117,7 +117,7 @@ impl History {
     ///
     /// # Errors
     /// The first violation found.
-    pub fn check(&self, record: &Recorded, known: Known) -> Result<(), Violation> {
+    pub(super) fn check(&self, record: &Recorded, known: Known) -> Result<(), Violation> {
         check_order(record)?;
         self.check_unique(record)?;
         check_atomic(record)?;

@@ -56,6 +56,7 @@
 pub mod api;
 #[cfg(feature = "server")]
 pub mod config;
+#[cfg_attr(not(feature = "replicated"), allow(dead_code, reason = "only `store` works in slices"))]
 pub mod mvcc;
 #[cfg(feature = "server")]
 pub mod pb;

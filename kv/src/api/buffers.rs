@@ -132,7 +132,7 @@ mod tests {
         let stalled = "127.0.0.1:1".parse().ok();
         let answer = |owner| {
             let mut body = Body::new(Encoded::whole(&vec![0; COUNTED_BYTES_MIN]).unwrap());
-            buffers.hold(owner, &mut body).map(|()| body)
+            buffers.charge_body(owner, &mut body).map(|()| body)
         };
         let large = buffers.charge(None, 512 << 20);
         let mut unread: Vec<_> = (0..MESSAGES_FREE).map(|_| answer(stalled).unwrap()).collect();

@@ -19,7 +19,7 @@ use crate::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 /// Without one, reserved keys are refused, and `Maintenance.Snapshot` is not implemented.
 #[tonic::async_trait]
 pub trait Extension: fmt::Debug + Send + Sync {
-    /// Runs a transaction whose outermost level has a [reserved key](is_reserved).
+    /// Runs a transaction whose outermost level has a reserved key: one that addresses another store.
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status>;
 
     /// Whether the answer to `call` must wait for [`Self::sync`].
@@ -46,7 +46,7 @@ pub trait Extension: fmt::Debug + Send + Sync {
 }
 
 /// Whether the key addresses another store.
-pub fn is_reserved(key: &[u8]) -> bool {
+pub(crate) fn is_reserved(key: &[u8]) -> bool {
     [CACHE_PREFIX, QUEUE_PREFIX, OFFSET_PREFIX].iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 

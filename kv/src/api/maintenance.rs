@@ -74,8 +74,8 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        // A follower first applies any compaction that another member has just acknowledged. Defragmentation is local, so
-        // it goes ahead without a quorum.
+        // A follower first applies any compaction that another member has just acknowledged. Defragmentation is local,
+        // so it goes ahead without a quorum.
         let _no_quorum = self.bridge.call(Call::Health, Some(CATCH_UP_TIMEOUT), true).await;
         match self.ask(&CallOptions::of(&request), Call::Defragment).await? {
             (h, Reply::Defragment) => Ok(Response::new(pb::DefragmentResponse { header: header(h) })),
@@ -145,7 +145,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
 }
 
 /// [`ETCD_VERSION`] with the patch level 0, which is how etcd reports its cluster and storage versions.
-pub fn minor_version() -> String {
+pub(crate) fn minor_version() -> String {
     format!("{}.0", ETCD_VERSION.rsplit_once('.').map_or(ETCD_VERSION, |(minor, _)| minor))
 }
 

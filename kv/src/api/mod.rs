@@ -55,10 +55,10 @@ use crate::config::Settings;
 use crate::pb::etcdserverpb as pb;
 use crate::store::{KvStore, Limits};
 pub use errors::{status, status_of};
-pub use extension::{Extension, is_reserved, key_of, spans_stores};
+pub use extension::{Extension, key_of, spans_stores};
 pub use framing::{decode, unary};
 pub use port::listen;
-pub use router::Router;
+use router::Router;
 pub use streams::{Responder, Responses, spawn as spawn_stream};
 
 /// The version reported in `Status`. Clients enable features according to it.
@@ -196,7 +196,7 @@ impl EtcdApi {
     }
 
     /// Returns all gRPC services as one HTTP service.
-    pub fn routes(&self) -> Router {
+    pub(crate) fn routes(&self) -> Router {
         Router(Arc::new(self.clone()))
     }
 

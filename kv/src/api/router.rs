@@ -29,7 +29,7 @@ use crate::pb::v3lockpb::lock_server::Lock as _;
 
 /// All gRPC services of an API as one HTTP service.
 #[derive(Clone, Debug)]
-pub struct Router(pub(super) Arc<EtcdApi>);
+pub(crate) struct Router(pub(super) Arc<EtcdApi>);
 
 impl Service<Request<Body>> for Router {
     type Response = Response<Body>;

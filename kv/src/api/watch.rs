@@ -178,7 +178,6 @@ fn encode(h: Header, response: mvcc::WatchResponse) -> pb::WatchResponse {
     let cancel_reason = match response.canceled {
         None | Some(mvcc::CancelReason::Requested) => String::new(),
         Some(mvcc::CancelReason::Compacted) => "etcdserver: mvcc: required revision has been compacted".to_owned(),
-        Some(mvcc::CancelReason::NoLeader) => "etcdserver: no leader".to_owned(),
         Some(reason) => reason.to_string(),
     };
     pb::WatchResponse {

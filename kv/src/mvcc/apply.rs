@@ -32,7 +32,7 @@ impl Store {
         Ok(Applied { result, events: self.last_events() })
     }
 
-    /// Deletes a range in one call. [`DeleteWrite`] does it in slices.
+    /// Deletes a range in one call.
     ///
     /// # Errors
     /// If the underlying store fails.
@@ -45,7 +45,7 @@ impl Store {
         self.apply_whole(|store, budget| write.step(store, budget))
     }
 
-    /// Runs a transaction in one call. [`TxnWrite`] does it in slices.
+    /// Runs a transaction in one call.
     ///
     /// # Errors
     /// [`TxnError`], or a storage error.
@@ -93,7 +93,7 @@ impl Store {
         Ok(Applied { result, events: Events::default() })
     }
 
-    /// Ends a lease and deletes its keys in one revision. [`RevokeWrite`] does it in slices.
+    /// Ends a lease and deletes its keys in one revision.
     ///
     /// # Errors
     /// [`LeaseRevokeError`].

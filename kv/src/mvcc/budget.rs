@@ -22,7 +22,7 @@ impl Budget {
 
     /// Whether the work must pause.
     #[must_use]
-    pub const fn is_spent(&self) -> bool {
+    pub(crate) const fn is_spent(&self) -> bool {
         self.0 == 0
     }
 

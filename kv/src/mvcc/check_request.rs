@@ -80,7 +80,7 @@ pub fn check_txn(op: &TxnOp, limits: &RequestLimits) -> Result<(), RequestError>
 ///
 /// # Errors
 /// Each of [`RequestError`] but [`RequestError::DuplicateKey`].
-pub fn check_sequence(op: &TxnOp) -> Result<(), RequestError> {
+pub(crate) fn check_sequence(op: &TxnOp) -> Result<(), RequestError> {
     check_txn_steps(op, usize::MAX, 1)
 }
 

@@ -24,7 +24,7 @@ impl Store {
     /// Estimates the compares and the longer branch in the units of [`Budget`](super::Budget), up to a little above
     /// `work_max`. That takes at most a quarter of the work. The first deletion of a range is free.
     #[must_use]
-    pub fn reading_work(&self, op: &TxnOp, work_max: usize) -> usize {
+    pub(crate) fn reading_work(&self, op: &TxnOp, work_max: usize) -> usize {
         let mut estimate = Estimate { store: self, work: 0, work_max, written: 0, has_deleted: false };
         estimate.txn(op);
         estimate.work

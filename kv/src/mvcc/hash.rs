@@ -13,7 +13,7 @@ use super::store::{Change, Store, row_key, row_value};
 
 /// A hash in progress, see [`Store::hash_begin`].
 #[derive(Clone, Debug)]
-pub struct HashWalk {
+pub(crate) struct HashWalk {
     hash_revision: Revision,
     /// The compaction in force when it began.
     compacted: Revision,
@@ -43,7 +43,7 @@ impl Store {
     ///
     /// # Errors
     /// The same as for a range at that revision.
-    pub fn hash_begin(&self, revision: Revision) -> Result<HashWalk, RangeError> {
+    pub(crate) fn hash_begin(&self, revision: Revision) -> Result<HashWalk, RangeError> {
         let hash_revision = self.readable(revision)?;
         // etcd's rule: rows at or below the compaction count if they are visible at the hashed revision. If none is,
         // the rows that survive the compaction count.
@@ -63,7 +63,7 @@ impl Store {
     /// # Errors
     /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the underlying store
     /// fails.
-    pub fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
+    pub(crate) fn hash_on(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
         // The sweep of a later compaction has begun to remove rows that this walk would count.
         if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;

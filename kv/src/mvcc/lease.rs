@@ -75,8 +75,8 @@ impl LeaseTable {
     }
 
     /// The lease `key` is attached to.
-    #[must_use]
-    pub fn of_key(&self, key: &[u8]) -> Option<LeaseId> {
+    #[cfg(test)]
+    fn of_key(&self, key: &[u8]) -> Option<LeaseId> {
         self.of_key.get(key).copied()
     }
 
@@ -227,13 +227,13 @@ impl LeaseClock {
     }
 
     /// Whether this member tracks expiry.
-    #[must_use]
-    pub const fn is_leading(&self) -> bool {
+    #[cfg(test)]
+    const fn is_leading(&self) -> bool {
         self.leading
     }
 
     /// Moves every deadline by `span`, a time in which this member could not take renewals. Costs O(leases).
-    pub fn extend_all(&mut self, span: Nanos) {
+    pub(crate) fn extend_all(&mut self, span: Nanos) {
         for timer in self.timers.values_mut().filter(|timer| !timer.expired) {
             timer.deadline = timer.deadline.after(span);
             timer.due = timer.due.after(span);
@@ -273,8 +273,8 @@ impl LeaseClock {
     }
 
     /// All leases in order of expiry, as etcd lists them.
-    #[must_use]
-    pub fn by_deadline(&self) -> Vec<LeaseId> {
+    #[cfg(test)]
+    fn by_deadline(&self) -> Vec<LeaseId> {
         let mut ids: Vec<_> = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
         ids.sort_unstable();
         ids.into_iter().map(|(_, id)| id).collect()
@@ -365,13 +365,13 @@ fn seconds(ttl_s: i64) -> Nanos {
 }
 
 /// The longest lease, etcd's bound.
-pub const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
+pub(crate) const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 /// The limit on expiries per second after a leader change. etcd uses ¾ of 1,000.
-pub const LEASE_EXPIRIES_PER_S_MAX: usize = 750;
+pub(crate) const LEASE_EXPIRIES_PER_S_MAX: usize = 750;
 /// The time after which a revoke that did not apply is proposed again.
-pub const REVOKE_RETRY: Nanos = Nanos::from_secs(3);
+pub(crate) const REVOKE_RETRY: Nanos = Nanos::from_secs(3);
 /// How often a long lease's remaining time is recorded; etcd's five minutes.
-pub const CHECKPOINT_INTERVAL: Nanos = Nanos::from_secs(300);
+pub(crate) const CHECKPOINT_INTERVAL: Nanos = Nanos::from_secs(300);
 
 #[cfg(test)]
 mod tests {

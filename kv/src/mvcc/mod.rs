@@ -44,21 +44,15 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub use self::rows::Tables;
 pub use apply::ApplyResult;
 pub use budget::Budget;
-pub use check_request::{
-    RequestLimits, check_delete_range, check_put, check_range, check_sequence, check_txn, floor_ttl,
-};
+pub use check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn, floor_ttl};
 pub use error::{
     ApplyError, CompactError, LeaseGrantError, LeaseRevokeError, NoRefusal, OpenError, PutError, RangeError,
     RequestError, TxnError,
 };
-pub use hash::HashWalk;
-pub use lease::{
-    CHECKPOINT_INTERVAL, LEASE_EXPIRIES_PER_S_MAX, LEASE_TTL_MAX_S, Lease, LeaseClock, LeaseTable, REVOKE_RETRY,
-    Renewal,
-};
+
+pub use lease::{Lease, LeaseClock, LeaseTable, Renewal};
 pub use op::{
     CompactOp, Compare, CompareOperand, CompareResult, CompareTarget, DeleteRangeOp, KeyValue, LeaseCheckpoint,
     LeaseCheckpointOp, LeaseGrantOp, LeaseId, LeaseRevokeOp, PutOp, RangeOp, Request, RequestOp, Revision, SortOrder,
@@ -68,9 +62,18 @@ pub use outcome::{
     Applied, CompactResult, DeleteRangeResult, Event, EventKind, Events, HashKv, LeaseCheckpointResult,
     LeaseGrantResult, LeaseRevokeResult, OpResult, PutResult, RangeResult, TxnResult,
 };
-pub use range::{RangeScan, RangeStep};
-pub use rows::{LeaseRow, MarkRow};
-pub use store::{FlushBatch, FlushMark, HistoryPin, Store, StoreLimits};
-pub use txn::TxnScan;
+
+pub use rows::{LeaseRow, MarkRow, Tables};
+pub use store::{FlushBatch, FlushMark, Store, StoreLimits};
+
 pub use watch::{CancelReason, StreamKey, WATCH_ID_NONE, WatchCreate, WatchId, WatchLimits, WatchResponse, WatcherHub};
-pub use write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep};
+
+#[cfg(feature = "replicated")]
+pub(crate) use self::{check_request::check_sequence, hash::HashWalk};
+#[cfg(any(test, feature = "replicated"))]
+pub(crate) use self::{
+    range::{RangeScan, RangeStep},
+    store::HistoryPin,
+    txn::TxnScan,
+    write::{DeleteWrite, RevokeWrite, TxnWrite, WriteStep},
+};

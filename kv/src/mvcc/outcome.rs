@@ -33,7 +33,7 @@ impl Event {
 
     /// Bytes of keys and values, the measure of queues and budgets.
     #[must_use]
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let prev = self.prev_kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
         self.kv.key.len() + self.kv.value.len() + prev
     }

@@ -69,7 +69,7 @@ pub struct FlushMark {
 ///
 /// Later compactions still take effect for new reads. Only the removal of their rows waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HistoryPin(Arc<Revision>);
+pub(crate) struct HistoryPin(Arc<Revision>);
 
 /// The multi-version store. One owner; see the [module](super) for the order of calls.
 #[derive(Debug)]
@@ -216,7 +216,7 @@ impl Store {
 
     /// How many keys have an entry in memory, recently deleted ones included.
     #[must_use]
-    pub fn keys_len(&self) -> usize {
+    pub(crate) fn keys_len(&self) -> usize {
         self.index.len()
     }
 
@@ -235,14 +235,14 @@ impl Store {
 
     /// Protects a read that runs in slices from later compactions. Take the pin before the next entry is applied.
     #[must_use]
-    pub fn pin(&self) -> HistoryPin {
+    pub(crate) fn pin(&self) -> HistoryPin {
         self.sweep.pin.clone()
     }
 
     /// Whether the history that `pin` protects is here. Always true for this store's own pins; a store opened from a
     /// snapshot may lack it.
     #[must_use]
-    pub fn retains(&self, pin: &HistoryPin) -> bool {
+    pub(crate) fn retains(&self, pin: &HistoryPin) -> bool {
         *pin.0 >= self.intact_from()
     }
 
@@ -365,7 +365,7 @@ impl Store {
 
     /// Iterates over the events of the write that has just advanced the revision. Call it before the next write or
     /// flush.
-    pub fn last_changes(&self) -> impl ExactSizeIterator<Item = super::Event> {
+    pub(crate) fn last_changes(&self) -> impl ExactSizeIterator<Item = super::Event> {
         self.tail.newest(self.last_changes).map(Change::event)
     }
 

@@ -25,7 +25,7 @@ use super::store::Store;
 
 /// A read-only transaction that runs in slices. It sees the revision at which it began.
 #[derive(Debug)]
-pub struct TxnScan(TxnRun);
+pub(crate) struct TxnScan(TxnRun);
 
 /// A transaction in progress.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ struct Choice {
 impl TxnScan {
     /// Begins the transaction. Returns `None` if any of its branches writes.
     #[must_use]
-    pub fn new(store: &Store, op: TxnOp) -> Option<Self> {
+    pub(crate) fn new(store: &Store, op: TxnOp) -> Option<Self> {
         op.is_read_only().then(|| Self(TxnRun::new(store, op)))
     }
 
@@ -84,7 +84,11 @@ impl TxnScan {
     /// # Errors
     /// [`TxnError`], or a failure of the disk. Without a [`HistoryPin`](super::HistoryPin), a compaction between two
     /// slices can end the transaction with [`TxnError::Compacted`].
-    pub fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
+    pub(crate) fn step(
+        &mut self,
+        store: &Store,
+        budget: &mut Budget,
+    ) -> Result<Option<TxnResult>, ApplyError<TxnError>> {
         if self.0.compacted < store.intact_from() {
             return Err(ApplyError::Refused(TxnError::Compacted { compacted: store.compacted }));
         }
@@ -103,7 +107,7 @@ impl Store {
     ///
     /// # Errors
     /// A failure of the disk.
-    pub fn compares_hold(&self, compares: &[Compare]) -> Result<bool, StoreError> {
+    pub(crate) fn compares_hold(&self, compares: &[Compare]) -> Result<bool, StoreError> {
         let mut choice = Choice::new(TxnOp { compares: compares.to_vec(), ..TxnOp::default() });
         Ok(choice.decide(self, self.revision, &mut Budget::unlimited())? == Some(true))
     }
@@ -112,7 +116,7 @@ impl Store {
     ///
     /// # Errors
     /// The error with which the branch would be rejected, or a failure of the disk.
-    pub fn check_branch(&self, branch: &[RequestOp]) -> Result<(), ApplyError<TxnError>> {
+    pub(crate) fn check_branch(&self, branch: &[RequestOp]) -> Result<(), ApplyError<TxnError>> {
         let mut run = TxnRun::new(self, TxnOp { success: branch.to_vec(), ..TxnOp::default() });
         run.choose_path(self, &mut Budget::unlimited())
     }

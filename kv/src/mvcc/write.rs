@@ -18,18 +18,18 @@ use super::txn::{Next, TxnRun};
 
 /// The outcome of one slice of a write. `None`: the budget is spent; call again before any other use of the store.
 /// After `Some`, call [`WatcherHub::publish`](super::WatcherHub::publish).
-pub type WriteStep<T, E> = Result<Option<T>, ApplyError<E>>;
+pub(crate) type WriteStep<T, E> = Result<Option<T>, ApplyError<E>>;
 
 /// A range deletion that is applied in slices.
 #[derive(Debug)]
-pub struct DeleteWrite {
+pub(crate) struct DeleteWrite {
     write: Write,
     deletion: Deletion,
 }
 
 /// A transaction that is applied in slices.
 #[derive(Debug)]
-pub struct TxnWrite {
+pub(crate) struct TxnWrite {
     write: Write,
     run: TxnRun,
     deletion: Option<Deletion>,
@@ -37,7 +37,7 @@ pub struct TxnWrite {
 
 /// A lease revocation that is applied in slices.
 #[derive(Debug)]
-pub struct RevokeWrite {
+pub(crate) struct RevokeWrite {
     write: Write,
     op: LeaseRevokeOp,
 }
@@ -55,7 +55,7 @@ struct Deletion {
 impl DeleteWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
-    pub fn new(store: &Store, index: Index, op: DeleteRangeOp) -> Self {
+    pub(crate) fn new(store: &Store, index: Index, op: DeleteRangeOp) -> Self {
         let write = store.begin(index);
         Self { deletion: Deletion::new(&write, op), write }
     }
@@ -64,7 +64,7 @@ impl DeleteWrite {
     ///
     /// # Errors
     /// A failure of the disk.
-    pub fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<DeleteRangeResult, NoRefusal> {
+    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<DeleteRangeResult, NoRefusal> {
         let result = self.deletion.step(store, &mut self.write, budget)?;
         if result.is_some() {
             store.end(&self.write);
@@ -76,13 +76,13 @@ impl DeleteWrite {
 impl TxnWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
-    pub fn new(store: &Store, index: Index, op: TxnOp) -> Self {
+    pub(crate) fn new(store: &Store, index: Index, op: TxnOp) -> Self {
         Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None }
     }
 
     /// Like [`TxnWrite::new`], but takes the branch that `succeeded` selects instead of evaluating the compares.
     #[must_use]
-    pub fn decided(store: &Store, index: Index, op: TxnOp, succeeded: bool) -> Self {
+    pub(crate) fn decided(store: &Store, index: Index, op: TxnOp, succeeded: bool) -> Self {
         Self { write: store.begin(index), run: TxnRun::decided(store, op, succeeded), deletion: None }
     }
 
@@ -90,7 +90,7 @@ impl TxnWrite {
     ///
     /// # Errors
     /// [`TxnError`], always before the first change, or a failure of the disk.
-    pub fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<TxnResult, TxnError> {
+    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<TxnResult, TxnError> {
         loop {
             if let Some(deletion) = &mut self.deletion {
                 let Some(result) = deletion.step(store, &mut self.write, budget)? else { return Ok(None) };
@@ -121,7 +121,7 @@ impl TxnWrite {
 impl RevokeWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
-    pub const fn new(store: &Store, index: Index, op: LeaseRevokeOp) -> Self {
+    pub(crate) const fn new(store: &Store, index: Index, op: LeaseRevokeOp) -> Self {
         Self { write: store.begin(index), op }
     }
 
@@ -129,7 +129,11 @@ impl RevokeWrite {
     ///
     /// # Errors
     /// [`LeaseRevokeError`], always before the first change.
-    pub fn step(&mut self, store: &mut Store, budget: &mut Budget) -> WriteStep<LeaseRevokeResult, LeaseRevokeError> {
+    pub(crate) fn step(
+        &mut self,
+        store: &mut Store,
+        budget: &mut Budget,
+    ) -> WriteStep<LeaseRevokeResult, LeaseRevokeError> {
         let LeaseRevokeOp { id, granted } = self.op;
         if !store.leases.get(id).is_some_and(|lease| lease.is_of(granted)) {
             store.refuse(self.write.index);

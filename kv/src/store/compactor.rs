@@ -23,7 +23,7 @@ pub enum Keep {
 
 /// One member's view of when to compact.
 #[derive(Clone, Debug)]
-pub struct Compactor {
+pub(crate) struct Compactor {
     keep: Keep,
     /// Samples of the revision at intervals of [`Compactor::every`], the oldest first. Only for [`Keep::Time`].
     seen: VecDeque<i64>,
@@ -37,12 +37,12 @@ pub struct Compactor {
 
 impl Compactor {
     /// Starts the first interval at `now`.
-    pub const fn new(keep: Keep, now: Nanos) -> Self {
+    pub(crate) const fn new(keep: Keep, now: Nanos) -> Self {
         Self { keep, seen: VecDeque::new(), look_at: now, done_at: now, done: 0 }
     }
 
     /// Records the current revision. On the leader, returns the revision to compact to when a compaction is due.
-    pub fn step(&mut self, now: Nanos, revision: i64, leads: bool) -> Option<i64> {
+    pub(crate) fn step(&mut self, now: Nanos, revision: i64, leads: bool) -> Option<i64> {
         if now < self.look_at {
             return None;
         }
@@ -67,13 +67,13 @@ impl Compactor {
     }
 
     /// Records that the history is compacted up to `revision`.
-    pub const fn compacted(&mut self, now: Nanos, revision: i64) {
+    pub(crate) const fn compacted(&mut self, now: Nanos, revision: i64) {
         self.done_at = now;
         self.done = revision;
     }
 
     /// The interval between samples of the revision.
-    pub fn every(&self) -> Nanos {
+    pub(crate) fn every(&self) -> Nanos {
         match self.keep {
             Keep::Time(_) => Nanos((self.interval().0 / 10).max(1)),
             Keep::Revisions(_) => REVISION_EVERY,

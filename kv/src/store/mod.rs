@@ -4,6 +4,7 @@
 //! takes the changed rows for each flush. Work that can be long runs in *slices*, one in each *turn* of the member, so
 //! that heartbeats continue. While a write is paused between two slices, nothing else uses the store.
 
+#[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only `api` compacts automatically"))]
 pub(crate) mod compactor;
 mod error;
 mod followed;

@@ -136,7 +136,6 @@ impl Caller {
                 match (response.events.first(), response.canceled) {
                     (Some(event), _) => return Ok(Some(event.kv.mod_revision)),
                     (None, Some(mvcc::CancelReason::Compacted)) => return Ok(None),
-                    (None, Some(mvcc::CancelReason::NoLeader)) => return Err(status_of(&Refusal::NoLeader)),
                     (None, Some(reason)) => return Err(Status::unavailable(reason.to_string())),
                     (None, None) => {}
                 }

@@ -23,7 +23,7 @@ use select::Selection;
 
 /// A range read in progress. See [`Store::range_begin`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RangeScan {
+pub(crate) struct RangeScan {
     /// The store's revision when the scan began, for the answer's header.
     current: Revision,
     selection: Selection,
@@ -37,7 +37,7 @@ pub struct RangeScan {
 
 /// The outcome of one slice of a [`RangeScan`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RangeStep {
+pub(crate) enum RangeStep {
     /// The budget is spent. Call again.
     Paused,
     /// The next pairs of the answer. Call again.
@@ -73,7 +73,7 @@ impl Store {
     ///
     /// # Errors
     /// [`RangeError::Compacted`] or [`RangeError::FutureRev`].
-    pub fn range_begin(&self, op: RangeOp, chunk_bytes: usize) -> Result<RangeScan, RangeError> {
+    pub(crate) fn range_begin(&self, op: RangeOp, chunk_bytes: usize) -> Result<RangeScan, RangeError> {
         self.readable(op.revision)?;
         Ok(RangeScan::new(op, self.revision, chunk_bytes))
     }
@@ -96,7 +96,7 @@ impl RangeScan {
     ///
     /// # Errors
     /// [`RangeError::Compacted`] if the sweep has passed the scan's revision, or a failure of the disk.
-    pub fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<RangeStep, RangeError> {
+    pub(crate) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<RangeStep, RangeError> {
         if self.selection.revision() < store.intact_from() {
             return Err(RangeError::Compacted { compacted: store.compacted });
         }
@@ -105,7 +105,7 @@ impl RangeScan {
 
     /// Limits the bytes of rows that are read before their chunk is due. More is faster. Default 16 MiB.
     /// The first chunk reads ahead by at most its own size.
-    pub const fn set_read_ahead(&mut self, bytes: usize) {
+    pub(crate) const fn set_read_ahead(&mut self, bytes: usize) {
         self.read_ahead_bytes = bytes;
     }
 

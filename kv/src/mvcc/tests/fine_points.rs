@@ -855,8 +855,6 @@ fn a_cancellation_is_confirmed_and_an_unknown_watch_is_ignored() {
     assert_eq!(told.len(), 2);
     assert_eq!(told[1].canceled, Some(CancelReason::Requested));
     let stream = world.watch(&watch_request("a", "", 0));
-    world.hub.cancel_all(stream, &world.store, CancelReason::NoLeader);
-    assert_eq!(world.poll(stream)[1].canceled, Some(CancelReason::NoLeader));
     world.hub.close_stream(stream);
     world.put("a", "3");
     assert_eq!(world.hub.watch_counts(), (0, 0));

@@ -155,16 +155,6 @@ impl WatcherHub {
         }
     }
 
-    /// Cancels all watches of a stream with `reason`.
-    pub fn cancel_all(&mut self, stream: StreamKey, store: &Store, reason: CancelReason) {
-        let ids: Vec<WatchId> =
-            self.streams.get(&stream).map_or(Vec::new(), |state| state.watches.keys().copied().collect());
-        for id in ids {
-            self.drop_watch(stream, id);
-            self.queue_response(stream, WatchResponse { canceled: Some(reason), ..quiet(id, store.revision()) });
-        }
-    }
-
     /// Publishes the events of an apply. Call it before the next apply, because it reads previous values from the
     /// store.
     ///
@@ -246,7 +236,7 @@ impl WatcherHub {
 
     /// Whether this stream has something to send.
     #[must_use]
-    pub fn is_ready(&self, stream: StreamKey) -> bool {
+    pub(crate) fn is_ready(&self, stream: StreamKey) -> bool {
         self.ready.contains(&stream)
     }
 
@@ -258,7 +248,7 @@ impl WatcherHub {
 
     /// All watches, and how many of them are behind.
     #[must_use]
-    pub fn watch_counts(&self) -> (usize, usize) {
+    pub(crate) fn watch_counts(&self) -> (usize, usize) {
         (self.watchers.len(), self.streams.values().map(|stream| stream.behind).sum())
     }
 

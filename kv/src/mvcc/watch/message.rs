@@ -55,9 +55,6 @@ pub enum CancelReason {
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
     #[error("mvcc: required revision has been compacted")]
     Compacted,
-    /// The stream asked for a leader and there is none. etcd: `etcdserver: no leader`.
-    #[error("no leader")]
-    NoLeader,
     /// The stream has reached its watch limit. Open another stream.
     #[error("too many watches in one stream")]
     TooMany,

@@ -30,7 +30,7 @@ impl WatcherHub {
     ///
     /// # Errors
     /// A failure of the disk.
-    pub fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
+    pub(crate) fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         let revision = store.revision();
         let changes = store.last_changes;
         if self.watchers.is_empty() || revision <= self.seen {

@@ -12,7 +12,7 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
-#[path = "process/cluster.rs"]
+#[path = "harness/cluster.rs"]
 #[allow(dead_code, reason = "the process tests use all of it")]
 mod cluster;
 #[path = "clients/first_run.rs"]

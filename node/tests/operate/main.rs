@@ -14,7 +14,7 @@ mod bad_bytes;
 mod bad_start;
 mod care;
 mod clocks;
-#[path = "../process/cluster.rs"]
+#[path = "../harness/cluster.rs"]
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 mod cluster;
 mod command_line;

@@ -15,6 +15,7 @@
 
 mod atomic;
 mod backup;
+#[path = "../harness/cluster.rs"]
 mod cluster;
 mod faults;
 mod groups;

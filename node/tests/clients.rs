@@ -1,8 +1,8 @@
 //! Runs the same session of stock clients against Debian's etcd and Triune. The output must match after masking ids,
 //! addresses, times and sizes.
 //!
-//! Behind the feature `clients`, because it needs `etcd`, `etcdctl` and `bash`; with the feature on, a missing one
-//! fails. Each session starts on a fresh cluster, so that revisions are compared as they are.
+//! It needs `etcd`, `etcdctl` and `bash`, so `cargo test` leaves it out. Each session starts on a fresh cluster, so that
+//! revisions are compared as they are.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,15 +12,13 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
-#[path = "harness/cluster.rs"]
-#[allow(dead_code, reason = "the process tests use all of it")]
-mod cluster;
 #[path = "clients/first_run.rs"]
 mod first_run;
 #[path = "clients/gateway.rs"]
 mod gateway;
 #[path = "clients/go_client.rs"]
 mod go_client;
+mod harness;
 #[path = "clients/maintenance.rs"]
 mod maintenance;
 #[path = "clients/snapshots.rs"]
@@ -33,7 +31,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{Cluster, MEMBERS, Server};
+use harness::{Cluster, MEMBERS, Server};
 
 /// The output does not depend on the etcd member, so any other difference is one between the servers.
 #[test]
@@ -74,7 +72,6 @@ fn session_of_etcd(member: usize) -> String {
 /// Runs the script on one member of a fresh cluster.
 fn session_on(mut cluster: Cluster, member: usize) -> String {
     let endpoints = cluster.endpoints();
-    await_health(&mut cluster, &endpoints.join(","));
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients/etcdctl.sh");
     let output = run(Command::new("bash").arg(script).arg(&endpoints[member]).arg(endpoints.join(",")));
     let text = String::from_utf8(output.stdout).expect("etcdctl prints text");
@@ -83,23 +80,6 @@ fn session_on(mut cluster: Cluster, member: usize) -> String {
     assert!(output.status.success() && errors.is_empty(), "the script itself failed: {errors}\n{text}");
     assert!(!text.contains("TIMEOUT") && text.contains("## the end"), "member {member}:\n{text}");
     text
-}
-
-fn await_health(cluster: &mut Cluster, endpoints: &str) {
-    let patience = Instant::now() + Duration::from_secs(90);
-    loop {
-        let health = run(Command::new("etcdctl")
-            .env("ETCDCTL_API", "3")
-            .args(["--endpoints", endpoints, "--command-timeout", "2s"])
-            .args(["endpoint", "health"]));
-        if health.status.success() {
-            return;
-        }
-        cluster.check_running();
-        let words = String::from_utf8_lossy(&health.stderr);
-        assert!(Instant::now() < patience, "no health: {words}\n{}", cluster.log_tail(0));
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 fn run(command: &mut Command) -> Output {

@@ -116,7 +116,7 @@ fn any_seed_keeps_every_promise() {
 
 /// Proves that the world reaches the requests that only the fence stops.
 #[test]
-#[ignore = "seconds: .ci/run has it, optimised"]
+#[ignore = "seconds: .ci/long has it, optimised"]
 fn a_seed_fails_without_the_fence_against_late_kafka_requests() {
     let failure = (1..200).find_map(|seed| world::run(seed, 6_000, Workload::Unfenced).err()).expect("a failure");
     assert!(failure.starts_with("Kafka transaction"), "{failure}");
@@ -124,7 +124,7 @@ fn a_seed_fails_without_the_fence_against_late_kafka_requests() {
 
 #[cfg(feature = "mutants")]
 #[test]
-#[ignore = "seconds: .ci/run has it, optimised"]
+#[ignore = "seconds: .ci/long has it, optimised"]
 fn a_seed_finds_each_planted_bug_of_moves() {
     use triune_member::Mutant;
 

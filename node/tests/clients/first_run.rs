@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use super::cluster::{free_ports_offset, scratch};
+use crate::harness::{free_ports_offset, scratch};
 
 const TRIUNE: &str = env!("CARGO_BIN_EXE_triune");
 

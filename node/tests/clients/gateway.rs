@@ -2,15 +2,14 @@
 
 use std::process::Command;
 
-use super::cluster::{Cluster, Server};
+use super::assert_equal;
 use super::go_client::stdout;
-use super::{assert_equal, await_health};
+use crate::harness::{Cluster, Server};
 
 #[test]
 fn a_json_client_sees_no_difference() {
     let session = |mut cluster: Cluster| {
         let endpoints = cluster.endpoints();
-        await_health(&mut cluster, &endpoints.join(","));
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/clients/etcd/gateway.py");
         stdout(Command::new("python3").args([script, &endpoints[0]]))
     };

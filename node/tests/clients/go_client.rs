@@ -6,14 +6,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::cluster::{Cluster, Server};
-use super::{assert_equal, await_health, run};
+use super::{assert_equal, run};
+use crate::harness::{Cluster, Server};
 
 #[test]
 fn the_current_go_client_sees_no_difference() {
     let client = build("3.7.4");
     let session = |mut cluster: Cluster| {
-        let healthy = run_cases(&client, &mut cluster, &["put", "sizes", "nested", "health"]);
+        let healthy = run_cases(&client, &cluster, &["put", "sizes", "nested", "health"]);
         cluster.kill(1);
         cluster.kill(2);
         healthy + &stdout(Command::new(&client).arg(&cluster.endpoints()[0]).arg("minority"))
@@ -23,7 +23,7 @@ fn the_current_go_client_sees_no_difference() {
     assert_equal("Triune", &expected, &session(Cluster::start(Server::Triune { disk: "real" })));
 
     // Not compared with etcd, whose answers to such bursts would depend on the load of the machine.
-    let bursts = run_cases(&client, &mut Cluster::start(Server::Triune { disk: "real" }), &["streams"]);
+    let bursts = run_cases(&client, &Cluster::start(Server::Triune { disk: "real" }), &["streams"]);
     assert_eq!(bursts, "## streams\nlast renewal: 600\nevent for watch 7\n");
 }
 
@@ -32,12 +32,11 @@ fn the_current_go_client_sees_no_difference() {
 fn go_client_3_5_0_is_served() {
     let client = build("3.5.0");
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
-    assert_eq!(run_cases(&client, &mut cluster, &["put"]), "## put\nplain: <nil>\ngzip: <nil>\n");
+    assert_eq!(run_cases(&client, &cluster, &["put"]), "## put\nplain: <nil>\ngzip: <nil>\n");
 }
 
-fn run_cases(client: &Path, cluster: &mut Cluster, cases: &[&str]) -> String {
+fn run_cases(client: &Path, cluster: &Cluster, cases: &[&str]) -> String {
     let endpoints = cluster.endpoints().join(",");
-    await_health(cluster, &endpoints);
     stdout(Command::new(client).arg(endpoints).args(cases))
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest, request_op};
 
-use super::cluster::{Cluster, Server, output, triune};
+use crate::harness::{Cluster, Server, output, triune, until};
 
 #[test]
 fn keys_history_leases_and_users_move_between_etcd_and_triune() {
@@ -124,11 +124,10 @@ fn restore_into_etcd(file: &Path) -> Cluster {
 }
 
 fn await_service(cluster: &Cluster) {
-    let began = Instant::now();
-    while std::net::TcpStream::connect(&cluster.endpoints()[0]).is_err() || etcdctl(cluster, ROOT, "get /a").is_err() {
-        assert!(began.elapsed() < Duration::from_secs(90), "{}", cluster.log_tail(0));
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    until("the member serves", || {
+        std::net::TcpStream::connect(&cluster.endpoints()[0]).ok()?;
+        etcdctl(cluster, ROOT, "get /a").ok()
+    });
 }
 
 fn etcdctl(cluster: &Cluster, user: &str, command: &str) -> Result<String, String> {

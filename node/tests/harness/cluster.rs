@@ -1,19 +1,21 @@
-//! Three server processes on loopback: ours, or Debian's etcd to validate the tests themselves.
+//! Server processes on loopback: ours, or etcd as the reference.
 //!
-//! A cluster kills only what it started, and on drop all of that. Ports lie below the ephemeral range, so that a
-//! member that is down does not lose its port to an outgoing connection. On a panic the directory stays, with a log
-//! for each member.
+//! `start` and `restore` return when all members are ready. A test that watches a start, or expects it to fail, calls
+//! `prepare` and `launch` instead. A cluster kills only what it started, and on drop all of that. After a panic its
+//! directory stays, with a log for each member.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
+use std::io::{self, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+
+use super::ports::free_port;
+use super::wait::{PATIENCE, until};
 
 /// Which server runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +29,7 @@ pub enum Server {
     Etcd,
 }
 
-/// Three members, each with a directory and its own ports.
+/// The members of one test, each with a directory and its own ports.
 pub struct Cluster {
     server: Server,
     pub etcd_binary: PathBuf,
@@ -46,8 +48,7 @@ struct Member {
     redis_port: u16,
     redis_cluster_port: u16,
     kafka_port: u16,
-    /// Of the admin port, where it is open.
-    admin_port: Option<u16>,
+    admin_port: u16,
     child: Option<Child>,
     env: Vec<(&'static str, OsString)>,
     /// The flags of a member that joins later. `None` for an initial member.
@@ -62,7 +63,7 @@ impl Member {
             redis_port: free_port(),
             redis_cluster_port: free_port(),
             kafka_port: free_port(),
-            admin_port: None,
+            admin_port: free_port(),
             child: None,
             env: Vec::new(),
             joins: None,
@@ -71,28 +72,26 @@ impl Member {
 }
 
 impl Cluster {
-    /// Starts three members without waiting for the cluster to form.
-    #[allow(dead_code, reason = "shared with the operate tests")]
+    /// Starts three members, and waits until they are ready.
     pub fn start(server: Server) -> Self {
         Self::start_with(server, &[])
     }
 
-    /// The same with more flags for each.
+    /// Like [`Self::start`], with more flags for each member.
     pub fn start_with(server: Server, extra: &[&'static str]) -> Self {
         let mut cluster = Self::prepare(server);
         cluster.extra = extra.to_vec();
-        (0..MEMBERS).for_each(|at| cluster.launch(at));
+        cluster.start_founders();
         cluster
     }
 
     /// Starts three members of the etcd release that `scripts/install-etcd` builds.
-    #[allow(dead_code, reason = "shared with the client tests")]
     pub fn start_current_etcd() -> Self {
         let dir =
             std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install-etcd");
         let mut cluster = Self::prepare(Server::Etcd);
         cluster.etcd_binary = Path::new(&dir).join("etcd");
-        (0..MEMBERS).for_each(|at| cluster.launch(at));
+        cluster.start_founders();
         cluster
     }
 
@@ -101,14 +100,14 @@ impl Cluster {
         Self::prepare_sized(server, MEMBERS)
     }
 
-    /// Restores a backup for each member of a new cluster, and starts them.
+    /// Restores a backup for each member of a new cluster, starts them, and waits until they are ready.
     pub fn restore(file: &Path, size: usize, extra: &[&'static str]) -> Self {
         let mut cluster = Self::prepare_sized(Server::Triune { disk: "real" }, size);
         cluster.extra = extra.to_vec();
         for at in 0..size {
             triune(&[&"restore", &file, &"--data-dir", &cluster.data(at)]).unwrap();
-            cluster.launch(at);
         }
+        cluster.start_founders();
         cluster
     }
 
@@ -127,25 +126,16 @@ impl Cluster {
     }
 
     /// Sets an environment variable for a member's later starts.
-    #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn env(&mut self, at: usize, name: &'static str, value: impl AsRef<OsStr>) {
         self.members[at].env.push((name, value.as_ref().into()));
     }
 
-    /// Opens the admin port of every member started from now on.
-    #[allow(dead_code, reason = "shared with the operate tests")]
-    pub fn open_admin(&mut self) {
-        self.members.iter_mut().for_each(|member| member.admin_port = Some(free_port()));
-    }
-
-    /// `host:port` of the admin ports that are open.
-    #[allow(dead_code, reason = "shared with the operate tests")]
+    /// `host:port` of the admin port, of every member.
     pub fn admin_addrs(&self) -> Vec<String> {
-        self.members.iter().filter_map(|member| Some(format!("127.0.0.1:{}", member.admin_port?))).collect()
+        self.members.iter().map(|member| format!("127.0.0.1:{}", member.admin_port)).collect()
     }
 
     /// The process of a running member.
-    #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn pid(&self, at: usize) -> u32 {
         self.members[at].child.as_ref().expect("a running member").id()
     }
@@ -162,7 +152,6 @@ impl Cluster {
     }
 
     /// Gives a member a new peer address from its next start, and returns it.
-    #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn move_peer(&mut self, at: usize) -> String {
         self.members[at].peer_port = free_port();
         self.peer_addrs().swap_remove(at)
@@ -181,13 +170,11 @@ impl Cluster {
     }
 
     /// `host:port` for peers, of every member.
-    #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn peer_addrs(&self) -> Vec<String> {
         self.members.iter().map(|member| format!("127.0.0.1:{}", member.peer_port)).collect()
     }
 
     /// A member's data directory.
-    #[allow(dead_code, reason = "shared with the operate tests")]
     pub fn data(&self, at: usize) -> PathBuf {
         self.dir.join(format!("m{at}"))
     }
@@ -222,7 +209,29 @@ impl Cluster {
         &self.dir
     }
 
-    /// Starts a member that is down.
+    /// Starts the members that form the cluster, and waits until they are ready.
+    pub fn start_founders(&mut self) {
+        for at in 0..self.founders {
+            self.launch(at);
+        }
+        for at in 0..self.founders {
+            self.await_ready(at);
+        }
+    }
+
+    /// Waits until a member passes its readiness probe. It must run without TLS.
+    pub fn await_ready(&mut self, at: usize) {
+        let (addr, path) = match self.server {
+            Server::Triune { .. } => (self.admin_addrs().swap_remove(at), "/readyz"),
+            Server::Etcd => (self.endpoints().swap_remove(at), "/health"),
+        };
+        until(&format!("m{at} is ready"), || {
+            self.check_running();
+            answers_ok(&addr, path).then_some(())
+        });
+    }
+
+    /// Starts a member that is down, without waiting for it.
     pub fn launch(&mut self, at: usize) {
         assert!(self.members[at].child.is_none(), "member {at} runs already");
         let log = File::options().create(true).append(true).open(self.log(at)).expect("a log file");
@@ -310,17 +319,14 @@ impl Cluster {
             Server::Triune { disk } => {
                 let mut flags = vec![
                     ("--peer-addr", format!("127.0.0.1:{peer_port}")),
-                    (
-                        "--listeners",
-                        if admin_port.is_some() { "etcd,redis,kafka,admin" } else { "etcd,redis,kafka" }.to_owned(),
-                    ),
+                    ("--admin-addr", format!("127.0.0.1:{admin_port}")),
                     ("--etcd-addr", format!("127.0.0.1:{client_port}")),
                     ("--redis-addr", self.redis_addrs().swap_remove(at)),
                     ("--redis-cluster-addr", self.redis_cluster_addrs().swap_remove(at)),
                     ("--kafka-addr", self.kafka_addrs().swap_remove(at)),
+                    ("--listeners", "etcd,redis,kafka,admin".to_owned()),
                     ("--disk", disk.to_owned()),
                 ];
-                flags.extend(admin_port.map(|port| ("--admin-addr", format!("127.0.0.1:{port}"))));
                 flags.extend(joins.clone().unwrap_or_else(|| vec![("--initial-cluster", peers(""))]));
                 (Command::new(env!("CARGO_BIN_EXE_triune")), flags)
             }
@@ -379,40 +385,17 @@ pub fn scratch() -> PathBuf {
     dir
 }
 
-/// A loopback port nobody listens on, and which this process hands out once.
-pub fn free_port() -> u16 {
-    (0..PORTS).map(|_| next_port()).find(|port| claim(*port)).expect("a free loopback port")
-}
-
-/// Reserves a port for the caller, so that no other test takes it while its member is down.
-fn claim(port: u16) -> bool {
-    static CLAIMED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    // Binding as a probe would leak the socket into any child that another thread is starting at that moment.
-    port < PORT_FIRST + PORTS
-        && CLAIMED.lock().unwrap().insert(port)
-        && TcpStream::connect(("127.0.0.1", port)).is_err()
-}
-
-fn next_port() -> u16 {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Processes with neighbouring ids start far apart.
-    let at = std::process::id() % 1_000 * 8_403 + NEXT.fetch_add(1, Ordering::Relaxed);
-    PORT_FIRST + (at % u32::from(PORTS)) as u16
-}
-
-/// A `--port-offset` under which every port of a `dev` of three members is free.
-#[allow(dead_code, reason = "shared with the operate tests")]
-pub fn free_ports_offset() -> u16 {
-    let ports = |n: u16| [2_379 + 100 * n, 2_380 + 100 * n, 8_379 + 100 * n, 6_379 + n, 7_000 + n, 9_092 + n];
-    (0..PORTS)
-        .map(|_| PORT_FIRST + next_port() % (PORTS / 2))
-        .find(|offset| (0..3).flat_map(ports).all(|port| claim(port + offset)))
-        .expect("a free range of ports")
+/// Whether a plain HTTP server at `addr` answers a `GET` of `path` with 200.
+fn answers_ok(addr: &str, path: &str) -> bool {
+    let get = || -> io::Result<String> {
+        let mut stream = TcpStream::connect(addr)?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {addr}\r\n\r\n").as_bytes())?;
+        io::read_to_string(stream)
+    };
+    get().is_ok_and(|response| response.split(' ').nth(1) == Some("200"))
 }
 
 /// The initial size of every cluster.
 pub const MEMBERS: usize = 3;
-const PORT_FIRST: u16 = 10_000;
-/// Up to 32,000: Linux hands out ephemeral ports from 32,768 on.
-const PORTS: u16 = 22_000;
 const LOG_TAIL_LINES: usize = 20;

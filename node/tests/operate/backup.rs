@@ -11,10 +11,10 @@ use triune_kv::pb::etcdserverpb::{AlarmRequest, AlarmType, SnapshotRequest, Snap
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
 
-use crate::cluster::{Cluster, Server, triune};
-use crate::kafka::client::{Client, eventually, produce, record};
+use crate::harness::{Cluster, Server, triune, until, until_async};
+use crate::kafka::client::{Client, produce, record};
 use crate::redis::{BOTH_CLASSES, Redis};
-use crate::{channel, get, put, runtime, serving, until};
+use crate::{channel, get, put, runtime, serving};
 
 const SERVER: Server = Server::Triune { disk: "real" };
 
@@ -131,16 +131,16 @@ fn clients_that_stop_reading_delay_no_write_and_free_their_places_when_they_leav
         stalled.push(stall(endpoint).await.unwrap());
         assert_eq!(stall(endpoint).await.unwrap_err().message(), "etcdserver: too many requests");
         stalled.truncate(1);
-        let _open = until("a place is free", || async { stall(endpoint).await.ok() }).await;
+        let _open = until_async("a place is free", || async { stall(endpoint).await.ok() }).await;
         drain(stalled.remove(0)).await.unwrap();
         assert!(get(&channel(endpoint), "during", false).await.unwrap().is_some());
         cluster.terminate(0);
-        assert!(eventually("the member exits during a backup", || cluster.exited(0)).success());
+        assert!(until("the member exits during a backup", || cluster.exited(0)).success());
     });
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_full_disk_on_either_side_ends_only_the_backup() {
     use triune_kv::pb::etcdserverpb::CompactionRequest;
     use triune_kv::pb::etcdserverpb::kv_client::KvClient;
@@ -165,7 +165,7 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
 
         let stalled = stall(endpoint).await.unwrap();
         leave_free(&cluster.data(0), 2 << 20);
-        eventually("the backup is cancelled", || cluster.log_text(0).contains("disk is filling up").then_some(()));
+        until("the backup is cancelled", || cluster.log_text(0).contains("disk is filling up").then_some(()));
         assert_eq!(drain(stalled).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
         put(&channel(endpoint), "after", b"1").await.unwrap();
         save(&cluster, &file).expect("a backup needs no room for a copy on the member");
@@ -181,8 +181,8 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
     });
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_backup_ends_when_its_client_loses_the_right_to_it() {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     runtime().block_on(async {
@@ -190,9 +190,9 @@ fn a_backup_ends_when_its_client_loses_the_right_to_it() {
         let anonymous = stall(endpoint).await.unwrap();
         for command in ["user add root:pw", "user grant-role root root", "auth enable"] {
             let mut etcdctl = std::process::Command::new("etcdctl");
-            crate::cluster::output(etcdctl.args(["--endpoints", endpoint]).args(command.split(' '))).unwrap();
+            crate::harness::output(etcdctl.args(["--endpoints", endpoint]).args(command.split(' '))).unwrap();
         }
-        eventually("the backup is cancelled", || cluster.log_text(0).contains("backup failed").then_some(()));
+        until("the backup is cancelled", || cluster.log_text(0).contains("backup failed").then_some(()));
         assert_eq!(drain(anonymous).await.unwrap_err().message(), "etcdserver: user name is empty");
     });
 }
@@ -231,6 +231,6 @@ fn restore(file: &Path, dir: &Path) -> Result<String, String> {
 
 fn assert_start_fails(cluster: &mut Cluster, members: &[usize], message: &str) {
     members.iter().for_each(|at| cluster.launch(*at));
-    let ended = *eventually("a member exits", || members.iter().find(|at| cluster.exited(**at).is_some()));
+    let ended = *until("a member exits", || members.iter().find(|at| cluster.exited(**at).is_some()));
     assert!(cluster.log_text(ended).contains(message), "{}", cluster.log_tail(ended));
 }

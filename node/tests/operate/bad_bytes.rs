@@ -7,8 +7,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::cluster::{Cluster, Server};
-use super::{GoodClient, PATIENCE, channel, put, runtime, serving};
+use super::{GoodClient, channel, put, runtime, serving};
+use crate::harness::{Cluster, PATIENCE, Server};
 
 /// Random bytes, truncated protocol headers and huge length fields.
 fn rubbish() -> Vec<Vec<u8>> {
@@ -47,9 +47,6 @@ async fn throw(addr: &str, bytes: &[u8], within: Duration) -> bool {
 fn bad_bytes_on_any_port_do_not_affect_other_clients() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
-        for endpoint in cluster.endpoints() {
-            serving(&channel(&endpoint)).await;
-        }
         let good: Vec<_> = cluster.endpoints().iter().map(|endpoint| GoodClient::start(endpoint)).collect();
         let ports: Vec<_> = cluster.endpoints().into_iter().chain(cluster.peer_addrs()).collect();
         for port in &ports {
@@ -77,9 +74,6 @@ fn an_oversized_request_gets_etcds_error_and_does_not_affect_other_clients() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
-        for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
-        }
         let good = GoodClient::start(&endpoints[1]);
         let client = channel(&endpoints[0]);
         put(&client, "fits", &vec![7; (3 << 19) - 4_096]).await.unwrap();

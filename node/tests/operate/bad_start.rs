@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use super::cluster::{Cluster, Server};
-use super::{channel, runtime, serving, until};
+use super::{channel, runtime, serving};
+use crate::harness::{Cluster, Server, until_async};
 
 fn triune(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_triune")).args(args).stdin(Stdio::null()).output().unwrap()
@@ -22,7 +22,7 @@ fn refused(args: &[&str], words: &[&str]) {
 }
 
 fn free_addr() -> String {
-    format!("127.0.0.1:{}", super::cluster::free_port())
+    format!("127.0.0.1:{}", crate::harness::free_port())
 }
 
 fn scratch(name: &str) -> PathBuf {
@@ -92,7 +92,7 @@ fn a_member_waits_for_the_lock_of_its_directory() {
         let held = triune_storage::FileDisk::open(cluster.data(0)).unwrap();
         cluster.start_by(0, &[]);
         cluster.launch(0);
-        until("it finds the lock held", || async { cluster.log_text(0).contains("in use").then_some(()) }).await;
+        until_async("it finds the lock held", || async { cluster.log_text(0).contains("in use").then_some(()) }).await;
         drop(held);
         serving(&channel(&cluster.endpoints()[0])).await;
     });
@@ -102,9 +102,6 @@ fn a_member_waits_for_the_lock_of_its_directory() {
 fn a_directory_of_another_member_or_of_another_format_is_refused() {
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
-        for endpoint in cluster.endpoints() {
-            serving(&channel(&endpoint)).await;
-        }
         let data = cluster.data(0);
         let start = |name: &str| {
             let (peer, etcd) = (free_addr(), free_addr());
@@ -127,9 +124,6 @@ fn a_member_that_was_never_added_gets_an_explanatory_error() {
     refused(&["start", "--peer-addr", "127.0.0.1:7", "--join", "127.0.0.1:7"], &["127.0.0.1:7", "running members"]);
     runtime().block_on(async {
         let cluster = Cluster::start(Server::Triune { disk: "real" });
-        for endpoint in cluster.endpoints() {
-            serving(&channel(&endpoint)).await;
-        }
         let dir = scratch("never-added");
         let data = dir.join("d");
         let (peer, etcd, join) = (free_addr(), free_addr(), cluster.peer_addrs().join(","));

@@ -5,12 +5,12 @@ use tokio::net::TcpStream;
 use triune_kv::pb::etcdserverpb::RangeRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
-use super::cluster::{Cluster, Server};
-use super::{channel, put, runtime, serving, until};
+use super::{channel, put, runtime, serving};
+use crate::harness::{Cluster, Server, until_async};
 
 /// Waits for the port: a member opens its ports one after another, so it may already answer on another one.
 pub async fn http_get(endpoint: &str, path: &str) -> String {
-    let mut stream = until("the port is open", || async { TcpStream::connect(endpoint).await.ok() }).await;
+    let mut stream = until_async("the port is open", || async { TcpStream::connect(endpoint).await.ok() }).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
@@ -25,7 +25,6 @@ fn history_is_compacted_automatically_and_health_is_served_over_http() {
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         let endpoints = cluster.endpoints();
         for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
             let health = http_get(endpoint, "/health").await;
             assert!(health.starts_with("HTTP/1.1 200") && health.contains("{\"health\":\"true\""), "{health}");
         }
@@ -36,7 +35,7 @@ fn history_is_compacted_automatically_and_health_is_served_over_http() {
 
         let client = channel(&endpoints[0]);
         let old = put(&client, "k", b"0").await.unwrap();
-        until("the old revision is forgotten", || async {
+        until_async("the old revision is forgotten", || async {
             put(&client, "k", b"more").await.ok()?;
             let at = RangeRequest { key: "k".into(), revision: old, ..RangeRequest::default() };
             match KvClient::new(client.clone()).range(at).await {
@@ -46,11 +45,11 @@ fn history_is_compacted_automatically_and_health_is_served_over_http() {
         })
         .await;
         let is_logged = || (0..3).any(|at| cluster.log_text(at).contains("auto-compaction"));
-        until("the leader logs the compaction", || async { is_logged().then_some(()) }).await;
+        until_async("the leader logs the compaction", || async { is_logged().then_some(()) }).await;
 
         cluster.kill(1);
         cluster.kill(2);
-        until("a member without a quorum reports that it is unhealthy", || async {
+        until_async("a member without a quorum reports that it is unhealthy", || async {
             let health = http_get(&endpoints[0], "/health").await;
             (health.starts_with("HTTP/1.1 503") && health.contains("\"health\":\"false\"")).then_some(())
         })

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
 use crate::care::http_get;
-use crate::cluster::{Cluster, Server};
-use crate::redis::{Redis, owner, retry};
+use crate::harness::{Cluster, Server, until};
+use crate::redis::{Redis, owner};
 use crate::runtime;
 
 const DAY_S: i64 = 86_400;
@@ -18,7 +18,7 @@ fn a_leader_with_a_wrong_clock_changes_no_expiry_and_says_so() {
     let addr = cluster.redis_addrs().swap_remove(leader);
     set_clock(&cluster, leader, DAY_S);
     await_skew(&cluster, leader, DAY_S);
-    retry("it warns", || cluster.log_text(leader).contains("clock disagrees with the majority").then_some(()));
+    until("it warns", || cluster.log_text(leader).contains("clock disagrees with the majority").then_some(()));
     check_expiry(&addr, 0);
 
     // It starts with that clock too, and so does the whole cluster.
@@ -43,7 +43,7 @@ fn a_step_of_all_clocks_moves_only_absolute_expiries_and_downtime_counts() {
         (0..3).for_each(|at| set_clock(&cluster, at, ahead_s));
         for addr in cluster.redis_addrs() {
             let time_s = || call(&addr, "TIME").split(' ').nth(2).unwrap().parse::<i64>().unwrap();
-            retry("the members follow", || ((time_s() - now_s() - ahead_s).abs() < 60).then_some(()));
+            until("the members follow", || ((time_s() - now_s() - ahead_s).abs() < 60).then_some(()));
         }
         // Reads take the time of day from the log, where the step may not be committed yet. A write brings it there.
         assert_eq!(call(&addr, "SELECT 8;SET stamp x"), "+OK +OK");
@@ -69,14 +69,14 @@ fn check_expiry(addr: &str, ahead_s: i64) {
         let script = format!("SELECT {db};EVAL \"return redis.call('TTL', KEYS[1])\" 1 absolute");
         let ttl_s: i64 = call(addr, &script).trim_start_matches("+OK :").parse().unwrap();
         assert!((3_000..=3_602).contains(&ttl_s), "{ttl_s}");
-        retry("the lock expires", || (call(addr, &format!("SELECT {db};EXISTS lock")) == "+OK :0").then_some(()));
+        until("the lock expires", || (call(addr, &format!("SELECT {db};EXISTS lock")) == "+OK :0").then_some(()));
     }
 }
 
 /// Repeats commands that an election has interrupted.
 fn call(addr: &str, commands: &str) -> String {
     let is_final = |replies: &String| !replies.contains(" -") && !replies.contains("CLOSED");
-    retry(commands, || Some(Redis::connect(addr).call(commands)).filter(is_final))
+    until(commands, || Some(Redis::connect(addr).call(commands)).filter(is_final))
 }
 
 fn start() -> Cluster {
@@ -106,7 +106,7 @@ fn clock_file(cluster: &Cluster, at: usize) -> PathBuf {
 }
 
 fn await_skew(cluster: &Cluster, at: usize, ahead_s: i64) {
-    retry("the metric shows the skew", || {
+    until("the metric shows the skew", || {
         let page = runtime().block_on(http_get(&cluster.endpoints()[at], "/metrics"));
         let skew_s: f64 =
             page.lines().find_map(|line| line.strip_prefix("triune_clock_skew_seconds "))?.parse().ok()?;

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Server, output};
-use crate::redis::{Redis, one_member, retry};
+use crate::harness::{Cluster, Server, output, until};
+use crate::redis::{Redis, one_member};
 
 #[test]
 fn a_closed_pipe_is_no_failure() {
     let (cluster, _) = one_member(&[]);
-    retry("the member leads", || shell(&cluster, "triune member list && triune status").ok());
+    until("the member leads", || shell(&cluster, "triune member list && triune status").ok());
     for line in ["member list", "status", "status --watch"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
@@ -75,10 +75,10 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     cluster.env(0, "TRIUNE_ROOT_PASSWORD_FILE", file);
     cluster.launch(0);
     let root = |line: &str| shell(&cluster, &format!("triune {line} --user root:secret --timeout 60"));
-    retry("root can log in", || root("user list").ok());
+    until("root can log in", || root("user list").ok());
     let log_in = |user: &str, password: &str| {
         let mut redis = Redis::open(&cluster.redis_addrs()[0]).unwrap();
-        retry("the login works", || (redis.call(&format!("AUTH {user} {password}")) == "+OK").then_some(()));
+        until("the login works", || (redis.call(&format!("AUTH {user} {password}")) == "+OK").then_some(()));
         redis
     };
 
@@ -148,7 +148,7 @@ fn a_member_on_a_terminal_shows_that_it_joins_and_drains() {
     let mut script = command(&cluster, &format!("exec timeout 300 script -qfec '{start}' screen"));
     let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let screen = || String::from_utf8_lossy(&fs::read(cluster.dir().join("screen")).unwrap_or_default()).into_owned();
-    retry("it is ready", || screen().contains(" ready ").then_some(()));
+    until("it is ready", || screen().contains(" ready ").then_some(()));
     script.stdin.as_mut().unwrap().write_all(CTRL_C).unwrap();
     let mut drawn = String::new();
     script.stdout.take().unwrap().read_to_string(&mut drawn).unwrap();
@@ -162,7 +162,7 @@ fn the_log_begins_with_the_version_and_names_the_members() {
     cluster.env(0, "TRIUNE_ETCD_QOUTA_BYTES", "1");
     cluster.env(0, "TRIUNE_PEER_PORT_2380_TCP_ADDR", "10.0.0.1");
     (0..3).for_each(|at| cluster.launch(at));
-    let events = retry("a leader and a peer are named", || {
+    let events = until("a leader and a peer are named", || {
         let events =
             cluster.log_text(0).lines().map(serde_json::from_str::<Value>).collect::<Result<Vec<_>, _>>().ok()?;
         let events = Vec::from_iter(events.into_iter().map(|mut event| event["fields"].take()));

@@ -9,9 +9,9 @@ use tonic::transport::Channel;
 use triune_kv::pb::etcdserverpb as pb;
 use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 
-use super::cluster::{Cluster, Server};
 use super::monitoring::metric;
-use super::{PATIENCE, channel, put, runtime, serving, until};
+use super::{channel, put, runtime, serving};
+use crate::harness::{Cluster, PATIENCE, Server, until_async};
 
 const BURST: i64 = 20_000;
 
@@ -90,7 +90,7 @@ fn the_connection_with_most_watch_streams_is_refused_and_another_is_served() {
 
         drop(held);
         let (at, used) = (&cluster.endpoints()[0], "triune_limit_used{limit=\"etcd.watch_streams_max\"}");
-        until("the streams end", || async { metric(at, used).await.filter(|used| *used == 0.0) }).await;
+        until_async("the streams end", || async { metric(at, used).await.filter(|used| *used == 0.0) }).await;
     });
 }
 

@@ -6,8 +6,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Server, triune};
-use crate::redis::retry;
+use crate::harness::{Cluster, Server, triune, until};
 
 #[test]
 fn status_shows_all_members_from_one_address_even_without_a_leader() {
@@ -24,7 +23,7 @@ fn status_shows_all_members_from_one_address_even_without_a_leader() {
     };
     let is_whole =
         |(is_well, roles, _): &(bool, Vec<String>, Value)| *is_well && roles == &["follower", "follower", "leader"];
-    let (.., found) = retry("all members answer", || status().filter(is_whole));
+    let (.., found) = until("all members answer", || status().filter(is_whole));
     assert_eq!(found["members"][2]["name"], "m2");
 
     cluster.kill(1);
@@ -34,14 +33,13 @@ fn status_shows_all_members_from_one_address_even_without_a_leader() {
             && found["events"].to_string().contains("m2 is unreachable")
             && found["leader"].is_null()
     };
-    let (is_well, _, found) = retry("the member is alone", || status().filter(is_alone));
+    let (is_well, _, found) = until("the member is alone", || status().filter(is_alone));
     assert!(!is_well && found["members"][1]["version"] == env!("CARGO_PKG_VERSION"), "{found}");
 }
 
 #[test]
 fn pages_escape_stored_bytes_and_survive_any_parameter() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    cluster.open_admin();
     cluster.launch(0);
     let get = |host: &str, path: &str| {
         let (mut stream, mut response) = (TcpStream::connect(&cluster.admin_addrs()[0]).ok()?, String::new());
@@ -49,7 +47,7 @@ fn pages_escape_stored_bytes_and_survive_any_parameter() {
         stream.read_to_string(&mut response).ok().map(|_| response)
     };
     let page = |path: &str| get("localhost:1", path).unwrap();
-    retry("the member serves", || get("[::1]:1", "/readyz").filter(|page| page.starts_with("HTTP/1.1 200")));
+    until("the member serves", || get("[::1]:1", "/readyz").filter(|page| page.starts_with("HTTP/1.1 200")));
     assert!(get("[::1]:1", "/keys").unwrap().starts_with("HTTP/1.1 200"));
     let endpoint = cluster.endpoints().remove(0);
     triune(&[&"topic", &"create", &"t", &"--endpoints", &endpoint]).unwrap();

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use serde_json::Value;
 use triune_mq::wire::ErrorCode;
 
-use crate::cluster::{Cluster, Server, triune};
-use crate::kafka::client::{Client, batch, eventually, fetch, produce, values};
+use crate::harness::{Cluster, Server, triune, until};
+use crate::kafka::client::{Client, batch, fetch, produce, values};
 
 /// Partition n of the topic `t` is in the nth data group.
 struct Placed {
@@ -32,11 +32,11 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     let stopped = old.voters()[0].clone();
     let via = (0..members).find(|n| !stopped.contains(n)).unwrap();
     old.kill(stopped[0]);
-    let report = eventually("the backup succeeds", || save(&old, via).ok());
+    let report = until("the backup succeeds", || save(&old, via).ok());
     assert!(report.contains(&format!("1 global and {groups} data groups")), "{report}");
     if is_full {
         old.kill(stopped[1]);
-        eventually("the group is named", || save(&old, via).err().filter(|error| error.contains("has no leader")));
+        until("the group is named", || save(&old, via).err().filter(|error| error.contains("has no leader")));
     }
     old.cluster.kill_all();
 
@@ -48,7 +48,7 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     };
     restore_as(&new.cluster, 0, "m1");
     new.cluster.launch(0);
-    eventually("another founder's share is refused", || new.cluster.exited(0));
+    until("another founder's share is refused", || new.cluster.exited(0));
     assert!(new.cluster.log_text(0).contains("data groups of founder 2"), "{}", new.cluster.log_tail(0));
     fs::remove_dir_all(new.cluster.data(0)).unwrap();
     triune(&[&"restore", &file, &"--data-dir", &new.cluster.data(0)]).unwrap();
@@ -61,7 +61,7 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     new.balance();
     (founders..restored).for_each(|_| new.join());
     new.balance();
-    eventually("each has its share", || (0..restored).all(|at| new.stored(at) == 3 * groups / restored).then_some(()));
+    until("each has its share", || (0..restored).all(|at| new.stored(at) == 3 * groups / restored).then_some(()));
     Client::connect(&new.cluster.kafka_addrs()[0]).create("later");
     for partition in 0..groups {
         new.produce(partition, value(partition, 8));
@@ -77,7 +77,7 @@ fn a_survivor_keeps_its_data_groups_and_empties_the_others_only_on_request() {
     placed.join();
     placed.balance();
     let voters = placed.voters();
-    eventually("the moves are durable", || (0..4).all(|at| placed.stored(at) == 3).then_some(()));
+    until("the moves are durable", || (0..4).all(|at| placed.stored(at) == 3).then_some(()));
     placed.cluster.kill_all();
     for survivor in [0, 3] {
         let (dir, lost) =
@@ -107,18 +107,18 @@ fn a_data_group_continues_from_its_last_voter() {
     voters[..2].iter().for_each(|at| placed.kill(*at));
     let (endpoint, file) = (placed.endpoint(), placed.cluster.dir().join("backup"));
     let save = || triune(&[&"backup", &file, &"--endpoints", &endpoint]);
-    eventually("a backup names the group", || save().err().filter(|error| error.contains("group 2000 has no leader")));
-    let report = eventually("it is recovered", || {
+    until("a backup names the group", || save().err().filter(|error| error.contains("group 2000 has no leader")));
+    let report = until("it is recovered", || {
         triune(&[&"group", &"recover", &"2000", &"--force", &"--endpoints", &endpoint]).ok()
     });
     assert!(report.contains(&format!("continues from its replica on m{}", voters[2])), "{report}");
     placed.produce(0, "new".into());
-    eventually("it has three voters", || (placed.voters()[0].len() == 3).then_some(()));
+    until("it has three voters", || (placed.voters()[0].len() == 3).then_some(()));
     placed.kill(voters[2]);
     placed.cluster.launch(voters[2]);
     placed.running.insert(voters[2]);
     assert_eq!(placed.records(0), ["old", "new"]);
-    eventually("a backup succeeds", || save().ok());
+    until("a backup succeeds", || save().ok());
 }
 
 impl Placed {
@@ -128,7 +128,7 @@ impl Placed {
         (0..founders).for_each(|at| placed.cluster.launch(at));
         placed.balance();
         let endpoint = placed.endpoint();
-        eventually("all have announced themselves", || {
+        until("all have announced themselves", || {
             triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).ok()
         });
         (founders..members).for_each(|_| placed.join());
@@ -140,14 +140,14 @@ impl Placed {
     fn join(&mut self) {
         let (at, endpoint) = (self.cluster.reserve(), self.endpoint());
         let (name, peers) = (format!("m{at}"), self.cluster.peer_addrs());
-        eventually("the member is added", || {
+        until("the member is added", || {
             triune(&[&"member", &"add", &name, &"--peer-addr", &peers[at], &"--endpoints", &endpoint]).ok()
         });
         self.cluster.start_by(at, &[("--join", peers[0].clone())]);
         self.cluster.launch(at);
         self.running.insert(at);
         let has_groups = |voters: Vec<Vec<usize>>| voters.concat().contains(&at).then_some(());
-        eventually("it has a group", || has_groups(self.voters()));
+        until("it has a group", || has_groups(self.voters()));
     }
 
     fn kill(&mut self, at: usize) {
@@ -161,11 +161,11 @@ impl Placed {
 
     fn groups(&self) -> Value {
         let listed = || triune(&[&"group", &"list", &"--json", &"--endpoints", &self.endpoint()]).ok();
-        serde_json::from_str(&eventually("the groups are listed", listed)).unwrap()
+        serde_json::from_str(&until("the groups are listed", listed)).unwrap()
     }
 
     fn balance(&self) {
-        eventually("the groups are balanced and have leaders", || {
+        until("the groups are balanced and have leaders", || {
             let list = self.groups();
             let are_led = list["groups"].as_array()?.iter().all(|group| group["leader"].is_string());
             (list["is_balanced"] == true && are_led).then_some(())
@@ -192,7 +192,7 @@ impl Placed {
     }
 
     fn at_a_voter<T>(&self, partition: usize, call: impl Fn(&mut Client) -> Result<T, ErrorCode>) -> T {
-        eventually("a voter serves the partition", || {
+        until("a voter serves the partition", || {
             let voter = self.voters().swap_remove(partition).into_iter().find(|at| self.running.contains(at))?;
             let mut client = Client::connect(&self.cluster.kafka_addrs()[voter]);
             // While a member is down, a connection must not begin with a Fetch.

@@ -14,13 +14,13 @@ use triune_kv::pb::etcdserverpb::cluster_client::ClusterClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{HashKvRequest, MemberListRequest, MemberRemoveRequest};
 
-use super::cluster::{Cluster, Server};
-use super::{GoodClient, channel, get, put, runtime, serving, until};
+use super::{GoodClient, channel, get, put, runtime, serving};
+use crate::harness::{Cluster, Server, until_async};
 
 /// Waits until the member has applied `revision`.
 async fn hash_kv_at(endpoint: &str, revision: i64) -> u32 {
     let channel = channel(endpoint);
-    until("the member hashes its state", || async {
+    until_async("the member hashes its state", || async {
         let request = HashKvRequest { revision };
         Some(MaintenanceClient::new(channel.clone()).hash_kv(request).await.ok()?.into_inner().hash)
     })
@@ -38,7 +38,7 @@ async fn fill(endpoint: &str, prefix: &str, count: usize, bytes: usize) -> i64 {
             let mut last = 0;
             for n in (lane..count).step_by(32) {
                 let key = format!("{prefix}{n}");
-                last = until("a put succeeds", || async { put(&channel, &key, &value).await.ok() }).await;
+                last = until_async("a put succeeds", || async { put(&channel, &key, &value).await.ok() }).await;
             }
             last
         });
@@ -51,9 +51,6 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
-        for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
-        }
         let members = |list: triune_kv::pb::etcdserverpb::MemberListResponse| {
             let mut ids: Vec<_> = list.members.iter().map(|m| (m.name.clone(), m.id, m.is_learner)).collect();
             ids.sort();
@@ -63,7 +60,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
             let mut client = ClusterClient::new(channel(&cluster.endpoints()[0]));
             client.member_list(MemberListRequest { linearizable: true }).await.ok().map(tonic::Response::into_inner)
         };
-        let before = members(until("members are listed", list).await);
+        let before = members(until_async("members are listed", list).await);
         assert_eq!(before.len(), 3);
         fill(&endpoints[0], "k", 200, 100).await;
         let good = GoodClient::start(&endpoints[0]);
@@ -74,7 +71,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
         serving(&wiped).await;
         assert!(get(&wiped, "k199", true).await.unwrap().is_some(), "the state is back");
         // It keeps its member id, and becomes a voter again.
-        until("it votes again", || async {
+        until_async("it votes again", || async {
             let mut client = ClusterClient::new(channel(&endpoints[0]));
             let now = client.member_list(MemberListRequest { linearizable: true }).await.ok()?.into_inner();
             (members(now) == before).then_some(())
@@ -83,7 +80,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
         good.saw_no_failure().await;
         // Its vote counts: with another member gone the two that are left serve.
         cluster.kill(1);
-        until("the cluster serves with its vote", || async { put(&wiped, "after", b"1").await.ok() }).await;
+        until_async("the cluster serves with its vote", || async { put(&wiped, "after", b"1").await.ok() }).await;
     });
 }
 
@@ -115,9 +112,6 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
-        for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
-        }
         let whole_again = |cluster: &Cluster| cluster.log_text(2).matches("log repair complete").count();
         let (number, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let mut writers = JoinSet::new();
@@ -134,8 +128,10 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         // The state may just have been flushed when the member is killed: then it needs nothing of the damaged entry.
         for _ in 0..20 {
             let before = number.load(Ordering::Relaxed);
-            until("enough is written", || async { (number.load(Ordering::Relaxed) > before + 500).then_some(()) })
-                .await;
+            until_async("enough is written", || async {
+                (number.load(Ordering::Relaxed) > before + 500).then_some(())
+            })
+            .await;
             cluster.kill(2);
             damage_log(&cluster.data(2), "value ", 40);
             cluster.launch(2);
@@ -146,7 +142,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         }
         stop.store(true, Ordering::Relaxed);
         writers.join_all().await;
-        until("the damaged log is whole again", || async { (whole_again(&cluster) > 0).then_some(()) }).await;
+        until_async("the damaged log is whole again", || async { (whole_again(&cluster) > 0).then_some(()) }).await;
         assert!(
             !cluster
                 .data(2)
@@ -160,7 +156,7 @@ fn a_damaged_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         // Its vote counts: with another member gone the two that are left serve.
         cluster.kill(1);
         let mended = channel(&endpoints[2]);
-        until("the cluster serves with its vote", || async { put(&mended, "vote", b"1").await.ok() }).await;
+        until_async("the cluster serves with its vote", || async { put(&mended, "vote", b"1").await.ok() }).await;
     });
 }
 
@@ -170,11 +166,8 @@ fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
     runtime().block_on(async {
         let mut cluster = Cluster::start(Server::Triune { disk: "real" });
         let endpoints = cluster.endpoints();
-        for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
-        }
         let client = channel(&endpoints[0]);
-        until("one of three is removed", || async {
+        until_async("one of three is removed", || async {
             let mut members = ClusterClient::new(client.clone());
             let list = members.member_list(MemberListRequest { linearizable: true }).await.ok()?.into_inner().members;
             let Some(last) = list.iter().find(|member| member.name == "m2") else { return Some(()) };
@@ -187,7 +180,8 @@ fn a_damaged_log_that_cannot_be_repaired_is_left_in_place() {
         for round in 0..20 {
             for n in 0..300 {
                 let value = format!("value {:0DIGITS$}", round * 300 + n);
-                until("a write is taken", || async { put(&client, "damaged", value.as_bytes()).await.ok() }).await;
+                until_async("a write is taken", || async { put(&client, "damaged", value.as_bytes()).await.ok() })
+                    .await;
             }
             cluster.kill(1);
             damage_log(&cluster.data(1), "value ", 5);
@@ -216,9 +210,6 @@ fn a_follower_far_behind_catches_up_while_writes_go_on() {
         let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-bytes-per-s", "2MiB"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         let endpoints = cluster.endpoints();
-        for endpoint in &endpoints {
-            serving(&channel(endpoint)).await;
-        }
         cluster.kill(2);
         fill(&endpoints[0], "behind", 4_000, 2_048).await;
         let good = GoodClient::start(&endpoints[0]);
@@ -226,16 +217,17 @@ fn a_follower_far_behind_catches_up_while_writes_go_on() {
         for endpoint in &endpoints[..2] {
             let flushes = || crate::monitoring::metric(endpoint, "etcd_disk_backend_commit_duration_seconds_count");
             let enough = flushes().await.unwrap() + 3.0;
-            until("the log is released", || async { flushes().await.filter(|count| *count >= enough) }).await;
+            until_async("the log is released", || async { flushes().await.filter(|count| *count >= enough) }).await;
         }
         let began = std::time::Instant::now();
         cluster.launch(2);
         // The first chunk creates this file. The transfer then stays unfinished for as long as the follower is paused.
         let successor = cluster.data(2).join(triune_storage::layout::group_successor(0));
-        until("the snapshot begins", || async { successor.exists().then_some(()) }).await;
+        until_async("the snapshot begins", || async { successor.exists().then_some(()) }).await;
         cluster.pause(2);
         let before = good.writes();
-        until("writes continue during the transfer", || async { (good.writes() > before + 10).then_some(()) }).await;
+        until_async("writes continue during the transfer", || async { (good.writes() > before + 10).then_some(()) })
+            .await;
         cluster.resume(2);
         let late = channel(&endpoints[2]);
         serving(&late).await;
@@ -257,7 +249,7 @@ struct Dev {
 
 impl Dev {
     fn start(extra: &[&str]) -> (Self, String) {
-        Self::start_in(super::cluster::scratch(), super::cluster::free_ports_offset(), extra)
+        Self::start_in(crate::harness::scratch(), crate::harness::free_ports_offset(), extra)
     }
 
     /// Returns once it has printed its instructions, or exited.
@@ -319,15 +311,16 @@ fn dev_starts_again_without_a_removed_member() {
     runtime().block_on(async {
         let (mut dev, _) = Dev::start(&[]);
         let second = dev.endpoint(2);
-        until("a put succeeds", || async { put(&channel(&second), "kept", b"1").await.ok() }).await;
-        super::cluster::triune(&[&"member", &"remove", &"m1", &"--timeout=60", &"--endpoints", &second]).unwrap();
-        until("m1 stops", || std::future::ready(dev.log().find("because it was removed"))).await;
+        until_async("a put succeeds", || async { put(&channel(&second), "kept", b"1").await.ok() }).await;
+        crate::harness::triune(&[&"member", &"remove", &"m1", &"--timeout=60", &"--endpoints", &second]).unwrap();
+        until_async("m1 stops", || std::future::ready(dev.log().find("because it was removed"))).await;
         dev.kill();
 
         let restart = async || {
             let (mut again, block) = Dev::start_in(dev.dir.clone(), dev.offset, &[]);
             assert!(block.contains(&second), "{block}{}", again.log());
-            let kept = until("a get succeeds", || async { get(&channel(&second), "kept", false).await.ok() }).await;
+            let kept =
+                until_async("a get succeeds", || async { get(&channel(&second), "kept", false).await.ok() }).await;
             assert_eq!(kept.unwrap(), b"1");
             again.kill();
             again
@@ -345,18 +338,21 @@ fn dev_and_start_leave_each_others_data_alone() {
         let member = channel(&cluster.endpoints()[1]);
         cluster.start_by(1, &[]);
         cluster.launch(1);
-        until("a put succeeds", || async { put(&member, "kept", b"1").await.ok() }).await;
+        until_async("a put succeeds", || async { put(&member, "kept", b"1").await.ok() }).await;
         cluster.kill(1);
 
-        let (dev, _) = Dev::start_in(cluster.dir().to_owned(), super::cluster::free_ports_offset(), &["--fresh"]);
+        let (dev, _) = Dev::start_in(cluster.dir().to_owned(), crate::harness::free_ports_offset(), &["--fresh"]);
         assert!(dev.log().contains("m1 was not created by `triune dev`"), "{}", dev.log());
         cluster.launch(1);
-        assert_eq!(until("a get succeeds", || async { get(&member, "kept", false).await.ok() }).await.unwrap(), b"1");
+        assert_eq!(
+            until_async("a get succeeds", || async { get(&member, "kept", false).await.ok() }).await.unwrap(),
+            b"1"
+        );
 
         cluster.kill(1);
         std::fs::write(cluster.data(1).join(triune_storage::layout::DEV_MARK), "").unwrap();
         cluster.launch(1);
-        until("start exits", || std::future::ready(cluster.exited(1))).await;
+        until_async("start exits", || std::future::ready(cluster.exited(1))).await;
         assert!(cluster.log_text(1).contains("belongs to `triune dev`"), "{}", cluster.log_tail(1));
     });
 }
@@ -396,27 +392,25 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
         let (dev, _) = Dev::start(&["--disk", "fail-sync=60"]);
         let (first, second) = (channel(&dev.endpoint(1)), channel(&dev.endpoint(2)));
         // Drives the first member's disk to its failing sync; a call there may fail when it comes.
-        until("the first member's disk fails", || async {
+        until_async("the first member's disk fails", || async {
             let _ = put(&second, "drive", b"1").await;
             dev.log().contains("storage failed, and the member stopped writing").then_some(())
         })
         .await;
         // If it was the leader, the other two serve only after an election.
-        until("the others serve", || async { put(&second, "while", b"1").await.ok() }).await;
+        until_async("the others serve", || async { put(&second, "while", b"1").await.ok() }).await;
         let good = GoodClient::start(&dev.endpoint(2));
         serving(&first).await;
         assert_eq!(get(&first, "while", false).await.unwrap(), Some(b"1".to_vec()));
         let before = good.writes();
-        until("writes continue after its return", || async { (good.writes() > before + 10).then_some(()) }).await;
+        until_async("writes continue after its return", || async { (good.writes() > before + 10).then_some(()) }).await;
         good.saw_no_failure().await;
     });
 }
 
-/// A 64 MiB tmpfs under each member. Mounting needs root, so such tests run with the foreign clients.
-#[cfg(feature = "clients")]
+/// A 64 MiB tmpfs under each member. Mounting needs root.
 pub struct SmallDisks([std::path::PathBuf; 3]);
 
-#[cfg(feature = "clients")]
 impl SmallDisks {
     pub fn mount(cluster: &Cluster) -> Self {
         let disks = Self([0, 1, 2].map(|at| cluster.data(at)));
@@ -429,15 +423,14 @@ impl SmallDisks {
     }
 }
 
-#[cfg(feature = "clients")]
 impl Drop for SmallDisks {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").args(&self.0).status();
     }
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
     use tonic::Code;
     use triune_kv::pb::etcdserverpb::kv_client::KvClient;
@@ -469,20 +462,20 @@ fn a_full_disk_refuses_writes_loses_nothing_and_is_left_by_deleting() {
         // Deletes and compactions still work.
         let delete =
             DeleteRangeRequest { key: "full".into(), range_end: "fulm".into(), ..DeleteRangeRequest::default() };
-        let revision = until("a delete is taken", || async {
+        let revision = until_async("a delete is taken", || async {
             let done = KvClient::new(client.clone()).delete_range(delete.clone()).await.ok()?;
             Some(done.into_inner().header.unwrap().revision)
         })
         .await;
         let compact = CompactionRequest { revision, physical: true };
-        until("a compaction is taken", || async {
+        until_async("a compaction is taken", || async {
             match KvClient::new(client.clone()).compact(compact).await {
                 Ok(_) => Some(()),
                 Err(status) => status.message().contains("compacted").then_some(()),
             }
         })
         .await;
-        until("writes return by themselves", || async { put(&client, "again", b"1").await.ok() }).await;
+        until_async("writes return by themselves", || async { put(&client, "again", b"1").await.ok() }).await;
         cluster.check_running();
         cluster.kill_all();
     });

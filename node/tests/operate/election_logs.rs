@@ -9,7 +9,7 @@ use triune_consensus::raft::Raft;
 use triune_consensus::world::{self, Plan};
 use triune_consensus::zab::Zab;
 
-use super::cluster::scratch;
+use crate::harness::scratch;
 
 /// One test for all three: `tracing` caches per process whether a log statement is enabled.
 #[test]

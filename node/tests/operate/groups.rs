@@ -6,8 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, Server};
-use crate::redis::retry;
+use crate::harness::{Cluster, Server, until};
 use crate::slots::run;
 
 fn groups(cluster: &Cluster, options: &str) -> Value {
@@ -23,14 +22,6 @@ fn balanced_shares(cluster: &Cluster) -> Vec<u64> {
     shares
 }
 
-fn await_ready(cluster: &Cluster, member: usize) {
-    retry("the member is ready", || {
-        let (mut stream, mut page) = (TcpStream::connect(&cluster.endpoints()[member]).ok()?, String::new());
-        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").and_then(|()| stream.read_to_string(&mut page)).ok()?;
-        page.contains(" 200 ").then_some(())
-    });
-}
-
 fn members(cluster: &Cluster, count: usize) -> String {
     let peers = cluster.peer_addrs().into_iter().take(count).enumerate();
     Vec::from_iter(peers.map(|(at, addr)| format!("m{at}={addr}"))).join(",")
@@ -39,11 +30,10 @@ fn members(cluster: &Cluster, count: usize) -> String {
 #[test]
 fn a_cluster_grows_to_six_members_and_drains_them_again() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
-    (0..3).for_each(|member| await_ready(&cluster, member));
     let added = [(); 3].map(|()| cluster.reserve());
     let set_six = format!("member set {}", members(&cluster, 6));
     // Members that have only just connected refuse any addition.
-    retry("the sixth is refused", || run(&cluster, 0, &set_six).unwrap_err().find("triune group add"));
+    until("the sixth is refused", || run(&cluster, 0, &set_six).unwrap_err().find("triune group add"));
 
     assert!(run(&cluster, 0, "group add --dry-run").unwrap().contains("from 0 to 24 data groups"));
     assert!(run(&cluster, 0, "group add --members 2").unwrap().contains("from 0 to 6 data groups"));
@@ -56,7 +46,7 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
         cluster.launch(member);
     }
     // One of the six stays a learner.
-    added.into_iter().for_each(|member| await_ready(&cluster, member));
+    added.into_iter().for_each(|member| cluster.await_ready(member));
     assert_eq!(balanced_shares(&cluster), [3; 6]);
 
     run(&cluster, 0, "group pace 2MiB").unwrap();
@@ -69,11 +59,11 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     let mut removal = Command::new(env!("CARGO_BIN_EXE_triune"));
     removal.args(["member", "remove", "m5", "--timeout=30", "--endpoints", &cluster.endpoints()[0]]);
     let removal = removal.stderr(Stdio::piped()).spawn().unwrap();
-    retry("m5 is leaving", || run(&cluster, 0, "member list").ok().filter(|list| list.contains("leaving")));
+    until("m5 is leaving", || run(&cluster, 0, "member list").ok().filter(|list| list.contains("leaving")));
     assert!(run(&cluster, 0, "member remove m5 --cancel").unwrap().contains("stays"));
     assert!(!removal.wait_with_output().unwrap().status.success());
     [3, 4].into_iter().for_each(|member| cluster.launch(member));
-    [3, 4].into_iter().for_each(|member| await_ready(&cluster, member));
+    [3, 4].into_iter().for_each(|member| cluster.await_ready(member));
 
     assert!(run(&cluster, 5, "member remove m5").unwrap().contains("(m5) removed"), "it can be the endpoint");
     run(&cluster, 0, &format!("member set {}", members(&cluster, 3))).unwrap();

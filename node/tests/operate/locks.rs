@@ -15,22 +15,21 @@ use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RangeRe
 use triune_kv::pb::v3electionpb::{CampaignRequest, CampaignResponse, LeaderRequest, LeaderResponse};
 use triune_kv::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use super::cluster::{Cluster, Server};
 use super::connections::with_member;
-use super::{PATIENCE, channel, put, runtime, serving, until};
+use super::{channel, put, runtime, serving};
+use crate::harness::{Cluster, PATIENCE, Server, until_async};
 
 #[test]
 fn waiters_get_the_lock_one_by_one_and_in_order_after_the_leader_dies() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     runtime().block_on(async {
         let mut members: Vec<_> = cluster.endpoints().iter().map(|endpoint| channel(endpoint)).collect();
-        join_all(members.iter().map(serving)).await;
         let leads = async |member: &Channel| {
             let status = MaintenanceClient::new(member.clone()).status(StatusRequest {}).await.unwrap().into_inner();
             status.leader == status.header.unwrap().member_id
         };
         let find_leader = async || join_all(members.iter().map(leads)).await.iter().position(|leads| *leads);
-        let leader = until("a member leads", find_leader).await;
+        let leader = until_async("a member leads", find_leader).await;
         grant_leases(&members[leader]).await;
         lock(members.remove(leader), 9).await.unwrap();
         // The order of arrival is the reverse of the order of the keys.
@@ -133,7 +132,7 @@ async fn await_version(member: &Channel, lease: i64, version: i64) {
         let kvs = KvClient::new(member.clone()).range(request).await.ok()?.into_inner().kvs;
         (kvs.first().map_or(0, |kv| kv.version) == version).then_some(())
     };
-    until("the candidate's key changes", has_version).await;
+    until_async("the candidate's key changes", has_version).await;
 }
 
 fn key(lease: i64) -> String {

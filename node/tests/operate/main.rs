@@ -14,9 +14,6 @@ mod bad_bytes;
 mod bad_start;
 mod care;
 mod clocks;
-#[path = "../harness/cluster.rs"]
-#[allow(dead_code, reason = "shared with the process tests, which use more of it")]
-mod cluster;
 mod command_line;
 mod connections;
 mod console;
@@ -24,6 +21,8 @@ mod disasters;
 mod disks;
 mod election_logs;
 mod groups;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod kafka;
 mod large_requests;
 mod locks;
@@ -49,7 +48,7 @@ mod users;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tonic::Status;
@@ -57,8 +56,7 @@ use tonic::transport::{Channel, Endpoint};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{PutRequest, RangeRequest};
 
-/// How long anything may take before the test gives up: far beyond what it takes on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(90);
+use crate::harness::until_async;
 
 /// A client of one endpoint, connected when first used.
 fn channel(endpoint: &str) -> Channel {
@@ -77,21 +75,9 @@ async fn get(channel: &Channel, key: &str, serializable: bool) -> Result<Option<
     Ok(response.kvs.first().map(|kv| kv.value.to_vec()))
 }
 
-/// Tries until `what` holds.
-async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
-    let started = Instant::now();
-    loop {
-        if let Ok(Some(value)) = tokio::time::timeout(Duration::from_secs(10), attempt()).await {
-            return value;
-        }
-        assert!(started.elapsed() < PATIENCE, "timed out after {PATIENCE:?} waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-}
-
 /// Waits until the member serves a linearizable read.
 async fn serving(channel: &Channel) {
-    until("the member serves", || async { get(channel, "?", false).await.ok() }).await;
+    until_async("the member serves", || async { get(channel, "?", false).await.ok() }).await;
 }
 
 /// A client that writes and reads back all the time and counts what fails.

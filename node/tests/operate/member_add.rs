@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::{Child, Command};
 
-use super::cluster::{Cluster, Server};
-use super::{channel, get, put, runtime, until};
+use super::{channel, get, put, runtime};
+use crate::harness::{Cluster, Server, until_async};
 
 struct KillOnDrop(Child);
 
@@ -24,7 +24,7 @@ fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
         cluster.launch(0);
         let endpoints = cluster.endpoints();
         let (first, added) = (channel(&endpoints[0]), channel(&endpoints[1]));
-        until("a put succeeds", || async { put(&first, "before", b"1").await.ok() }).await;
+        until_async("a put succeeds", || async { put(&first, "before", b"1").await.ok() }).await;
 
         // All ports are given, because a port that the command chose could be reserved by another test.
         let triune = Path::new(env!("CARGO_BIN_EXE_triune"));
@@ -48,7 +48,7 @@ fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &format!("exec {line} 2> m1.log")]).current_dir(cluster.dir());
         let mut member = KillOnDrop(shell.env_clear().env("PATH", triune.parent().unwrap()).spawn().unwrap());
-        let value = until("the new member serves", || {
+        let value = until_async("the new member serves", || {
             assert!(member.0.try_wait().unwrap().is_none(), "{line}\n{}", cluster.log_tail(1));
             async { get(&added, "before", false).await.ok() }
         });

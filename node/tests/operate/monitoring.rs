@@ -11,8 +11,8 @@ use triune_kv::pb::etcdserverpb::{
 };
 
 use super::care::http_get;
-use super::cluster::{Cluster, Server};
-use super::{GoodClient, channel, get, put, runtime, serving, until};
+use super::{GoodClient, channel, get, put, runtime, serving};
+use crate::harness::{Cluster, Server, until_async};
 
 const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 const KUBEADM_PROBE: &str = "/health?exclude=NOSPACE&serializable=true";
@@ -90,7 +90,7 @@ fn the_loss_of_a_quorum_shows_in_metrics_health_checks_and_the_log() {
         let at = &endpoints[0];
         serving(&channel(&endpoints[1])).await;
         let peer = || async { Some(status(&channel(&endpoints[1])).await.header?.member_id).filter(|id| *id != 0) };
-        let to_peer = format!("{{To=\"{:x}\"}}", until("the peer has its id", peer).await);
+        let to_peer = format!("{{To=\"{:x}\"}}", until_async("the peer has its id", peer).await);
         // With the gRPC metrics, these are all that the dashboards and alerts of etcd's mixin query.
         for series in [
             "etcd_server_has_leader",
@@ -111,14 +111,16 @@ fn the_loss_of_a_quorum_shows_in_metrics_health_checks_and_the_log() {
 
         cluster.kill(1);
         cluster.kill(2);
-        until("the leader is lost", || async { metric(at, "etcd_server_has_leader").await.filter(|has| *has < 1.0) })
-            .await;
+        until_async("the leader is lost", || async {
+            metric(at, "etcd_server_has_leader").await.filter(|has| *has < 1.0)
+        })
+        .await;
         expect(at, KUBEADM_PROBE, 200, HEALTHY).await;
         expect(at, "/livez", 200, "ok\n").await;
         let (code, report) = page(at, "/readyz").await;
         assert!(code == 503 && report.contains("[-]linearizable_read failed"), "{code} {report}");
         let no_leader = (503, unhealthy("RAFT NO LEADER"));
-        until("/health says why", || async { (page(at, "/health").await == no_leader).then_some(()) }).await;
+        until_async("/health says why", || async { (page(at, "/health").await == no_leader).then_some(()) }).await;
         positive(at, &format!("etcd_network_peer_sent_failures_total{to_peer}")).await;
         logged(&cluster, &["replica{node=", "no quorum", "silent=[m"]).await;
         logged(&cluster, &["peer_connection{to=", "cannot reach peer"]).await;
@@ -132,7 +134,7 @@ fn defragmenting_right_after_a_compaction_shrinks_the_file_while_clients_write()
         let file = cluster.data(0).join("groups/0/state");
         let file_bytes = || i64::try_from(file.metadata().unwrap().len()).unwrap();
         let size_is_reported = || async { (status(&client).await.db_size == file_bytes()).then_some(()) };
-        until("Status has the size of the new file", size_is_reported).await;
+        until_async("Status has the size of the new file", size_is_reported).await;
         // The keys that stay are spread over the file, so it cannot shrink by itself.
         let value = vec![7; 120_000];
         for n in 0..100 {
@@ -151,7 +153,7 @@ fn defragmenting_right_after_a_compaction_shrinks_the_file_while_clients_write()
         let after = status(&client).await;
         assert!(after.db_size < 4_000_000 && after.db_size_in_use > 1_200_000, "{after:?}");
         writer.saw_no_failure().await;
-        until("Status has the size of the smaller file", size_is_reported).await;
+        until_async("Status has the size of the smaller file", size_is_reported).await;
 
         let obstacle = file.with_extension("defrag");
         std::fs::create_dir(&obstacle).unwrap();
@@ -207,11 +209,13 @@ pub async fn metric(endpoint: &str, series: &str) -> Option<f64> {
 }
 
 async fn positive(endpoint: &str, series: &str) {
-    until(&format!("{series} > 0"), || async { metric(endpoint, series).await.filter(|value| *value > 0.0) }).await;
+    until_async(&format!("{series} > 0"), || async { metric(endpoint, series).await.filter(|value| *value > 0.0) })
+        .await;
 }
 
 /// Waits for a line in the first member's log that contains all `parts`.
 async fn logged(cluster: &Cluster, parts: &[&str]) {
     let matches = |line: &str| parts.iter().all(|part| line.contains(part));
-    until(&format!("{parts:?} is logged"), || async { cluster.log_text(0).lines().any(matches).then_some(()) }).await;
+    until_async(&format!("{parts:?} is logged"), || async { cluster.log_text(0).lines().any(matches).then_some(()) })
+        .await;
 }

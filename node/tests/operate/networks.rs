@@ -12,8 +12,8 @@ use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
 use triune_transport::tcp::TcpNetwork;
 
-use crate::cluster::{free_port, scratch};
-use crate::redis::{Redis, retry};
+use crate::harness::{free_port, scratch, until};
+use crate::redis::Redis;
 use crate::{channel, get, put};
 
 #[test]
@@ -70,7 +70,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
             for redis in [&mut to, &mut from] {
                 assert_eq!(redis.call(&format!("SELECT {database}")), "+OK");
             }
-            retry("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
+            until("the cache takes a write", || (to.call(&format!("SET k {name}")) == "+OK").then_some(()));
             assert_eq!(from.call("GET k"), format!("$1 {name}"));
         }
         runtime.block_on(async {

@@ -3,8 +3,8 @@
 
 use std::process::ExitStatus;
 
-use super::cluster::{Cluster, Server, triune};
-use super::{channel, get, put, runtime, until};
+use super::{channel, get, put, runtime};
+use crate::harness::{Cluster, Server, triune, until_async};
 
 const TRIUNE: Server = Server::Triune { disk: "real" };
 
@@ -21,26 +21,26 @@ fn member(cluster: &Cluster, action: &str, argument: &str) -> Result<String, Str
 
 async fn write(cluster: &Cluster) {
     let first = channel(&cluster.endpoints()[0]);
-    until("a put succeeds", || async { put(&first, "kept", b"1").await.ok() }).await;
+    until_async("a put succeeds", || async { put(&first, "kept", b"1").await.ok() }).await;
 }
 
 async fn has_the_data(cluster: &Cluster, at: usize) {
     let channel = channel(&cluster.endpoints()[at]);
-    let value = until("the member serves", || async { get(&channel, "kept", false).await.ok() }).await;
+    let value = until_async("the member serves", || async { get(&channel, "kept", false).await.ok() }).await;
     assert_eq!(value.as_deref(), Some(&b"1"[..]), "m{at} is in another cluster:\n{}", cluster.log_tail(at));
 }
 
 async fn has_voters(cluster: &Cluster, count: usize) {
     let voters = || Some(member(cluster, "list", "--json").ok()?.matches("\"isLearner\":false").count());
-    until("all are voters", || std::future::ready(voters().filter(|voters| *voters == count))).await;
+    until_async("all are voters", || std::future::ready(voters().filter(|voters| *voters == count))).await;
 }
 
 async fn exit_of(cluster: &mut Cluster, at: usize) -> ExitStatus {
-    until("the member exits", || std::future::ready(cluster.exited(at))).await
+    until_async("the member exits", || std::future::ready(cluster.exited(at))).await
 }
 
 async fn logs(cluster: &Cluster, at: usize, text: &str) {
-    until(text, || std::future::ready(cluster.log_text(at).contains(text).then_some(()))).await;
+    until_async(text, || std::future::ready(cluster.log_text(at).contains(text).then_some(()))).await;
 }
 
 fn lose_data(cluster: &mut Cluster, at: usize) {
@@ -107,11 +107,11 @@ fn a_mistaken_list_changes_nothing() {
         ] {
             // During an election, the command gives another reason.
             let refusal = || triune(&[&"member", &"set", &list, &"--data-groups=2", &endpoint]).unwrap_err();
-            until(reason, || std::future::ready(refusal().find(reason))).await;
+            until_async(reason, || std::future::ready(refusal().find(reason))).await;
         }
         has_voters(&cluster, 3).await;
         let plan = || triune(&[&"group", &"add", &"--dry-run", &endpoint]).ok();
-        assert!(until("the plan is printed", || std::future::ready(plan())).await.contains("from 0 to"));
+        assert!(until_async("the plan is printed", || std::future::ready(plan())).await.contains("from 0 to"));
     });
 }
 

@@ -9,10 +9,10 @@ use triune_kv::pb::etcdserverpb::{
 use triune_mq::wire::OffsetFetchRequest;
 use triune_mq::{Batch, Record};
 
-use crate::cluster::Cluster;
+use crate::harness::{Cluster, until};
 use crate::kafka::client::{Client, fetch};
 use crate::monitoring::metric;
-use crate::redis::{Redis, one_member, retry};
+use crate::redis::{Redis, one_member};
 use crate::redis_users::auth;
 use crate::{channel, get, runtime, slots};
 
@@ -133,7 +133,7 @@ fn each_store_checks_the_rights_of_the_connections_user() {
         }
         auth(endpoint, "AuthEnable", ()).await.unwrap();
     });
-    retry("a login is required", || redis.call("KV.GET /app/a").starts_with("-NOAUTH").then_some(()));
+    until("a login is required", || redis.call("KV.GET /app/a").starts_with("-NOAUTH").then_some(()));
     assert_eq!(redis.call("AUTH app pw"), "+OK");
     for (command, name) in
         [("KV.GET /secret", "/secret"), ("MQ.PRODUCE audit k v", "audit"), ("TXN.FORGET mark", "mark")]

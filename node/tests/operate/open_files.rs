@@ -4,11 +4,11 @@ use std::net::TcpStream;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::cluster::{Cluster, Server};
 use super::kafka::client::{Client, batch, produce};
 use super::monitoring::metric;
-use super::redis::{Redis, retry};
+use super::redis::Redis;
 use super::{channel, put, runtime, serving};
+use crate::harness::{Cluster, Server, until};
 
 #[test]
 fn the_soft_limit_is_raised() {
@@ -43,7 +43,7 @@ fn idle_connections_on_every_port_harm_neither_storage_nor_other_clients() {
     assert_eq!(kafka.produce(&produce("t", batch("record"))), Ok(0));
     assert_eq!(Redis::connect(&redis_addr).call("SET new 1"), "+OK");
     assert_eq!(earlier.call("GET new"), "$1 1");
-    retry("the limit is logged", || cluster.log_text(0).contains("limit=\"open_files\"").then_some(()));
+    until("the limit is logged", || cluster.log_text(0).contains("limit=\"open_files\"").then_some(()));
     cluster.check_running();
 }
 

@@ -6,7 +6,8 @@ use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
 use triune_kv::pb::etcdserverpb::request_op::Request;
 use triune_kv::pb::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest, RequestOp, TxnRequest};
 
-use crate::redis::{Redis, one_member, retry};
+use crate::harness::until;
+use crate::redis::{Redis, one_member};
 use crate::{channel, runtime};
 
 #[test]
@@ -58,7 +59,7 @@ fn a_bound_key_follows_puts_deletes_transactions_and_leases() {
             }
         }
     });
-    retry("the lease expires", || (redis.call("GET u:1") == "$-1").then_some(()));
+    until("the lease expires", || (redis.call("GET u:1") == "$-1").then_some(()));
 }
 
 #[test]

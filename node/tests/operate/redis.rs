@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{AlarmRequest, MoveLeaderRequest, StatusRequest};
 
-use crate::cluster::{Cluster, Server};
-use crate::{PATIENCE, channel, runtime};
+use crate::harness::{Cluster, PATIENCE, Server, until};
+use crate::{channel, runtime};
 
 pub struct Redis(BufReader<TcpStream>);
 
 impl Redis {
     /// Waits until the member serves the cache.
     pub fn connect(addr: &str) -> Self {
-        retry("the cache serves", || Self::open(addr).and_then(|mut redis| redis.serves().then_some(redis)))
+        until("the cache serves", || Self::open(addr).and_then(|mut redis| redis.serves().then_some(redis)))
     }
 
     pub fn open(addr: &str) -> Option<Self> {
@@ -62,18 +62,7 @@ impl Redis {
 
     pub fn await_blocked(&mut self, count: usize) {
         let line = format!("blocked_clients:{count}");
-        retry(&line, || self.call("INFO clients").contains(&line).then_some(()));
-    }
-}
-
-pub fn retry<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
+        until(&line, || self.call("INFO clients").contains(&line).then_some(()));
     }
 }
 
@@ -93,11 +82,11 @@ pub fn one_member(flags: &[&'static str]) -> (Cluster, String) {
 
 pub fn owner(cluster: &Cluster) -> usize {
     let is_owner = |addr: &String| Redis::connect(addr).call("INFO replication").contains("triune_owner:1");
-    retry("there is an owner", || cluster.redis_addrs().iter().position(is_owner))
+    until("there is an owner", || cluster.redis_addrs().iter().position(is_owner))
 }
 
 fn set(addr: &str, value: &str) {
-    retry("a write succeeds", || (Redis::connect(addr).call(&format!("SET k {value}")) == "+OK").then_some(()));
+    until("a write succeeds", || (Redis::connect(addr).call(&format!("SET k {value}")) == "+OK").then_some(()));
 }
 
 #[test]
@@ -243,7 +232,7 @@ fn the_metrics_count_what_clients_did() {
     let runtime = runtime();
     let await_line = |line: &str| {
         let page = || runtime.block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
-        retry(line, || page().contains(&format!("\ntriune_{line}\n")).then_some(()));
+        until(line, || page().contains(&format!("\ntriune_{line}\n")).then_some(()));
     };
     expected.into_iter().for_each(await_line);
     let stats = redis.call("INFO stats");
@@ -325,7 +314,7 @@ fn what_long_durable_commands_did_survives_a_restart() {
     let commands = format!("SORT a BY none STORE b{};COPY b c;DEL b;RPUSH c y;LPOS c y", " GET #".repeat(40));
     assert_eq!(redis.call(&commands), ":4000 :1 :1 :4001 :4000");
     cluster.terminate(0);
-    retry("the member has stopped", || cluster.exited(0));
+    until("the member has stopped", || cluster.exited(0));
     cluster.launch(0);
     assert_eq!(Redis::connect(&addr).call("SELECT 8;EXISTS b;LPOS c y"), "+OK :0 :4000");
 }
@@ -366,12 +355,12 @@ fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
         cluster.launch(0);
         // Durable databases are served before the change, and a key would keep database 1 durable.
         let mut redis = Redis::connect(&addr);
-        retry("the class changes", || redis.call("CONFIG GET cache-memory-databases").ends_with("$1 1").then_some(()));
+        until("the class changes", || redis.call("CONFIG GET cache-memory-databases").ends_with("$1 1").then_some(()));
         assert_eq!(redis.call("GET k;SELECT 1;SET k x GET"), "$4 kept +OK $-1");
-        retry("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
+        until("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
         let line = format!("\ntriune_cache_memory_losses_total {}\n", u8::from(is_lost));
         let page = || runtime().block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
-        retry(&line, || page().contains(&line).then_some(()));
+        until(&line, || page().contains(&line).then_some(()));
         assert_eq!(cluster.log_text(0).contains("cache databases 1 in group 0 are lost"), is_lost);
     }
 }
@@ -405,6 +394,6 @@ fn the_durable_databases_evict_by_their_own_policy() {
         redis.call("SELECT 8");
         let accepted = (0..10).filter(|key| redis.call(&format!("SETRANGE {key} 999999 x")) == ":1000000").count();
         assert_eq!(accepted, if evicts { 10 } else { 5 });
-        retry("keys are evicted", || (redis.call("DBSIZE") == if evicts { ":4" } else { ":5" }).then_some(()));
+        until("keys are evicted", || (redis.call("DBSIZE") == if evicts { ":4" } else { ":5" }).then_some(()));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::cluster::Cluster;
-use crate::redis::{Redis, one_member, retry};
+use crate::harness::{Cluster, until};
+use crate::redis::{Redis, one_member};
 
 /// Reads a line of `/proc/PID/status`.
 fn megabytes(cluster: &Cluster, field: &str) -> u64 {
@@ -38,11 +38,11 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
         assert_eq!(small.call("SET a 1;STRLEN big"), "+OK :1000000");
         assert!(figure(&mut small, "triune_used_memory_limited") <= 64 << 20);
     }
-    retry("most are closed", || (figure(&mut small, "evicted_clients") >= 48).then_some(()));
+    until("most are closed", || (figure(&mut small, "evicted_clients") >= 48).then_some(()));
     let grown = megabytes(&cluster, "VmHWM:") - before;
     assert!(grown < 4 * 64, "the process has grown by {grown} MiB");
     drop(greedy);
-    retry("the buffers are freed", || (figure(&mut small, "mem_clients_normal") < 100_000).then_some(()));
+    until("the buffers are freed", || (figure(&mut small, "mem_clients_normal") < 100_000).then_some(()));
 }
 
 /// Every tenth key is read, so it survives among keys that are evicted.

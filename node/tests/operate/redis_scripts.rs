@@ -6,8 +6,8 @@ use std::thread;
 use triune_kv::pb::etcdserverpb::PutRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 
-use crate::cluster::{Cluster, Server};
-use crate::redis::{BOTH_CLASSES, Redis, one_member, owner, retry};
+use crate::harness::{Cluster, Server, until};
+use crate::redis::{BOTH_CLASSES, Redis, one_member, owner};
 use crate::slots::run;
 use crate::{channel, runtime};
 
@@ -26,7 +26,7 @@ fn a_slow_script_commits_although_other_clients_keep_writing_its_key() {
                 .count()
         };
         let writers = [scope.spawn(write), scope.spawn(write)];
-        retry("the writers have begun", || (redis.call("GET k") != "$1 0").then_some(()));
+        until("the writers have begun", || (redis.call("GET k") != "$1 0").then_some(()));
         let replies = [(); 3].map(|()| redis.call(&format!("EVAL \"{script}\" 0")));
         is_done.store(true, Ordering::Relaxed);
         assert_eq!(replies, ["+OK"; 3]);
@@ -45,7 +45,7 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
 
     looping.call("SELECT 9");
     looping.send("EVAL \"redis.call('incr', 'k') while true do end\" 0\r\n");
-    retry("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
+    until("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
     runtime().block_on(async {
         let put = PutRequest { key: "row".into(), ..PutRequest::default() };
         KvClient::new(channel(&cluster.endpoints()[leader])).put(put).await.unwrap();
@@ -56,7 +56,7 @@ fn an_endless_script_stalls_no_other_store_and_functions_survive_failover_and_re
 
     cluster.kill(leader);
     assert_eq!(
-        retry("a new owner serves", || Some(other.call("FCALL f 0")).filter(|reply| !reply.starts_with('-'))),
+        until("a new owner serves", || Some(other.call("FCALL f 0")).filter(|reply| !reply.starts_with('-'))),
         ":2"
     );
     cluster.kill_all();

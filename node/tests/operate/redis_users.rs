@@ -7,7 +7,8 @@ use triune_kv::pb::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, PutRequest,
 };
 
-use crate::redis::{Redis, one_member, retry};
+use crate::harness::until;
+use crate::redis::{Redis, one_member};
 use crate::{channel, runtime};
 
 const SHA256_OF_ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
@@ -49,15 +50,15 @@ fn a_user_made_with_acl_setuser_has_the_same_rights_on_the_etcd_port_and_after_a
     cluster.kill(0);
     cluster.launch(0);
     let [mut root, mut app] = [&cluster.redis_cluster_addrs()[0], &addr].map(|addr| {
-        let mut redis = retry("the port is open", || Redis::open(addr));
-        let reply = retry("the table is known", || {
+        let mut redis = until("the port is open", || Redis::open(addr));
+        let reply = until("the table is known", || {
             Some(redis.call("GET a")).filter(|text| !text.starts_with("-LOADING") && !text.starts_with("-CLUSTERDOWN"))
         });
         assert_eq!(reply, NO_AUTH);
         redis
     });
     assert!(app.call("AUTH open x").starts_with("-WRONGPASS"));
-    retry("the log is replayed", || (app.call("AUTH app abc;SELECT 8;GET a") == "+OK +OK $1 1").then_some(()));
+    until("the log is replayed", || (app.call("AUTH app abc;SELECT 8;GET a") == "+OK +OK $1 1").then_some(()));
     assert_eq!(root.call("AUTH root secret;ACL SETUSER app <abc;ACL DELUSER open none"), "+OK +OK :1");
     assert_eq!(app.call("GET a"), "CLOSED");
     assert!(!cluster.log_text(0).contains("secret"));

@@ -7,8 +7,8 @@ use triune_kv::pb::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 
-use crate::cluster::{Cluster, Server, output, triune};
-use crate::redis::{BOTH_CLASSES, Redis, one_member, retry};
+use crate::harness::{Cluster, Server, output, triune, until};
+use crate::redis::{BOTH_CLASSES, Redis, one_member};
 use crate::{channel, get, runtime};
 
 pub fn run(cluster: &Cluster, member: usize, line: &str) -> Result<String, String> {
@@ -22,11 +22,11 @@ fn call(cluster: &Cluster, member: usize, commands: &str) -> String {
 
 fn stop(cluster: &mut Cluster, member: usize) {
     cluster.terminate(member);
-    assert!(retry("the member exits", || cluster.exited(member)).success());
+    assert!(until("the member exits", || cluster.exited(member)).success());
 }
 
 fn owner(cluster: &Cluster) -> usize {
-    retry("there is an owner", || {
+    until("there is an owner", || {
         (0..3).find(|member| call(cluster, *member, "INFO replication").contains("triune_owner:1"))
     })
 }
@@ -73,9 +73,9 @@ fn a_transaction_across_stores_has_the_current_memory_limit_of_group_0() {
         let put = PutRequest { key: ".triune/cache/8/{b}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
     };
-    assert!(retry("the slots have spread", || put().err()).message().contains("OOM"));
+    assert!(until("the slots have spread", || put().err()).message().contains("OOM"));
     assert_eq!(call(&cluster, 0, "CONFIG SET maxmemory 9000000"), "+OK");
-    retry("the new limit applies", || put().ok());
+    until("the new limit applies", || put().ok());
 }
 
 /// Sets a row, and a key of both classes in each of three groups, if one of the durable keys has the `expected` value.
@@ -99,7 +99,7 @@ fn set_everywhere(cluster: &Cluster, member: usize, expected: Option<&str>, valu
 
 /// Returns the row, after it has checked that the durable keys agree with it.
 fn value_everywhere(cluster: &Cluster, member: usize) -> String {
-    let cached = retry("the keys are free", || {
+    let cached = until("the keys are free", || {
         Some(call(cluster, member, "SELECT 8;GET a;GET b;GET c")).filter(|replies| !replies.contains("-LOADING"))
     });
     let row = runtime().block_on(async { get(&channel(&cluster.endpoints()[member]), "row", false).await });
@@ -111,9 +111,9 @@ fn value_everywhere(cluster: &Cluster, member: usize) -> String {
 #[test]
 fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", BOTH_CLASSES]);
-    retry("the slots are spread", || run(&cluster, 0, "slots rebalance").ok());
-    retry("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
-    assert!(!retry("group 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
+    until("the slots are spread", || run(&cluster, 0, "slots rebalance").ok());
+    until("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
+    assert!(!until("group 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
     assert_eq!(value_everywhere(&cluster, 0), "1");
     assert!(!call(&cluster, 0, "GET a;GET b;GET c").contains("$1 2"));
 
@@ -124,7 +124,7 @@ fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_
             scope.spawn(move || {
                 let values = (member as u32 + 3..).step_by(3);
                 for value in values.take_while(|value| *value < 30 || !is_saved.load(Ordering::Relaxed)) {
-                    retry("a transaction commits", || set_everywhere(cluster, member, None, value));
+                    until("a transaction commits", || set_everywhere(cluster, member, None, value));
                 }
             });
         }
@@ -143,7 +143,7 @@ fn the_memory_class_survives_sigterm_during_a_script() {
     let (mut looping, mut other) = (Redis::connect(&addr), Redis::connect(&addr));
     assert_eq!(other.call("SET k kept;CONFIG SET busy-reply-threshold 10"), "+OK +OK");
     looping.send("EVAL \"while true do end\" 0\r\n");
-    retry("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
+    until("the script is busy", || other.call("PING").starts_with("-BUSY").then_some(()));
     stop(&mut cluster, 0);
     cluster.launch(0);
     assert_eq!(call(&cluster, 0, "GET k"), "$4 kept");
@@ -178,6 +178,6 @@ fn restart_and_remove(protocol: &'static str) {
     cluster.launch(second);
 
     let leaving = owner(&cluster);
-    retry("the owner is removed", || run(&cluster, leaving, &format!("member remove m{leaving}")).ok());
+    until("the owner is removed", || run(&cluster, leaving, &format!("member remove m{leaving}")).ok());
     assert_eq!(call(&cluster, (leaving + 1) % 3, "GET k"), "$4 kept");
 }

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::care::http_get;
-use crate::cluster::{Cluster, Server, triune};
+use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::command;
 use crate::postgres::Postgres;
-use crate::redis::{Redis, one_member, owner, retry};
+use crate::redis::{Redis, one_member, owner};
 use crate::slots::run;
 use crate::{channel, get, runtime};
 
@@ -29,7 +29,7 @@ fn connect(cluster: &Cluster, member: usize) -> Redis {
 
 /// Returns the words that `triune source list` prints below its heading.
 fn list(cluster: &Cluster, member: usize) -> String {
-    let table = retry("a leader answers", || run(cluster, member, "source list").ok());
+    let table = until("a leader answers", || run(cluster, member, "source list").ok());
     Vec::from_iter(table.lines().skip(1).flat_map(str::split_whitespace)).join(" ")
 }
 
@@ -44,8 +44,8 @@ fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source, CLASSES, "--groups=3"]);
     let follower = (owner(&cluster) + 1) % 3;
     let mut redis = connect(&cluster, follower);
-    retry("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
-    retry("the slots are spread", || run(&cluster, follower, "slots rebalance").ok());
+    until("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
+    until("the slots are spread", || run(&cluster, follower, "slots rebalance").ok());
     assert_eq!(redis.call("SELECT 8;SET order:42 old"), "+OK +OK");
     postgres.sql(
         r#"CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new');
@@ -121,7 +121,7 @@ fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
     let (postgres, source) = database();
     let password = postgres.write("root-password", "secret");
     let (cluster, addr) = one_member(&[source, CLASSES, format!("--root-password-file={}", password.display()).leak()]);
-    let mut redis = retry("root can log in", || {
+    let mut redis = until("root can log in", || {
         let mut redis = Redis::open(&addr)?;
         (redis.call("AUTH root secret;SELECT 8;MSET a:1 old b:1 old") == "+OK +OK +OK").then_some(redis)
     });
@@ -130,7 +130,7 @@ fn the_effects_need_the_rights_of_the_user_with_the_name_of_the_source() {
         SELECT triune.redis(8, 'SET', 'a:1', 'new'), triune.redis(8, 'DEL', 'b:1')",
     );
     assert!(run(&cluster, 0, "source list").unwrap_err().contains("user name is empty"));
-    retry("the source waits", || {
+    until("the source waits", || {
         let table = run(&cluster, 0, "source list --user root:secret").unwrap();
         table.contains("the user shop is missing").then_some(())
     });
@@ -148,7 +148,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     postgres.sql("CREATE ROLE reader LOGIN");
     let (cluster, addr) = one_member(&[format!("--source=shop=postgres://reader@{hosts}/postgres").leak(), CLASSES]);
     let mut redis = Redis::connect(&addr);
-    retry("the outbox is missed", || list(&cluster, 0).contains("triune source sql").then_some(()));
+    until("the outbox is missed", || list(&cluster, 0).contains("triune source sql").then_some(()));
     postgres.sql(&triune(&[&"source", &"sql", &"postgres"]).unwrap());
 
     // The standby gets this transaction, but not its cleanup.
@@ -160,7 +160,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
 
     postgres.crash();
     assert!(redis.call("SOURCE.WAIT shop 100").starts_with("-TIMEOUT"));
-    retry("the source waits", || list(&cluster, 0).starts_with("shop waiting 1 - - - shop is waiting:").then_some(()));
+    until("the source waits", || list(&cluster, 0).starts_with("shop waiting 1 - - - shop is waiting:").then_some(()));
     postgres.restart();
     push(&postgres, "b");
     assert_eq!(redis.call(WAIT), "+OK");
@@ -189,7 +189,7 @@ fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
         postgres.wait_until(&format!("SELECT n >= {count} FROM counter"));
         let committed: u64 = postgres.sql("SELECT n FROM counter").parse().unwrap();
         assert_eq!(redis.call(WAIT), "+OK");
-        let applied = retry("the cache serves", || redis.call("LLEN list").strip_prefix(':')?.parse::<u64>().ok());
+        let applied = until("the cache serves", || redis.call("LLEN list").strip_prefix(':')?.parse::<u64>().ok());
         assert!(applied >= committed, "{applied} of {committed}");
         committed
     };

@@ -7,9 +7,9 @@ use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, Streaming};
 use triune_kv::pb::etcdserverpb as pb;
 
-use super::cluster::{Cluster, Server};
 use super::connections::create;
-use super::{channel, runtime, until};
+use super::{channel, runtime};
+use crate::harness::{Cluster, Server, until_async};
 
 const METHODS: &[(&str, &str)] = &include!("../../../kv/proto/generated/grpc_methods.rs");
 const PASSWORD: &str = "root-secret";
@@ -110,7 +110,7 @@ fn users_and_a_jwt_outlive_a_restart_and_no_file_holds_a_password() {
         let search = std::process::Command::new("grep").args(["-rqaF", "-e", "-secret"]).arg(cluster.data(0)).status();
         assert_eq!(search.unwrap().code(), Some(1));
         (0..3).for_each(|at| cluster.launch(at));
-        until("the token works again", || async { app.put("key").await.ok() }).await;
+        until_async("the token works again", || async { app.put("key").await.ok() }).await;
         assert_eq!(app.put("other").await.unwrap_err().code(), Code::PermissionDenied);
     });
 }
@@ -122,11 +122,12 @@ async fn secured(flags: &[&'static str]) -> (Cluster, Client) {
     std::fs::write(&file, format!("{PASSWORD}\n")).unwrap();
     cluster.flag(format!("--root-password-file={}", file.display()).leak());
     flags.iter().for_each(|flag| cluster.flag(flag));
-    cluster.open_admin();
     (0..3).for_each(|at| cluster.launch(at));
     for at in cluster.admin_addrs() {
-        until("the member is ready", || async { (page_status(&at, "GET /readyz", "").await == "200").then_some(()) })
-            .await;
+        until_async("the member is ready", || async {
+            (page_status(&at, "GET /readyz", "").await == "200").then_some(())
+        })
+        .await;
     }
     let root =
         Client { endpoint: cluster.endpoints().swap_remove(0), token: String::new() }.login("root", PASSWORD).await;

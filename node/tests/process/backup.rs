@@ -9,8 +9,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use triune_kv::pb::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
 
 use super::atomic::History;
-use super::cluster::{Cluster, MEMBERS, Server, triune};
-use super::orders::{Run, WRITERS, until_some};
+use super::orders::{Run, WRITERS};
+use crate::harness::{Cluster, MEMBERS, Server, triune, until_async};
 
 pub async fn take_and_restore(protocol: &'static str, full: bool) {
     let (rate, orders) = if full { (5_000, 4_000) } else { (200, 100) };
@@ -23,7 +23,7 @@ pub async fn take_and_restore(protocol: &'static str, full: bool) {
     for number in 0..rate / PUTS_PER_CLIENT_PER_S {
         clients.spawn_local(put_steadily(Rc::clone(&run), number, Rc::clone(&puts)));
     }
-    until_some(async || (run.shared.sent() >= orders).then_some(())).await;
+    until_async("the cluster answers", async || (run.shared.sent() >= orders).then_some(())).await;
 
     // The backup must contain what has been acknowledged by now, and may contain more.
     let (acknowledged, puts_before, backup_began) = (run.history.replace(History::new()), puts.get(), Instant::now());
@@ -42,15 +42,17 @@ pub async fn take_and_restore(protocol: &'static str, full: bool) {
         let mut cluster = Cluster::restore(&file, size, &["--protocol", protocol]);
         let restored = Run::connect(&mut cluster, 0, false).await;
         for member in 0..size {
-            let found = until_some(async || restored.survey(member, run.shared.sent()).await).await;
+            let found =
+                until_async("the cluster answers", async || restored.survey(member, run.shared.sent()).await).await;
             acknowledged.check(&found).unwrap_or_else(|violation| panic!("{protocol}, member {member}: {violation}"));
             let load = count_puts(&restored, member).await;
             assert!(load.count >= puts_before, "{} of {puts_before} puts", load.count);
             assert_ne!(load.header.unwrap().cluster_id, old_id);
         }
         let next = run.shared.sent() + 1;
-        until_some(async || restored.kv(0).txn(restored.transaction(next as u64)).await.ok()).await;
-        let found = until_some(async || restored.survey(size - 1, next).await).await;
+        until_async("the cluster answers", async || restored.kv(0).txn(restored.transaction(next as u64)).await.ok())
+            .await;
+        let found = until_async("the cluster answers", async || restored.survey(size - 1, next).await).await;
         assert!(found[&(next as u64)].row && acknowledged.check(&found).is_ok());
     }
 }
@@ -72,7 +74,7 @@ async fn put_steadily(run: Rc<Run>, client: usize, acknowledged: Rc<Cell<i64>>) 
 
 async fn count_puts(run: &Run, member: usize) -> RangeResponse {
     let all = RangeRequest { key: "load/".into(), range_end: "load0".into(), count_only: true, ..<_>::default() };
-    until_some(async || run.kv(member).range(all.clone()).await.ok()).await.into_inner()
+    until_async("the cluster answers", async || run.kv(member).range(all.clone()).await.ok()).await.into_inner()
 }
 
 const PUTS_PER_CLIENT_PER_S: usize = 10;

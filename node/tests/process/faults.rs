@@ -5,9 +5,9 @@ use std::time::Duration;
 use triune_kv::pb::etcdserverpb::StatusRequest;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
-use super::cluster::{Cluster, MEMBERS};
 use super::survey;
 use super::workload::{Random, Shared};
+use crate::harness::{Cluster, MEMBERS};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {

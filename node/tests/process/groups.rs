@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::cluster::{Cluster, MEMBERS, Server};
 use super::order::Violation;
+use crate::harness::{Cluster, MEMBERS, PATIENCE, Server, until_async};
 
 pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: bool) -> Result<(), Violation> {
     let alone = Groups::start(1, "1").await;
@@ -50,7 +50,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
     groups.cluster.kill(0);
     let killed = Instant::now();
     groups
-        .until("every group of the dead has a new leader", async |groups| {
+        .wait("every group of the dead has a new leader", async |groups| {
             let now = groups.list(1).await;
             now.iter().zip(&before).all(|(now, was)| {
                 now["leader"] != NOBODY && (now["leader"] != was["leader"] || !led.contains(&id(was)))
@@ -112,14 +112,13 @@ struct Resources {
 impl Groups {
     async fn start(count: u32, flag: &'static str) -> Self {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-        cluster.open_admin();
         cluster.flag("--groups");
         cluster.flag(flag);
         (0..MEMBERS).for_each(|at| cluster.launch(at));
         let admin = cluster.admin_addrs();
         let groups = Self { cluster, count, admin };
         groups
-            .until("every member leads or follows in every group", async |groups| {
+            .wait("every member leads or follows in every group", async |groups| {
                 for at in 0..MEMBERS {
                     let list = groups.list(at).await;
                     if list.len() != count as usize || list.iter().any(|group| group["leader"] == NOBODY) {
@@ -132,12 +131,8 @@ impl Groups {
         groups
     }
 
-    async fn until(&self, what: &str, done: impl AsyncFn(&Self) -> bool) {
-        let patience = Instant::now() + PATIENCE;
-        while !done(self).await {
-            assert!(Instant::now() < patience, "timed out waiting until {what}; see {}", self.cluster.dir().display());
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
+    async fn wait(&self, what: &str, done: impl AsyncFn(&Self) -> bool) {
+        until_async(what, async || done(self).await.then_some(())).await;
     }
 
     /// Every group as a member knows it; empty while it does not answer.
@@ -170,9 +165,9 @@ impl Groups {
         known.iter().filter(|group| led.contains(&id(group)) && id(group) != 0).map(id).collect()
     }
 
-    /// Sends a command through a group's log, from this member; waits until it is applied there.
-    async fn probe(&self, at: usize, group: u32) {
-        probe(&self.admin[at], group).await;
+    async fn probe(admin: &str, group: u32) {
+        let path = format!("/groups/{group}/probe");
+        until_async(&format!("group {group} commits for {admin}"), async || http(admin, "POST", &path).await).await;
     }
 
     /// The same forevery group, 16 at a time.
@@ -193,7 +188,7 @@ impl Groups {
 
     /// Waits until all groups except 0 sleep on these members.
     async fn await_rest(&self, members: &[usize]) {
-        self.until("all groups but 0 sleep", async |groups| {
+        self.wait("all groups but 0 sleep", async |groups| {
             for at in members {
                 if groups.sleeping(*at).await.len() + 1 != groups.count as usize {
                     return false;
@@ -233,7 +228,7 @@ impl Groups {
     async fn agree(&self, members: &[usize]) {
         let state =
             |group: &Value| (id(group), group["applied"].clone(), group["digest"].clone(), group["leader"].clone());
-        self.until("all replicas are equal", async |groups| {
+        self.wait("all replicas are equal", async |groups| {
             let first = groups.list(members[0]).await;
             let first: Vec<_> = first.iter().skip(1).map(state).collect();
             for at in members {
@@ -302,4 +297,3 @@ const FRAMES_MAX: u64 = 2 * 2 * 10 * REST.as_secs() + 20;
 /// `USER_HZ` on Linux.
 const TICKS_PER_S: f64 = 100.0;
 const ANSWER_MAX: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(90);

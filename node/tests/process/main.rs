@@ -15,10 +15,10 @@
 
 mod atomic;
 mod backup;
-#[path = "../harness/cluster.rs"]
-mod cluster;
 mod faults;
 mod groups;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod history;
 mod linear;
 mod membership;
@@ -29,11 +29,10 @@ mod workload;
 
 use std::{
     rc::Rc,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use cluster::{Cluster, Server};
+use harness::{Cluster, Server};
 use order::Violation;
 use workload::{Random, Shared};
 
@@ -41,7 +40,7 @@ use workload::{Random, Shared};
 macro_rules! on_each_protocol {
     ($($(#[$when:meta])? $protocol:ident),*) => {$(
         mod $protocol {
-            use super::{Server, alone, membership, run};
+            use super::{Server, scenario, membership, run};
 
             const PROTOCOL: &str = stringify!($protocol);
 
@@ -60,13 +59,13 @@ macro_rules! on_each_protocol {
             #[test]
             $(#[$when])?
             fn the_cluster_grows_shrinks_heals_and_restarts_under_load() {
-                alone(PROTOCOL, membership::grow_shrink_heal_upgrade);
+                scenario(PROTOCOL, membership::grow_shrink_heal_upgrade);
             }
 
             #[test]
             $(#[$when])?
             fn a_follower_that_survives_the_leader_and_the_majority_has_all_that_was_acknowledged() {
-                alone(PROTOCOL, membership::majority_lost_with_the_leader);
+                scenario(PROTOCOL, membership::majority_lost_with_the_leader);
             }
         }
     )*};
@@ -74,30 +73,30 @@ macro_rules! on_each_protocol {
 
 on_each_protocol!(
     raft,
-    #[ignore = "minutes: .ci/run has it, optimised"]
+    #[ignore = "minutes: .ci/run has it"]
     paxos,
-    #[ignore = "minutes: .ci/run has it, optimised"]
+    #[ignore = "minutes: .ci/run has it"]
     zab
 );
 
 #[test]
 fn the_survivor_of_a_lost_majority_becomes_a_new_cluster_that_grows() {
-    alone("raft", membership::majority_lost);
+    scenario("raft", membership::majority_lost);
 }
 
 #[test]
-#[ignore = "a minute: .ci/run has it, optimised"]
+#[ignore = "a minute: .ci/run has it"]
 fn two_hundred_groups_sleep_wake_elect_and_survive_a_lost_majority() {
-    alone("raft", groups::rest_wake_elect_recover);
+    scenario("raft", groups::rest_wake_elect_recover);
 }
 
 #[test]
-#[ignore = "seconds: .ci/run has it, optimised"]
+#[ignore = "seconds: .ci/run has it"]
 fn an_order_is_in_all_three_stores_or_in_none() {
     for (protocol, disk, memory) in
         [("raft", "lossy", false), ("raft", "real", true), ("paxos", "lossy", true), ("zab", "lossy", true)]
     {
-        alone(protocol, |protocol, seed, full| async move {
+        scenario(protocol, |protocol, seed, full| async move {
             let cluster =
                 Cluster::start_with(Server::Triune { disk }, &["--protocol", protocol, "--cache-memory-databases=0"]);
             orders::place_and_check(cluster, memory, seed, full).await;
@@ -108,7 +107,7 @@ fn an_order_is_in_all_three_stores_or_in_none() {
 
 #[test]
 fn a_backup_under_load_has_each_order_in_all_three_stores_or_in_none() {
-    alone("raft", |protocol, _, full| async move {
+    scenario("raft", |protocol, _, full| async move {
         backup::take_and_restore(protocol, full).await;
         Ok(())
     });
@@ -125,20 +124,18 @@ fn a_disk_that_does_not_sync_is_caught() {
     }
 }
 
-/// Runs a scenario while no other one is running.
-fn alone<F: Future<Output = Result<(), Violation>>>(
+/// Runs a scenario with the seed and the size that the environment asks for.
+fn scenario<F: Future<Output = Result<(), Violation>>>(
     protocol: &'static str,
-    scenario: impl FnOnce(&'static str, u64, bool) -> F,
+    play: impl FnOnce(&'static str, u64, bool) -> F,
 ) {
-    let _alone = lock();
     let (seed, full) = (seed(), is_full());
     eprintln!("{protocol}: SEED={seed}");
-    let ended = on_this_thread(scenario(protocol, seed, full));
+    let ended = on_this_thread(play(protocol, seed, full));
     ended.unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 fn run(server: Server, protocol: &'static str) -> Result<(), Violation> {
-    let _alone = lock();
     let (server, flags) = match std::env::var("TRIUNE_PROCESS_SERVER").as_deref() {
         Ok("etcd") => (Server::Etcd, &[][..]),
         Ok(other) => panic!("TRIUNE_PROCESS_SERVER={other}: expected etcd, or nothing"),
@@ -148,12 +145,6 @@ fn run(server: Server, protocol: &'static str) -> Result<(), Violation> {
     let seed = seed();
     eprintln!("{server:?} {flags:?}: {requests} requests, {faults} faults, SEED={seed}");
     on_this_thread(load_and_check(Cluster::start_with(server, flags), requests, faults, seed))
-}
-
-/// One run at a time: two clusters on two cores would only time each other out.
-fn lock() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn is_full() -> bool {
@@ -172,7 +163,6 @@ fn on_this_thread<T>(run: impl Future<Output = T>) -> T {
 
 async fn load_and_check(mut cluster: Cluster, requests: usize, faults: usize, seed: u64) -> Result<(), Violation> {
     let shared = Shared::new(&cluster.endpoints(), requests);
-    survey::await_service(&mut cluster, &shared.channels).await;
     let mut random = Random(seed);
     let mut clients = tokio::task::JoinSet::new();
     for number in 0..CLIENTS {

@@ -14,10 +14,10 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{DeleteRangeRequest, MoveLeaderRequest, RangeRequest, StatusRequest};
 
-use super::cluster::{Cluster, MEMBERS, Server};
 use super::order::{self, Violation};
 use super::workload::{self, Random, Shared};
 use super::{CLIENTS, linear, survey};
+use crate::harness::{Cluster, MEMBERS, PATIENCE, Server, until_async};
 
 /// A cluster under load.
 pub struct World {
@@ -95,7 +95,7 @@ impl World {
     /// Waits until the clients were served `count` more times.
     async fn load(&self, count: usize) {
         let goal = self.shared.sent() + count;
-        until("the clients are served", async || (self.shared.sent() >= goal).then_some(())).await;
+        until_async("the clients are served", async || (self.shared.sent() >= goal).then_some(())).await;
     }
 
     /// The members that clients use.
@@ -137,7 +137,7 @@ impl World {
 
     /// The members as the cluster lists them now.
     async fn members(&self) -> Vec<Value> {
-        until("the members are listed", async || {
+        until_async("the members are listed", async || {
             let output = self.member(&["list"]).await;
             let text = output.status.success().then(|| String::from_utf8(output.stdout).unwrap())?;
             let list: Value = serde_json::from_str(&text).unwrap();
@@ -152,7 +152,7 @@ impl World {
         let peer_addr = self.cluster.peer_addrs()[at].clone();
         let mut args = vec!["add", &name, "--peer-addr", &peer_addr];
         args.extend(learner.then_some("--learner"));
-        let answer = until("the member is added", async || {
+        let answer = until_async("the member is added", async || {
             let output = self.member(&args).await;
             let words = String::from_utf8_lossy(&output.stderr).into_owned();
             if !output.status.success() {
@@ -182,7 +182,7 @@ impl World {
         let told = tokio::task::spawn_local(await_stop_notice(self.channel(at)));
         self.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
         self.shared.active.borrow_mut().retain(|active| *active != at);
-        let status = until("the removed member ends", async || self.cluster.exited(at)).await;
+        let status = until_async("the removed member ends", async || self.cluster.exited(at)).await;
         assert!(status.success(), "{status}: {}", self.cluster.log_tail(at));
         assert!(told.await.unwrap(), "its clients hear that the server stopped: {}", self.cluster.log_tail(at));
         assert!(self.cluster.log_text(at).contains("was removed from its cluster"), "{}", self.cluster.log_tail(at));
@@ -192,14 +192,14 @@ impl World {
     /// A removed member fails to start, with an explanatory error.
     async fn stays_out(&mut self, at: usize) {
         self.cluster.launch(at);
-        let status = until("the removed member is refused", async || self.cluster.exited(at)).await;
+        let status = until_async("the removed member is refused", async || self.cluster.exited(at)).await;
         assert!(!status.success(), "a removed member started again: {}", self.cluster.log_tail(at));
         assert!(self.cluster.log_text(at).contains("triune member add"), "{}", self.cluster.log_tail(at));
     }
 
     /// The member that leads.
     async fn leader(&self) -> usize {
-        until("there is a leader", async || {
+        until_async("there is a leader", async || {
             for at in self.active() {
                 let mut client = MaintenanceClient::new(self.channel(at));
                 let asked = tokio::time::timeout(ANSWER_MAX, client.status(StatusRequest {})).await;
@@ -217,7 +217,7 @@ impl World {
     /// Stops a member gracefully while the load continues.
     async fn stop(&mut self, at: usize) {
         self.cluster.terminate(at);
-        let status = until("the member stops", async || self.cluster.exited(at)).await;
+        let status = until_async("the member stops", async || self.cluster.exited(at)).await;
         assert!(status.success(), "m{at}, asked to stop: {status}\n{}", self.cluster.log_tail(at));
     }
 
@@ -229,7 +229,7 @@ impl World {
     async fn await_voter(&self, at: usize) {
         let name = format!("m{at}");
         let votes = |members: &[Value]| members.iter().any(|m| m["name"] == *name && m["isLearner"] == false);
-        until("the member votes", async || votes(&self.members().await).then_some(())).await;
+        until_async("the member votes", async || votes(&self.members().await).then_some(())).await;
     }
 }
 
@@ -293,7 +293,7 @@ pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: b
     let name = format!("m{away}");
     world.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
     world.cluster.launch(away);
-    let status = until("the member learns that it was removed", async || world.cluster.exited(away)).await;
+    let status = until_async("the member learns that it was removed", async || world.cluster.exited(away)).await;
     assert!(status.success(), "{status}: {}", world.cluster.log_tail(away));
     world.stays_out(away).await;
     world.load(some).await;
@@ -333,7 +333,7 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
     assert!(answer.is_err(), "a paused member cannot take over: {answer:?}");
     // Goes through the log, and leaves nothing behind that the history would have to explain.
     let nothing = DeleteRangeRequest { key: "t/nothing".into(), ..DeleteRangeRequest::default() };
-    until("a write succeeds", async || {
+    until_async("a write succeeds", async || {
         for at in world.active().into_iter().filter(|at| *at != paused) {
             let mut client = KvClient::new(world.channel(at));
             if let Ok(Ok(_)) = tokio::time::timeout(ANSWER_MAX, client.delete_range(nothing.clone())).await {
@@ -476,20 +476,6 @@ async fn triune(args: Vec<String>) -> Output {
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-/// Polls until there is a result.
-async fn until<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let patience = Instant::now() + PATIENCE;
-    loop {
-        if let Some(found) = attempt().await {
-            return found;
-        }
-        assert!(Instant::now() < patience, "timed out after {PATIENCE:?} waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// Members that are added in a run, at most.
 const COMING: usize = 2;
 const ANSWER_MAX: Duration = Duration::from_secs(3);
-/// Far beyond what anything here takes on a machine that is busy.
-const PATIENCE: Duration = Duration::from_secs(90);

@@ -18,9 +18,9 @@ use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, 
 use triune_mq::Batch;
 
 use super::atomic::{Found, History};
-use super::cluster::{Cluster, MEMBERS};
 use super::workload::{Random, Shared};
 use super::{faults, survey};
+use crate::harness::{Cluster, MEMBERS, PATIENCE, until_async};
 
 pub struct Run {
     pub shared: Rc<Shared>,
@@ -45,7 +45,7 @@ pub async fn place_and_check(mut cluster: Cluster, memory: bool, seed: u64, full
     timeout(PATIENCE, clients.join_all()).await.expect("the clients finish once the faults end");
     cluster.check_running();
     for member in 0..MEMBERS {
-        let found = until_some(async || run.survey(member, run.shared.sent()).await).await;
+        let found = until_async("the cluster answers", async || run.survey(member, run.shared.sent()).await).await;
         run.history.borrow().check(&found).unwrap_or_else(|violation| panic!("member {member}: {violation}"));
         assert_eq!(found.values().filter(|found| found.row).count(), run.shared.sent());
     }
@@ -72,7 +72,7 @@ impl Run {
                 member += 1;
                 timeout(CALL_LIMIT, self.kv(member % MEMBERS).txn(self.transaction(order))).await.ok()?.ok()
             };
-            let succeeded = until_some(attempt).await.into_inner().succeeded;
+            let succeeded = until_async("the cluster answers", attempt).await.into_inner().succeeded;
             self.history.borrow_mut().answered(order, Instant::now(), succeeded);
             if judged {
                 assert_ne!(
@@ -210,17 +210,6 @@ async fn fetch(addr: &str, offset: usize) -> Option<Vec<u64>> {
     Some(batches.flat_map(|batch| batch.records().unwrap()).map(|record| number(&record.value.unwrap())).collect())
 }
 
-pub async fn until_some<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        if let Some(result) = attempt().await {
-            return result;
-        }
-        assert!(Instant::now() < deadline, "the cluster does not answer");
-        sleep(PACE).await;
-    }
-}
-
 fn number(text: &[u8]) -> u64 {
     str::from_utf8(text).unwrap().parse().unwrap()
 }
@@ -229,4 +218,3 @@ pub const WRITERS: usize = 8;
 /// Keeps the number of orders near the goal on a fast machine.
 const PACE: Duration = Duration::from_millis(20);
 const CALL_LIMIT: Duration = Duration::from_secs(3);
-const PATIENCE: Duration = Duration::from_secs(180);

@@ -11,8 +11,8 @@ use triune_kv::pb::etcdserverpb::watch_request::RequestUnion;
 use triune_kv::pb::etcdserverpb::{HashKvRequest, RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest};
 use triune_kv::pb::mvccpb::{Event, KeyValue};
 
-use super::cluster::Cluster;
 use super::order;
+use crate::harness::{Cluster, until_async};
 
 /// What the first member holds, and whether the others hold the same.
 pub struct Survey {
@@ -27,14 +27,12 @@ type Held = (Vec<Event>, Vec<KeyValue>, u32);
 
 /// Waits until every member answers a linearizable read; fails if one does not in time, or has exited.
 pub async fn await_service(cluster: &mut Cluster, channels: &[Channel]) {
-    let patience = Instant::now() + SERVICE_MAX;
-    for (at, channel) in channels.iter().enumerate() {
-        while read(channel, "probe").await.is_err() {
+    for channel in channels {
+        until_async("every member serves", async || {
             cluster.check_running();
-            let dir = cluster.dir().display().to_string();
-            assert!(Instant::now() < patience, "member {at} does not serve; see {dir}:\n{}", cluster.log_tail(at));
-            tokio::time::sleep(POLL).await;
-        }
+            read(channel, "probe").await.ok()
+        })
+        .await;
     }
 }
 
@@ -136,8 +134,6 @@ fn mod_revision(event: &Event) -> i64 {
 
 const POLL: Duration = Duration::from_millis(50);
 const READ_MAX: Duration = Duration::from_secs(3);
-/// Progress: a cluster whose members all run serves again within this.
-const SERVICE_MAX: Duration = Duration::from_secs(90);
 /// The time to live, two elections, and a machine that is busy.
 const EXPIRY_MAX: Duration = Duration::from_secs(90);
 const SURVEY_MAX: Duration = Duration::from_secs(60);

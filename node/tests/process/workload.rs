@@ -20,8 +20,8 @@ use triune_kv::pb::etcdserverpb::{
     RangeRequest, RequestOp, ResponseHeader, TxnRequest, request_op,
 };
 
-use super::cluster::MEMBERS;
 use super::history::{Outcome, Record, Request, Response};
+use crate::harness::MEMBERS;
 
 /// What all clients share.
 pub struct Shared {

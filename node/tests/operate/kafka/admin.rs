@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use triune_mq::wire::*;
 use triune_mq::{Batch, Compression, Record};
 
-use super::client::{Client, batch, eventually, fetch, produce, record, values};
+use super::client::{Client, batch, fetch, produce, record, values};
 use super::{command, connect};
-use crate::cluster::Cluster;
+use crate::harness::{Cluster, until};
 
 #[test]
 fn current_clients_and_tools_are_served() {
@@ -136,9 +136,8 @@ fn a_quota_delays_a_client_that_ignores_it(cluster: &Cluster, leader: usize) {
     assert_eq!(set_quota(admin, "producer_byte_rate", f64::NAN), ErrorCode::INVALID_REQUEST);
     assert_eq!(set_quota(admin, "producer_byte_rate", 1_000.0), ErrorCode::NONE);
     let request = produce("t", batch(vec![0; 1_500]));
-    let began = eventually("the quota applies", || {
-        Some(Instant::now()).filter(|_| client.call(&request).throttle_time_ms >= 500)
-    });
+    let began =
+        until("the quota applies", || Some(Instant::now()).filter(|_| client.call(&request).throttle_time_ms >= 500));
     connect(cluster, (leader + 1) % 3).produce(&request).unwrap();
     assert!(began.elapsed() >= Duration::from_millis(500));
 

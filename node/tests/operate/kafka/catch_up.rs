@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::client::{batch, eventually, produce};
+use super::client::{batch, produce};
 use super::storage::{delete, read, segment_bytes, segments};
 use super::{command, connect};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -13,7 +13,7 @@ const VALUE_BYTES: usize = 100_000;
 const TOPICS: [(&str, u32); 3] = [("first", 0), ("second", 1), ("recreated", 1)];
 
 fn create(cluster: &Cluster, (topic, group): (&str, u32)) {
-    eventually("the topic exists", || {
+    until("the topic exists", || {
         let created = command(cluster, &format!("topic create {topic} --set triune.group={group}"), "");
         created.or_else(|_| command(cluster, &format!("consume {topic}"), "")).ok()
     });
@@ -31,7 +31,7 @@ fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], r
         }
     }
     let bytes = written.iter().flatten().count() * batch(vec![0; VALUE_BYTES]).len();
-    eventually("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) >= bytes).then_some(()));
+    until("they are flushed", || (0..running).all(|at| segment_bytes(cluster, at) >= bytes).then_some(()));
 }
 
 fn only_missing_records_are_sent(protocol: &'static str) {
@@ -44,7 +44,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
     write(&cluster, &mut written, [1, 1, 0], 3);
     cluster.kill(2);
     let old_files = segments(&cluster, 2);
-    eventually("the topic is deleted", || {
+    until("the topic is deleted", || {
         delete(&mut connect(&cluster, 0), "recreated");
         command(&cluster, "consume recreated", "").err()
     });
@@ -59,7 +59,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
         }
     };
     cluster.launch(2);
-    eventually("both groups got a snapshot", || {
+    until("both groups got a snapshot", || {
         (cluster.log_text(2).matches("stored a snapshot").count() >= 2).then_some(())
     });
     check_records(&cluster);
@@ -89,14 +89,14 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     TOPICS.into_iter().for_each(|topic| create(&cluster, topic));
     write(&cluster, &mut written, [0, 1, 0], 3);
     cluster.kill(2);
-    eventually("group 1 has a leader", || command(&cluster, "consume second", "").ok());
+    until("group 1 has a leader", || command(&cluster, "consume second", "").ok());
     (0..3).for_each(|_| write(&cluster, &mut written, [0, 10, 0], 2));
     cluster.launch(2);
     let (runtime, endpoint) = (crate::runtime(), cluster.endpoints().remove(2));
     let readiness = || runtime.block_on(crate::monitoring::page(&endpoint, "/readyz"));
-    eventually("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=1").then_some(()));
-    eventually("only group 1 is behind", || readiness().1.contains("catching up in group 1").then_some(()));
-    eventually("it names another member as the leader", || {
+    until("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=1").then_some(()));
+    until("only group 1 is behind", || readiness().1.contains("catching up in group 1").then_some(()));
+    until("it names another member as the leader", || {
         let metadata = connect(&cluster, 2).metadata("second", false);
         let leader = metadata.brokers.iter().find(|it| it.node_id == metadata.topics[0].partitions[0].leader_id)?;
         (!cluster.kafka_addrs()[2].ends_with(&format!(":{}", leader.port))).then_some(())
@@ -105,7 +105,7 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     cluster.kill_all();
     cluster.flag("--consensus-snapshot-bytes-per-s=0");
     (0..3).for_each(|member| cluster.launch(member));
-    eventually("it is ready", || {
+    until("it is ready", || {
         std::net::TcpStream::connect(&endpoint).ok()?;
         (readiness().0 == 200).then_some(())
     });

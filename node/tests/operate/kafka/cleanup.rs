@@ -5,10 +5,10 @@ use std::io::{Read as _, Write as _};
 use triune_mq::Batch;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, produce, record};
+use super::client::{Client, batch, produce, record};
 use super::storage::segment_bytes;
 use super::{command, connect};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 #[test]
 fn topics_are_trimmed_compacted_and_monitored() {
@@ -42,7 +42,7 @@ fn a_topic_keeps_the_default_retention_that_it_was_created_with() {
         assert_eq!(client.produce(&produce(topic, batch("from 1970"))), Ok(0));
     }
     for topic in ["explicit", "implicit"] {
-        eventually("the record expires", || client.fetch(topic, 0, 0).err());
+        until("the record expires", || client.fetch(topic, 0, 0).err());
     }
     for topic in ["explicit", "implicit", "published"] {
         assert!(triune(&format!("topic settings {topic}")).contains(" retention.ms 604800000"), "{topic}");
@@ -71,15 +71,15 @@ fn delete_records(client: &mut Client, offset: i64) -> (ErrorCode, i64) {
 fn retention_frees_the_quota_and_the_disk(cluster: &Cluster) {
     let (mut client, large) = (connect(cluster, 0), produce("t", batch(vec![7; 600_000])));
     assert_eq!([client.produce(&large), client.produce(&large)], [Ok(0), Ok(1)]);
-    eventually("all have flushed", || (0..3).all(|member| segment_bytes(cluster, member) > 1 << 20).then_some(()));
+    until("all have flushed", || (0..3).all(|member| segment_bytes(cluster, member) > 1 << 20).then_some(()));
     assert_eq!(client.produce(&large), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     assert_eq!(delete_records(&mut client, 3), (ErrorCode::OFFSET_OUT_OF_RANGE, -1));
     assert_eq!(delete_records(&mut client, 1), (ErrorCode::NONE, 1));
     assert_eq!(client.fetch("t", 0, 0), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
-    eventually("there is room, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
+    until("there is room, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
 
     command(cluster, "topic alter t --set retention.ms=3600000", "").unwrap();
-    eventually("the files shrink", || (0..3).all(|member| segment_bytes(cluster, member) < 100).then_some(()));
+    until("the files shrink", || (0..3).all(|member| segment_bytes(cluster, member) < 100).then_some(()));
     (0..3).for_each(|member| assert_eq!(connect(cluster, member).fetch("t", 2, 0).unwrap(), ["young"]));
 
     let topics = vec![OffsetForLeaderTopic { topic: "t".into(), partitions: vec![Default::default()] }];
@@ -117,7 +117,7 @@ fn compaction_removes_old_values_and_tombstones(cluster: &Cluster) {
     client.produce(&produce("table", tombstone.bytes().clone())).unwrap();
     command(cluster, "produce table --key-separator =", "d=5").unwrap();
     let consume = || command(cluster, "consume table --key-separator =", "").unwrap();
-    eventually("only the last values remain", || (consume() == "b=2 a=3 d=5").then_some(()));
+    until("only the last values remain", || (consume() == "b=2 a=3 d=5").then_some(()));
 }
 
 fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
@@ -131,7 +131,7 @@ fn a_groups_lag_is_shown_and_reset(cluster: &Cluster) {
         assert_eq!(command(cluster, &format!("consumer-group list -b {addr}"), "").unwrap(), "GROUP STATE g Empty");
     }
     triune("reset a\"b t --to earliest").unwrap();
-    eventually("one member exports the lag", || {
+    until("one member exports the lag", || {
         let mut pages = String::new();
         for endpoint in cluster.endpoints() {
             let mut http = Client::connect(&endpoint).0;

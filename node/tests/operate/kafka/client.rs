@@ -8,13 +8,14 @@ use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Record};
 
-use crate::PATIENCE;
+use crate::harness::{PATIENCE, until};
+use PATIENCE;
 
 pub struct Client(pub TcpStream);
 
 impl Client {
     pub fn connect(addr: &str) -> Self {
-        let stream = eventually("the port is open", || TcpStream::connect(addr).ok());
+        let stream = until("the port is open", || TcpStream::connect(addr).ok());
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         Self(stream)
     }
@@ -62,7 +63,7 @@ impl Client {
     }
 
     pub fn create(&mut self, topic: &str) {
-        eventually("the topic exists", || self.metadata(topic, true).topics[0].error_code.into_result().ok());
+        until("the topic exists", || self.metadata(topic, true).topics[0].error_code.into_result().ok());
     }
 
     pub fn produce(&mut self, request: &ProduceRequest) -> Result<i64, ErrorCode> {
@@ -93,17 +94,6 @@ impl Client {
         let response = self.call(&request);
         assert_eq!(response.error_code, ErrorCode::MEMBER_ID_REQUIRED);
         JoinGroupRequest { member_id: response.member_id, ..request }
-    }
-}
-
-pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(value) = attempt() {
-            return value;
-        }
-        assert!(began.elapsed() < PATIENCE, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

@@ -6,29 +6,27 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::client::{batch, eventually, produce};
+use super::client::{batch, produce};
 use super::storage::{read, segment_bytes, segments};
 use super::{command, connect};
-use crate::cluster::{Cluster, Server, triune};
+use crate::harness::{Cluster, Server, triune, until};
 
 /// Returns a cluster whose members have these values of topic `t` in their segment files, in the last group.
 fn start(groups: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, flags);
     let create = format!("topic create t --set triune.group={}", groups - 1);
-    eventually("the topic exists", || {
-        command(&cluster, &create, "").or_else(|_| command(&cluster, "consume t", "")).ok()
-    });
+    command(&cluster, &create, "").unwrap();
     let values: Vec<Bytes> = (0..12).map(|n| format!("value {n:02} {}", "x".repeat(30_000)).into()).collect();
     let mut client = connect(&cluster, 0);
     for (offset, value) in (0..).zip(&values) {
         assert_eq!(client.produce(&produce("t", batch(value.clone()))), Ok(offset));
     }
     let bytes = values.len() * batch(values[0].clone()).len();
-    eventually("all have flushed", || (0..3).all(|member| segment_bytes(&cluster, member) == bytes).then_some(()));
+    until("all have flushed", || (0..3).all(|member| segment_bytes(&cluster, member) == bytes).then_some(()));
     // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
     command(&cluster, &format!("topic create later --set triune.group={}", groups - 1), "").unwrap();
     command(&cluster, "produce later", "x").unwrap();
-    eventually("all flush again", || (0..3).all(|member| segment_bytes(&cluster, member) > bytes).then_some(()));
+    until("all flush again", || (0..3).all(|member| segment_bytes(&cluster, member) > bytes).then_some(()));
     (cluster, values)
 }
 
@@ -45,7 +43,7 @@ pub(super) fn flip_record(cluster: &Cluster, member: usize, value: &str, distanc
 
 fn await_metric(cluster: &Cluster, member: usize, series: &str, value: f64) {
     let (runtime, endpoint) = (crate::runtime(), &cluster.endpoints()[member]);
-    eventually(&format!("{series} is {value} on member {member}"), || {
+    until(&format!("{series} is {value} on member {member}"), || {
         (runtime.block_on(crate::monitoring::metric(endpoint, series)) == Some(value)).then_some(())
     });
 }
@@ -92,7 +90,7 @@ fn consumers_backups_and_snapshots_get_past_damage_that_they_find() {
 
     flip_record(&cluster, 0, "value 06", 100);
     let (file, endpoint) = (cluster.dir().join("backup"), &cluster.endpoints()[0]);
-    eventually("a backup succeeds", || triune(&[&"backup", &file, &"--endpoints", endpoint]).ok());
+    until("a backup succeeds", || triune(&[&"backup", &file, &"--endpoints", endpoint]).ok());
     await_metric(&cluster, 0, "triune_mq_chunks_repaired_total", 1.0);
 
     // Member 2 finds its state file damaged, and needs a snapshot from a leader whose records are damaged too.

@@ -5,10 +5,10 @@ use std::io::{Read as _, Write as _};
 use triune_mq::DELIVER_AT_HEADER;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, fetch, produce};
+use super::client::{Client, batch, fetch, produce};
 use super::transactions::Producer;
 use super::{command, connect, damage, share, storage};
-use crate::cluster::{Cluster, Server, triune};
+use crate::harness::{Cluster, Server, triune, until};
 
 const ELSEWHERE: ErrorCode = ErrorCode::NOT_LEADER_OR_FOLLOWER;
 
@@ -35,7 +35,6 @@ fn a_member_serves_its_data_groups_and_points_to_the_others() {
 
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 5);
-    cluster.open_admin();
     for member in 0..5 {
         cluster.env(member, "TRIUNE_MQ_RACK", format!("z{member}"));
         cluster.launch(member);
@@ -43,13 +42,13 @@ fn start() -> Cluster {
     let endpoint = cluster.endpoints().remove(0);
     let list = || triune(&[&"group", &"list", &"--json", &"--endpoints", &endpoint]).unwrap_or_default();
     let all_run = || connect(&cluster, 0).call(&MetadataRequest::default()).brokers.len() == 5;
-    eventually("all members run", || all_run().then_some(()));
+    until("all members run", || all_run().then_some(()));
     triune(&[&"group", &"add", &"5", &"--endpoints", &endpoint]).unwrap();
     let probe = || command(&cluster, "topic create probe --set triune.group=2004", "");
-    eventually("the queue has the groups", || probe().ok().or_else(|| command(&cluster, "consume probe", "").ok()));
+    until("the queue has the groups", || probe().ok().or_else(|| command(&cluster, "consume probe", "").ok()));
     command(&cluster, "topic delete probe", "").unwrap();
     command(&cluster, "topic create wide --partitions 5", "").unwrap();
-    eventually("nothing moves", || list().contains(r#""is_balanced":true"#).then_some(()));
+    until("nothing moves", || list().contains(r#""is_balanced":true"#).then_some(()));
     cluster
 }
 
@@ -128,10 +127,10 @@ fn offsets_and_records_are_shown_everywhere(cluster: &Cluster, voter: usize) {
     series
         .extend((0..5).map(|it| format!(r#"kafka_topic_partition_current_offset{{partition="{it}",topic="wide"}} 1"#)));
     let has_all = |text: String| series.iter().all(|line| text.lines().any(|found| found == line));
-    eventually("the leader exports the lag", || (0..5).find(|member| has_all(page(cluster, *member, "/metrics"))));
+    until("the leader exports the lag", || (0..5).find(|member| has_all(page(cluster, *member, "/metrics"))));
 
     let mut consumer = share::Consumer::join(connect(cluster, voter), "inside", "t");
-    eventually("a record is locked", || consumer.fetch(1, 1_000).ok().filter(|records| records == &[(0, 1)]));
+    until("a record is locked", || consumer.fetch(1, 1_000).ok().filter(|records| records == &[(0, 1)]));
     let groups = vec![ShareOffsetsOfGroup { group_id: "own".into(), topics: None }];
     let found = connect(cluster, 0).call(&DescribeShareGroupOffsetsRequest { groups }).groups.remove(0);
     assert_eq!((found.topics[0].partitions[0].start_offset, found.topics[0].partitions[0].lag), (0, 2));
@@ -149,12 +148,12 @@ fn damage_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
     for value in ["to be damaged", "flushed later"] {
         command(cluster, "produce t", value).unwrap();
         let has_it = |path| std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(value));
-        eventually("the voter has flushed", || storage::segments(cluster, voter).into_iter().any(has_it).then_some(()));
+        until("the voter has flushed", || storage::segments(cluster, voter).into_iter().any(has_it).then_some(()));
     }
     cluster.kill(voter);
     damage::flip_record(cluster, voter, "to be damaged", 1);
     cluster.launch(voter);
-    eventually("the scrub has repaired it", || cluster.log_text(voter).contains("repaired damaged").then_some(()));
+    until("the scrub has repaired it", || cluster.log_text(voter).contains("repaired damaged").then_some(()));
     assert_eq!(storage::read(&mut connect(cluster, voter), "t", 4)[2], "to be damaged");
 }
 
@@ -167,21 +166,21 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     let (survivor, healthy) = placed[away].iter().find_map(find).unwrap();
     // Like kafkajs, this client has a connection only for Fetches.
     let mut fetcher = connect(cluster, survivor);
-    eventually("the survivor has the records", || fetcher.fetch("t", 3, 0).ok().filter(|it| !it.is_empty()));
+    until("the survivor has the records", || fetcher.fetch("t", 3, 0).ok().filter(|it| !it.is_empty()));
     placed[away].iter().filter(|member| **member != survivor).for_each(|member| cluster.kill(*member));
-    assert_eq!(eventually("it is told to look for its coordinator", || fetcher.fetch("t", 3, 0).err()), ELSEWHERE);
-    eventually("it reads again", || fetcher.fetch("t", 3, 0).ok());
+    assert_eq!(until("it is told to look for its coordinator", || fetcher.fetch("t", 3, 0).err()), ELSEWHERE);
+    until("it reads again", || fetcher.fetch("t", 3, 0).ok());
 
     let mut client = connect(cluster, survivor);
     client.call(&ApiVersionsRequest::default());
-    assert_eq!(eventually("the group is given up", || client.fetch("t", 4, 100).err()), ELSEWHERE);
+    assert_eq!(until("the group is given up", || client.fetch("t", 4, 100).err()), ELSEWHERE);
     assert_eq!(replicas(cluster, "t"), [[survivor]]);
     assert_eq!(client.metadata("t", false).topics[0].partitions[0].offline_replicas.len(), 2);
     assert_eq!(client.fetch("t", 3, 0).unwrap(), ["flushed later"]);
     assert_eq!(client.produce(&produce("t", batch("refused"))), Err(ELSEWHERE));
 
-    eventually("group 0 serves", || command(cluster, "consumer-group list", "").ok());
-    eventually("the other group serves", || command(cluster, &format!("consume wide --partition {healthy}"), "").ok());
+    until("group 0 serves", || command(cluster, "consumer-group list", "").ok());
+    until("the other group serves", || command(cluster, &format!("consume wide --partition {healthy}"), "").ok());
     command(cluster, &format!("topic create new --set triune.group={}", 2000 + healthy), "").unwrap();
     assert_eq!(client.produce(&produce("new", batch("stored"))), Ok(0));
     assert_eq!(client.fetch("new", 1, 0), Ok(vec![]));

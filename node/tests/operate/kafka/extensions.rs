@@ -4,9 +4,9 @@ use std::time::UNIX_EPOCH;
 
 use triune_mq::{Batch, DELIVER_AT_HEADER, Record};
 
-use super::client::{eventually, produce, record};
+use super::client::{produce, record};
 use super::{command, connect};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 #[test]
 fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
@@ -42,7 +42,7 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
         }
         cluster.kill(member);
         cluster.launch(member);
-        eventually("all groups serve again", || command(cluster, "consume now b", "").ok());
+        until("all groups serve again", || command(cluster, "consume now b", "").ok());
     }
 
     assert_eq!(command(cluster, "consume a b --total-order", "").unwrap(), lines.join(" "));
@@ -53,5 +53,5 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
     let expected = numbers.iter().map(i64::to_string).collect::<Vec<_>>().join(" ");
     assert_eq!(command(cluster, "consume now --follow --count 30", "").unwrap(), expected);
     assert!(command(cluster, "topic describe now", "").unwrap().ends_with(" 0 0 30"));
-    eventually("only the last record waits", || (command(cluster, "consume later", "").unwrap() == "30").then_some(()));
+    until("only the last record waits", || (command(cluster, "consume later", "").unwrap() == "30").then_some(()));
 }

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
 
-use super::client::{Client, batch, eventually, frame, produce, record};
+use super::client::{Client, batch, frame, produce, record};
 use super::storage::{delete, read, segment_bytes, segments};
 use super::transactions::{Producer, read_committed};
 use super::{connect, start_with};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 const LOSSY: Server = Server::Triune { disk: "lossy" };
 
@@ -27,7 +27,7 @@ fn a_crash_during_a_snapshot_loses_no_topic_and_revives_none() {
         cluster.kill(2);
         let (old_files, mut client) = (segments(&cluster, 2), connect(&cluster, 0));
         let deleted = topics.remove(0);
-        eventually("the topic is deleted", || {
+        until("the topic is deleted", || {
             delete(&mut client, &deleted);
             (!topic_names(&mut client).contains(&deleted)).then_some(())
         });
@@ -37,12 +37,12 @@ fn a_crash_during_a_snapshot_loses_no_topic_and_revives_none() {
             assert_eq!(client.produce(&produce(&topic, batch(value.clone()))), Ok(0));
             topics.push(topic);
             let bytes = topics.len() * batch(value.clone()).len();
-            eventually("it is flushed", || (0..2).all(|at| segment_bytes(&cluster, at) == bytes).then_some(()));
+            until("it is flushed", || (0..2).all(|at| segment_bytes(&cluster, at) == bytes).then_some(()));
         }
         cluster.launch(2);
         // The import writes new files before it replaces the state file.
         let has_new_file = || segments(&cluster, 2).iter().any(|file| !old_files.contains(file));
-        eventually("the import has begun", || has_new_file().then_some(()));
+        until("the import has begun", || has_new_file().then_some(()));
         restart_all(&mut cluster);
         for member in 0..3 {
             let mut client = connect(&cluster, member);
@@ -90,8 +90,7 @@ fn a_transaction_survives_a_crash_of_all_members_after_each_request() {
     }
     restart_all(&mut cluster);
     let mut client = connect(&cluster, 1);
-    let fetched =
-        eventually("it is stable", || Some(read_committed(&mut client)).filter(|it| it.last_stable_offset == 2));
+    let fetched = until("it is stable", || Some(read_committed(&mut client)).filter(|it| it.last_stable_offset == 2));
     assert_eq!(fetched.aborted_transactions.unwrap_or_default(), []);
     assert_eq!((read(&mut client, "t", 1)[0].as_ref(), committed_offset(&mut client)), (&b"kept"[..], Some(1)));
 }
@@ -124,7 +123,7 @@ fn a_processor_that_has_missed_a_rebalance_cannot_commit_its_offsets() {
     assert_eq!(producer.send("output"), Ok(0));
 
     successor.send(&successor_join);
-    eventually("a rebalance begins", || (paused.heartbeat(&old) == ErrorCode::REBALANCE_IN_PROGRESS).then_some(()));
+    until("a rebalance begins", || (paused.heartbeat(&old) == ErrorCode::REBALANCE_IN_PROGRESS).then_some(()));
     assert_eq!(paused.call(&join).generation_id, old.generation_id + 1);
     assert_eq!(producer.commit_offset(old.generation_id, &old.member_id), ErrorCode::ILLEGAL_GENERATION);
     assert_eq!(producer.end(true), Ok(1));
@@ -181,7 +180,7 @@ fn a_member_with_an_empty_file_or_directory_gets_its_records_back() {
     let victim = (leader + 1) % 3;
     assert_eq!(connect(&cluster, leader).produce(&produce("t", batch("kept"))), Ok(0));
     for emptied in ["wal", "mq", "groups", ""] {
-        eventually("the record is flushed", || (segment_bytes(&cluster, victim) > 0).then_some(()));
+        until("the record is flushed", || (segment_bytes(&cluster, victim) > 0).then_some(()));
         cluster.kill(victim);
         let dir = cluster.data(victim).join(emptied);
         match emptied {

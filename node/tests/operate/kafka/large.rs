@@ -4,11 +4,11 @@ use bytes::Bytes;
 use triune_mq::wire::*;
 use triune_mq::{BATCH_BYTES_MAX, Batch, DELIVER_AT_HEADER, Record};
 
-use super::client::{Client, batch, eventually, fetch, produce, record, values};
+use super::client::{Client, batch, fetch, produce, record, values};
 use super::damage::{flip_record, restart_and_read};
 use super::storage::segment_bytes;
 use super::{command, connect};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 /// Returns a batch of the largest size that ends with `last`, and the value that this record gets.
 fn largest(before: &[Record], last: &Record) -> (Bytes, Bytes) {
@@ -21,7 +21,7 @@ fn largest(before: &[Record], last: &Record) -> (Bytes, Bytes) {
 }
 
 fn await_values(client: &mut Client, topic: &str, wanted: &[Bytes]) {
-    eventually("the records arrive", || client.fetch(topic, 0, 100).ok().filter(|found| found == wanted));
+    until("the records arrive", || client.fetch(topic, 0, 100).ok().filter(|found| found == wanted));
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
     a_busy_partition_in_another_group_does_not_starve_it(&mut client, &cluster);
 
     // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
-    let await_flush = |bytes| eventually("it is flushed", || (segment_bytes(&cluster, 2) >= bytes).then_some(()));
+    let await_flush = |bytes| until("it is flushed", || (segment_bytes(&cluster, 2) >= bytes).then_some(()));
     await_flush(BATCH_BYTES_MAX + batch("x").len());
     client.produce(&produce("t", batch("x"))).unwrap();
     await_flush(BATCH_BYTES_MAX + 2 * batch("x").len());
@@ -84,7 +84,7 @@ fn a_busy_partition_in_another_group_does_not_starve_it(client: &mut Client, clu
     client.produce(&produce("busy", batch("x"))).unwrap();
     let topics = ["due", "t", "busy"].into_iter().flat_map(|topic| fetch(topic, 0, 0).topics).collect();
     let request = FetchRequest { topics, ..Default::default() };
-    eventually("only the first partition with records is served", || {
+    until("only the first partition with records is served", || {
         let served = client.call(&request).responses.into_iter().map(|it| !it.partitions[0].records.0.is_empty());
         served.eq([false, true, false]).then_some(())
     });

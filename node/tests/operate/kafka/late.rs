@@ -7,10 +7,10 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_mq::wire::*;
 use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
 
-use super::client::{Client, batch, eventually, produce, record};
+use super::client::{Client, batch, produce, record};
 use super::transactions::read_committed;
 use super::{connect, set_nospace_alarm};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until, until_async};
 use crate::redis::{BOTH_CLASSES, Redis};
 
 /// A producer with version 1 of the protocol, like librdkafka. Its epoch stays the same from one transaction to the next.
@@ -19,7 +19,7 @@ struct Producer(Sequence);
 impl Producer {
     fn new(client: &mut Client) -> Self {
         let init = || Some(client.call(&Self::init())).filter(|response| response.error_code == ErrorCode::NONE);
-        let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = eventually("an id is issued", init);
+        let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = until("an id is issued", init);
         Self(Sequence { producer_id, epoch, first: 0 })
     }
 
@@ -82,7 +82,7 @@ fn call<A: Api>(client: &mut Client, request: &A) -> A::Response {
 fn succeed(mut request: impl FnMut() -> ErrorCode) {
     use ErrorCode as Code;
     let retried = [Code::NOT_COORDINATOR, Code::NOT_LEADER_OR_FOLLOWER, Code::NOT_CONTROLLER, Code::REQUEST_TIMED_OUT];
-    assert_eq!(eventually("the request ends", || Some(request()).filter(|it| !retried.contains(it))), Code::NONE);
+    assert_eq!(until("the request ends", || Some(request()).filter(|it| !retried.contains(it))), Code::NONE);
 }
 
 fn greeted(cluster: &Cluster, member: usize) -> Client {
@@ -131,7 +131,7 @@ fn an_abort_that_waited_at_a_paused_coordinator_does_not_end_the_next_transactio
     producer.send(client, "credit");
     succeed(|| call(client, &producer.end(true)).error_code);
     client.metadata("t", false);
-    eventually("the commit is read", || committed_values(client).ends_with(&["credit".into()]).then_some(()));
+    until("the commit is read", || committed_values(client).ends_with(&["credit".into()]).then_some(()));
     assert_eq!(committed_values(client), ["debit", "credit"]);
     assert_eq!(late, ErrorCode::NOT_COORDINATOR);
 }
@@ -197,14 +197,14 @@ fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols(
         runtime.block_on(async {
             let patience = std::time::Duration::from_millis(1200);
             tokio::time::timeout(patience, KvClient::new(stale.clone()).put(put)).await.unwrap_err();
-            crate::until("the put succeeds", || async { crate::put(&fresh, "k", b"new").await.ok() }).await;
+            until_async("the put succeeds", || async { crate::put(&fresh, "k", b"new").await.ok() }).await;
         });
         let set = |redis: &mut Redis| redis.call("SELECT 0;SET k new;SELECT 8;SET k new") == "+OK +OK +OK +OK";
-        eventually("the keys are set", || set(&mut redis(other)).then_some(()));
+        until("the keys are set", || set(&mut redis(other)).then_some(()));
         cluster.resume(paused);
 
         // Each of these follows the old write through the same member.
-        runtime.block_on(crate::until("it serves", || async { crate::put(&stale, "after", b"").await.ok() }));
+        runtime.block_on(until_async("it serves", || async { crate::put(&stale, "after", b"").await.ok() }));
         let mut cache = redis(paused);
         assert_eq!(cache.call("SET after 1;GET k;SELECT 8;SET after 1;GET k"), "+OK $3 new +OK +OK $3 new");
         assert_eq!(runtime.block_on(crate::get(&stale, "k", false)).unwrap().unwrap(), b"new");
@@ -243,7 +243,7 @@ fn an_old_failure_to_add_does_not_let_an_abort_succeed_after_a_commit() {
     succeed(|| call(&mut new, &producer.end(true)).error_code);
     old.metadata("t", false);
     let abort = || Some(call(&mut old, &producer.end(false)).error_code).filter(|it| *it != ErrorCode::NOT_COORDINATOR);
-    assert_eq!(eventually("the abort ends", abort), ErrorCode::INVALID_TXN_STATE);
+    assert_eq!(until("the abort ends", abort), ErrorCode::INVALID_TXN_STATE);
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn librdkafka_is_told_to_repeat_an_offset_fetch_that_a_member_cannot_serve() {
     cluster.pause((leader + 2) % 3);
     let request = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
     let fetch = || Some(client.call(&request).error_code).filter(|it| *it != ErrorCode::NONE);
-    assert_eq!(eventually("the request fails", fetch), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
+    assert_eq!(until("the request fails", fetch), ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
     cluster.resume(leader);
     cluster.resume((leader + 2) % 3);
 }
@@ -277,11 +277,11 @@ fn librdkafka_is_told_to_repeat_an_offset_fetch_that_a_member_cannot_serve() {
 fn librdkafka_finds_a_removed_broker_at_the_address_of_a_living_one() {
     let (cluster, leader) = super::start();
     let mut client = connect(&cluster, leader);
-    let brokers = eventually("all are listed", || Some(client.metadata("t", false).brokers).filter(|it| it.len() == 3));
+    let brokers = until("all are listed", || Some(client.metadata("t", false).brokers).filter(|it| it.len() == 3));
     let (removed, endpoint) = ((leader + 1) % 3, &cluster.endpoints()[leader]);
     let addr = |broker: &MetadataResponseBroker| format!("{}:{}", broker.host, broker.port);
     let id = brokers.iter().find(|it| addr(it) == cluster.kafka_addrs()[removed]).unwrap().node_id;
-    crate::cluster::triune(&[&"member", &"remove", &format!("m{removed}"), &"--endpoints", endpoint]).unwrap();
+    crate::harness::triune(&[&"member", &"remove", &format!("m{removed}"), &"--endpoints", endpoint]).unwrap();
     assert_eq!(client.metadata("t", false).brokers.len(), 2);
     client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });
     let listed = client.metadata("t", false).brokers.into_iter().find(|it| it.node_id == id).unwrap();

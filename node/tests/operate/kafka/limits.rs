@@ -5,8 +5,8 @@ use std::io::{Read as _, Write as _};
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence};
 
-use super::client::{Client, batch, eventually, fetch, produce, record, values};
-use crate::cluster::{Cluster, Server};
+use super::client::{Client, batch, fetch, produce, record, values};
+use crate::harness::{Cluster, Server, until};
 
 struct Member {
     cluster: Cluster,
@@ -62,7 +62,7 @@ fn metrics_follow_the_traffic(member: &Member, client: &mut Client) {
         ("kafka_bad_requests_total", 1),
         ("kafka_connections", 1),
     ] {
-        eventually(&format!("{name} is {expected}"), || (member.metric(name) == expected).then_some(()));
+        until(&format!("{name} is {expected}"), || (member.metric(name) == expected).then_some(()));
     }
     let traffic = ["kafka_received_bytes_total", "kafka_sent_bytes_total"].map(|name| member.metric(name));
     assert_eq!(traffic.map(|bytes| bytes / batch.bytes().len()), [1, 2]);
@@ -97,7 +97,7 @@ fn unread_responses_are_bounded_and_block_nobody(member: &Member, client: &mut C
     let mut count = || values(client.call(&request)).unwrap().len();
     assert_eq!((count(), member.metric("kafka_shortened_fetches_total")), (1, 1));
     drop(stalled);
-    eventually("responses are large again", || (count() == 16).then_some(()));
+    until("responses are large again", || (count() == 16).then_some(()));
 }
 
 fn a_consumer_that_does_not_read_holds_one_response(member: &Member, client: &mut Client) {
@@ -131,9 +131,9 @@ fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &m
         assert_eq!(values(response.clone()).unwrap().len(), 3);
         response.responses[1].partitions[0].error_code
     };
-    eventually("the error is confirmed", || (code_of_missing() == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).then_some(()));
+    until("the error is confirmed", || (code_of_missing() == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).then_some(()));
     (1..3).for_each(|other| member.cluster.kill((member.at + other) % 3));
-    eventually("no quorum confirms it", || (code_of_missing() == ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(()));
+    until("no quorum confirms it", || (code_of_missing() == ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(()));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn at_a_shared_limit_the_largest_taker_waits_and_nothing_is_forgotten() {
     let member = &Member { cluster, at: (leader + 1) % 3 };
     let client = &mut member.connect();
     let level = |name: &str, limit: &str| member.find_metric(&format!("limit_{name}{{limit=\"{limit}\"}}"));
-    eventually("the limit is logged", || (level("max", "mq.producer_states_max")? == 100).then_some(()));
+    until("the limit is logged", || (level("max", "mq.producer_states_max")? == 100).then_some(()));
     client.create("crowded");
     let first_batch_of_a_new_producer = |client: &mut Client, topic| {
         let sequence =
@@ -161,9 +161,9 @@ fn at_a_shared_limit_the_largest_taker_waits_and_nothing_is_forgotten() {
     }
     let late = first_batch_of_a_new_producer(client, "t");
     assert_eq!([client.produce(&early), client.produce(&late)], [Ok(0), Ok(1)]);
-    eventually("the use is reported", || (level("used", "mq.producer_states_max")? == 92).then_some(()));
+    until("the use is reported", || (level("used", "mq.producer_states_max")? == 92).then_some(()));
 
     client.0.write_all(&[&(3_u32 << 20).to_be_bytes()[..], &vec![0; 5 << 19]].concat()).unwrap();
-    eventually("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));
+    until("the request counts", || (level("used", "kafka.large_requests_bytes_max")? == 3 << 20).then_some(()));
     assert_eq!(member.connect().produce(&late), Ok(1));
 }

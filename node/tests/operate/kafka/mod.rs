@@ -28,8 +28,8 @@ use triune_kv::pb::etcdserverpb::AlarmRequest;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_mq::wire::*;
 
-use self::client::{Client, batch, eventually, fetch, produce, values};
-use crate::cluster::{Cluster, Server};
+use self::client::{Client, batch, fetch, produce, values};
+use crate::harness::{Cluster, Server, until};
 
 /// Returns a cluster with the topic `t`, and its leader.
 fn start() -> (Cluster, usize) {
@@ -38,7 +38,7 @@ fn start() -> (Cluster, usize) {
 
 fn start_with(server: Server, flags: &[&'static str]) -> (Cluster, usize) {
     let cluster = Cluster::start_with(server, flags);
-    let leader = eventually("all members name one leader", || {
+    let leader = until("all members name one leader", || {
         let named = [0, 1, 2].map(|member| named_leader(&cluster, member));
         (named == [named[0]; 3]).then_some(named[0])
     });
@@ -82,7 +82,7 @@ fn requests_and_a_rebalance_continue_through_the_leaders_death() {
     let member = first.call(&first_join);
     second.send(&second_join);
     let rebalancing = || (first.heartbeat(&member) == ErrorCode::REBALANCE_IN_PROGRESS).then_some(());
-    eventually("the rebalance has begun", rebalancing);
+    until("the rebalance has begun", rebalancing);
 
     cluster.kill(leader);
     assert_ne!(named_leader(&cluster, survivor), leader);
@@ -92,7 +92,7 @@ fn requests_and_a_rebalance_continue_through_the_leaders_death() {
     let member = first.call(&JoinGroupRequest { rebalance_timeout_ms: 100, ..first_join });
     assert_eq!((member.generation_id, member.members.len()), (2, 2));
     assert_eq!(second.receive::<JoinGroupRequest>().1.generation_id, 2);
-    eventually("the member expires", || (first.heartbeat(&member) == ErrorCode::UNKNOWN_MEMBER_ID).then_some(()));
+    until("the member expires", || (first.heartbeat(&member) == ErrorCode::UNKNOWN_MEMBER_ID).then_some(()));
 }
 
 #[test]
@@ -120,14 +120,14 @@ fn a_member_that_is_cut_off_sends_its_clients_elsewhere() {
     let mut client = connect(&cluster, alone);
     let join = client.new_member(600_000);
     let member = client.call(&join);
-    eventually("all brokers are listed", || (client.metadata("t", false).brokers.len() == 3).then_some(()));
+    until("all brokers are listed", || (client.metadata("t", false).brokers.len() == 3).then_some(()));
     (1..3).for_each(|other| cluster.kill((alone + other) % 3));
     assert_eq!(client.heartbeat(&member), ErrorCode::NONE);
-    assert_eq!(eventually("Fetch fails", || client.fetch("t", 0, 500).err()), ErrorCode::NOT_LEADER_OR_FOLLOWER);
+    assert_eq!(until("Fetch fails", || client.fetch("t", 0, 500).err()), ErrorCode::NOT_LEADER_OR_FOLLOWER);
     assert_eq!(client.heartbeat(&member), ErrorCode::NOT_COORDINATOR);
-    eventually("another member is named", || (named_leader(&cluster, alone) != alone).then_some(()));
+    until("another member is named", || (named_leader(&cluster, alone) != alone).then_some(()));
     cluster.launch((alone + 1) % 3);
-    eventually("Fetch works again", || client.fetch("t", 0, 0).ok());
+    until("Fetch works again", || client.fetch("t", 0, 0).ok());
 }
 
 #[test]

@@ -7,7 +7,8 @@ use std::time::Instant;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Record, Sequence};
 
-use super::client::{Client, batch, eventually, fetch, frame, produce, record, values};
+use super::client::{Client, batch, fetch, frame, produce, record, values};
+use crate::harness::until;
 
 #[test]
 fn edge_cases_and_bad_input_get_kafkas_answers() {
@@ -16,7 +17,7 @@ fn edge_cases_and_bad_input_get_kafkas_answers() {
     let client = &mut Client::connect(addr);
     for topic in ["log", "pipeline", "once", "zstd"] {
         client.create(topic);
-        eventually("the partition is served", || client.fetch(topic, 0, 0).ok());
+        until("the partition is served", || client.fetch(topic, 0, 0).ok());
     }
     let mut stalled = Client::connect(addr);
     stalled.0.write_all(&frame(0, &produce("log", batch("half")))[..30]).unwrap();
@@ -56,9 +57,9 @@ fn each_version_has_its_meaning(client: &mut Client) {
 
 fn new_member(client: &mut Client) -> JoinGroupRequest {
     let find = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-    eventually("the group has a coordinator", || client.call(&find).coordinators[0].error_code.into_result().ok());
+    until("the group has a coordinator", || client.call(&find).coordinators[0].error_code.into_result().ok());
     let offsets = OffsetFetchRequest { group_id: "g".into(), ..Default::default() };
-    eventually("the coordinator is ready", || client.call(&offsets).error_code.into_result().ok());
+    until("the coordinator is ready", || client.call(&offsets).error_code.into_result().ok());
     client.new_member(100)
 }
 
@@ -73,7 +74,7 @@ fn topics_with_rules_for_timestamps(client: &mut Client) {
             ..Default::default()
         };
         client.call(&CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() });
-        eventually("the partition is served", || client.fetch(value, 0, 0).ok());
+        until("the partition is served", || client.fetch(value, 0, 0).ok());
     }
     let producer_id = client.call(&InitProducerIdRequest::default()).producer_id;
     let records = [record("a"), Record { timestamp_ms: 1 << 50, ..record("b") }, record("c")];
@@ -171,7 +172,7 @@ fn pipelined_requests_keep_their_order(client: &mut Client) {
 
 fn a_repeated_batch_is_stored_once(client: &mut Client) {
     let init = || Some(client.call(&InitProducerIdRequest::default())).filter(|id| id.error_code == ErrorCode::NONE);
-    let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = eventually("an id is issued", init);
+    let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = until("an id is issued", init);
     assert!(producer_id >= 0 && epoch == 0);
     for (first, expected) in [(0, Ok(0)), (0, Ok(0)), (2, Err(ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER)), (1, Ok(1))] {
         let batch = Batch::build(&[record("x")], Some(Sequence { producer_id, epoch, first }));

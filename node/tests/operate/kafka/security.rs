@@ -11,8 +11,9 @@ use triune_listener::login::Mechanism;
 use triune_mq::wire::*;
 
 use super::admin::{set_quota, subscribe, use_by_id};
-use super::client::{Client, batch, eventually, fetch, frame, produce, values};
+use super::client::{Client, batch, fetch, frame, produce, values};
 use super::share;
+use crate::harness::until;
 
 const DENIED: ErrorCode = ErrorCode::TOPIC_AUTHORIZATION_FAILED;
 const GROUP_DENIED: ErrorCode = ErrorCode::GROUP_AUTHORIZATION_FAILED;
@@ -249,7 +250,7 @@ fn groups_need_rights(alice: &mut Client, root: &mut Client) {
         assert_eq!(alice.call(&DeleteGroupsRequest { groups_names: vec![id()] }).results[0].error_code, GROUP_DENIED);
     }
     let mut listed = || Some(alice.call(&ListGroupsRequest::default()).groups).filter(|groups| !groups.is_empty());
-    assert!(eventually("groups are listed", &mut listed).iter().map(|group| &group.group_id).eq(["mine"]));
+    assert!(until("groups are listed", &mut listed).iter().map(|group| &group.group_id).eq(["mine"]));
     let offsets = alice.call(&OffsetFetchRequest { group_id: "mine".into(), ..Default::default() });
     assert!(offsets.topics.iter().map(|topic| &topic.name).eq(["in"]));
     let join = ConsumerGroupHeartbeatRequest {

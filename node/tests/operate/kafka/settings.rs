@@ -6,9 +6,9 @@ use triune_mq::wire::*;
 use triune_mq::{Batch, Compression, Record};
 
 use super::admin::subscribe;
-use super::client::{Client, batch, eventually, fetch, produce, record};
+use super::client::{Client, batch, fetch, produce, record};
 use super::connect;
-use crate::cluster::Server;
+use crate::harness::{Server, until};
 
 const OK: ErrorCode = ErrorCode::NONE;
 const BAD_CONFIG: ErrorCode = ErrorCode::INVALID_CONFIG;
@@ -186,7 +186,7 @@ fn tools_see_the_quorum_and_the_disk(client: &mut Client) {
     let topics =
         vec![QuorumRequestTopic { topic_name: "__cluster_metadata".into(), partitions: vec![Default::default()] }];
     let request = DescribeQuorumRequest { topics };
-    let quorum = eventually("there is a leader", || client.call(&request).topics.pop()).partitions.remove(0);
+    let quorum = until("there is a leader", || client.call(&request).topics.pop()).partitions.remove(0);
     assert!(quorum.high_watermark > 0 && quorum.current_voters.len() == 3);
     assert!(quorum.current_voters.iter().any(|voter| voter.replica_id == quorum.leader_id));
     let dir = client.call(&DescribeLogDirsRequest::default()).results.remove(0);

@@ -5,9 +5,9 @@ use std::ops::RangeInclusive;
 use triune_mq::partition_for_key;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, fetch, produce};
+use super::client::{Client, batch, fetch, produce};
 use super::{command, connect, set_nospace_alarm};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
@@ -23,8 +23,7 @@ pub(super) struct Consumer {
 
 impl Consumer {
     pub(super) fn join(mut client: Client, id: &str, topic: &str) -> Self {
-        let assignment =
-            eventually("the member has joined", || client.call(&heartbeat("own", id, 0, topic)).assignment);
+        let assignment = until("the member has joined", || client.call(&heartbeat("own", id, 0, topic)).assignment);
         Self { client, id: id.into(), topic_id: assignment.topic_partitions[0].topic_id, epoch: 0 }
     }
 
@@ -49,7 +48,7 @@ impl Consumer {
     }
 
     pub(super) fn next(&mut self, max_records: i32) -> Vec<(i64, i16)> {
-        eventually("records arrive", || self.fetch(max_records, 1_000).ok().filter(|records| !records.is_empty()))
+        until("records arrive", || self.fetch(max_records, 1_000).ok().filter(|records| !records.is_empty()))
     }
 
     fn acknowledge(&mut self, offsets: RangeInclusive<i64>, types: &[i8]) -> ErrorCode {
@@ -101,7 +100,7 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
         ("errors.deadletterqueue.topic.name", "dead"),
         ("errors.deadletterqueue.copy.record.enable", "true"),
     ] {
-        eventually(name, || configure(admin, "own", name, value).into_result().ok());
+        until(name, || configure(admin, "own", name, value).into_result().ok());
     }
     assert_eq!(configure(admin, "own", "share.delivery.count.limit", "0"), ErrorCode::INVALID_CONFIG);
     (0..5).for_each(|offset| assert_eq!(admin.produce(&produce("t", batch(offset.to_string()))), Ok(offset)));
@@ -115,7 +114,7 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
     let [mut a, mut b] =
         [(1, "a"), (2, "b")].map(|(n, id)| Consumer::join(connect(cluster, (victim + n) % 3), id, "t"));
     let admin = &mut connect(cluster, (victim + 1) % 3);
-    eventually("all groups have leaders", || admin.call(&ListGroupsRequest::default()).error_code.into_result().ok());
+    until("all groups have leaders", || admin.call(&ListGroupsRequest::default()).error_code.into_result().ok());
     assert_eq!(b.next(9), [(3, 1), (4, 1)]);
     assert_eq!(b.acknowledge(0..=0, &[ACCEPT]), ErrorCode::INVALID_RECORD_STATE);
     a.epoch = dying.epoch;
@@ -126,7 +125,7 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
     // Its locks end with its connection.
     drop(b);
     assert_eq!((a.next(9), a.acknowledge(3..=4, &[ACCEPT])), (vec![(3, 2), (4, 2)], ErrorCode::NONE));
-    let dead = eventually("both letters arrive", || admin.fetch("dead", 0, 100).ok().filter(|all| all.len() > 1));
+    let dead = until("both letters arrive", || admin.fetch("dead", 0, 100).ok().filter(|all| all.len() > 1));
     assert_eq!(dead, ["1", "2"]);
     offsets_are_reset_and_deleted(admin, &mut a);
 }

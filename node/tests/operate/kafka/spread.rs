@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use triune_mq::partition_for_key;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, fetch, produce};
+use super::client::{Client, batch, fetch, produce};
 use super::storage::segment_bytes;
 use super::{cleanup, command, connect, transactions};
-use crate::cluster::{Cluster, Server, triune};
+use crate::harness::{Cluster, Server, triune, until};
 
 #[test]
 fn the_queue_works_over_three_groups() {
@@ -26,14 +26,14 @@ fn the_queue_works_over_three_groups() {
     command(cluster, "topic delete t", "").unwrap();
     assert!(command(cluster, "topic create t --set triune.group=3", "").unwrap_err().contains("number of groups"));
     command(cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
-    let victim = eventually("each member leads one group", || coordinating_member(cluster, coordinator));
+    let victim = until("each member leads one group", || coordinating_member(cluster, coordinator));
     transactions::commit_abort_fence_and_time_out(cluster, victim);
 
     // The member that was killed needs a snapshot of the topic's group.
     let mut client = connect(cluster, (victim + 1) % 3);
     (6..206).for_each(|offset| assert_eq!(client.produce(&produce("t", batch(vec![7; 1000]))), Ok(offset)));
     cluster.launch(victim);
-    eventually("all have the records in files", || (0..3).all(|at| segment_bytes(cluster, at) > 200_000).then_some(()));
+    until("all have the records in files", || (0..3).all(|at| segment_bytes(cluster, at) > 200_000).then_some(()));
     assert_eq!(transactions::Producer::new(&cluster.kafka_addrs()[victim], "p", 600_000).send("open"), Ok(206));
     cluster.kill_all();
     triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &cluster.data(victim)]).unwrap();
@@ -41,7 +41,7 @@ fn the_queue_works_over_three_groups() {
     cluster.launch(victim);
     let mut client = connect(cluster, victim);
     client.create("later");
-    eventually("the open transaction is aborted", || {
+    until("the open transaction is aborted", || {
         let fetched = client.call(&fetch("t", 206, 0)).responses[0].partitions.remove(0);
         // The survivor may have applied the record before it reached its own disk.
         (fetched.last_stable_offset >= fetched.high_watermark.max(206)).then_some(())

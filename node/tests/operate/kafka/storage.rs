@@ -8,9 +8,9 @@ use triune_kv::pb::etcdserverpb::DefragmentRequest;
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_mq::wire::DeleteTopicsRequest;
 
-use super::client::{Client, batch, eventually, produce};
+use super::client::{Client, batch, produce};
 use super::connect;
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 pub(super) fn segments(cluster: &Cluster, member: usize) -> Vec<PathBuf> {
     let list = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
@@ -26,7 +26,7 @@ pub(super) fn segment_bytes(cluster: &Cluster, member: usize) -> usize {
 
 pub(super) fn read(client: &mut Client, topic: &str, count: usize) -> Vec<Bytes> {
     let mut values = Vec::new();
-    eventually("all records are read", || {
+    until("all records are read", || {
         values.extend(client.fetch(topic, values.len() as i64, 100).ok()?);
         (values.len() >= count).then_some(())
     });
@@ -52,7 +52,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
         }
         let bytes = written.len() * batch(written[0].clone()).len();
         // A member that replays its log while a snapshot arrives stores some records twice, and uses only one copy.
-        eventually("they are flushed", || members.iter().all(|at| segment_bytes(cluster, *at) >= bytes).then_some(()));
+        until("they are flushed", || members.iter().all(|at| segment_bytes(cluster, *at) >= bytes).then_some(()));
     };
     connect(&cluster, 2).create("t");
     write(&cluster, &[2]);
@@ -62,7 +62,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
     write(&cluster, &[0, 1]);
     write(&cluster, &[0, 1]);
     cluster.launch(2);
-    eventually("a snapshot arrives", || cluster.log_text(2).contains("stored a snapshot").then_some(()));
+    until("a snapshot arrives", || cluster.log_text(2).contains("stored a snapshot").then_some(()));
     crate::runtime().block_on(async {
         let channel = crate::channel(&cluster.endpoints()[2]);
         crate::serving(&channel).await;
@@ -79,11 +79,11 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
         assert!(read(&mut connect(&cluster, member), "t", written.len()) == written, "member {member}");
     }
     delete(&mut connect(&cluster, 1), "t");
-    eventually("the files are removed", || (0..3).all(|member| segments(&cluster, member).is_empty()).then_some(()));
+    until("the files are removed", || (0..3).all(|member| segments(&cluster, member).is_empty()).then_some(()));
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let _disks = crate::disks::SmallDisks::mount(&cluster);
@@ -95,20 +95,19 @@ fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
     (0..64).for_each(|offset| assert_eq!(client.produce(&request("old")), Ok(offset)));
     let written = (0..256).position(|_| client.produce(&request("new")).is_err()).expect("the disk fills");
 
-    eventually("producing works again", || {
+    until("producing works again", || {
         delete(&mut client, "old");
         client.produce(&request("new")).ok()
     });
     for member in 0..3 {
         assert!(read(&mut connect(&cluster, member), "new", written + 1).iter().all(|read| *read == value));
-        eventually("one topic's file remains", || (segments(&cluster, member).len() == 1).then_some(()));
+        until("one topic's file remains", || (segments(&cluster, member).len() == 1).then_some(()));
     }
     cluster.check_running();
     cluster.kill_all();
 }
 
 /// Three members on small disks, with the topic `t`.
-#[cfg(feature = "clients")]
 fn start_on_small_disks(groups: &'static str) -> (Cluster, crate::disks::SmallDisks) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let disks = crate::disks::SmallDisks::mount(&cluster);
@@ -118,28 +117,27 @@ fn start_on_small_disks(groups: &'static str) -> (Cluster, crate::disks::SmallDi
     (cluster, disks)
 }
 
-#[cfg(feature = "clients")]
 fn put(cluster: &Cluster, member: usize) -> Result<i64, tonic::Code> {
     let put = async { crate::put(&crate::channel(&cluster.endpoints()[member]), "k", b"v").await };
     crate::runtime().block_on(put).map_err(|status| status.code())
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
     let (cluster, _disks) = start_on_small_disks("--groups=1");
     let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
     let refusal = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
-    eventually("the queue stops, and the key-value store continues", || {
+    until("the queue stops, and the key-value store continues", || {
         ((0..16).any(|_| client.produce(&request) == refusal) && put(&cluster, 0).is_ok()).then_some(())
     });
     assert!((0..3).all(|member| !cluster.log_text(member).contains("disk is full")));
     delete(&mut client, "t");
-    eventually("producing works again", || super::command(&cluster, "produce t", "again").ok());
+    until("producing works again", || super::command(&cluster, "produce t", "again").ok());
 }
 
-#[cfg(feature = "clients")]
 #[test]
+#[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
     let (mut cluster, _disks) = start_on_small_disks("--groups=3");
     let full = super::named_leader(&cluster, 0);
@@ -154,19 +152,17 @@ fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
         written = result.ok()? as usize + 1;
         Some(())
     };
-    (0..200).for_each(|_| eventually("records are accepted", &mut append));
-    eventually("it drops behind", || {
-        put(&cluster, other).ok().filter(|_| cluster.log_text(full).contains("drops behind"))
-    });
-    eventually("keys are accepted", || put(&cluster, other).ok());
-    eventually("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
+    (0..200).for_each(|_| until("records are accepted", &mut append));
+    until("it drops behind", || put(&cluster, other).ok().filter(|_| cluster.log_text(full).contains("drops behind")));
+    until("keys are accepted", || put(&cluster, other).ok());
+    until("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
     for member in [full, other] {
-        eventually("no client is sent to it", || (super::named_leader(&cluster, member) != full).then_some(()));
+        until("no client is sent to it", || (super::named_leader(&cluster, member) != full).then_some(()));
     }
 
     fs::remove_file(filler).unwrap();
     assert!(read(&mut connect(&cluster, full), "t", written).iter().all(|read| *read == value));
     cluster.kill(other);
-    eventually("its vote counts", || put(&cluster, full).ok());
+    until("its vote counts", || put(&cluster, full).ok());
     cluster.kill_all();
 }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use triune_mq::wire::*;
 
-use super::client::{Client, batch, eventually, produce};
+use super::client::{Client, batch, produce};
 use super::share::Consumer;
 use super::storage::{read, segment_bytes};
 use super::{command, connect};
-use crate::cluster::{Cluster, Server, triune};
+use crate::harness::{Cluster, Server, triune, until};
 
 const SERVER: Server = Server::Triune { disk: "real" };
 const CREATE: &str = "topic create tiered --set remote.storage.enable=true --set local.retention.bytes=0";
@@ -23,7 +23,6 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     // The default retention is a century, because the test's records are from 1970.
     let more = ["--groups=2", "--mq-retention-ms=3153600000000"];
     flags(&bucket).into_iter().chain(more).for_each(|flag| cluster.flag(flag));
-    cluster.open_admin();
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");
     let above_default = command(&cluster, &format!("{CREATE} --set local.retention.ms=-1"), "").unwrap_err();
@@ -57,9 +56,9 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     fs::write(&object, [&[1], &intact[1..]].concat()).unwrap();
     assert_eq!(client.fetch("tiered", 6, 0), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     await_log(&cluster, "is damaged; put a good copy back, or move the consumers of partition 0 to offset 7");
-    eventually("the console says so", || page(&cluster, "/").find("An object in the bucket is missing or damaged"));
+    until("the console says so", || page(&cluster, "/").find("An object in the bucket is missing or damaged"));
     fs::remove_file(&object).unwrap();
-    eventually("it is missed", || {
+    until("it is missed", || {
         client.fetch("tiered", 6, 0).err().filter(|_| cluster.log_text(0).contains("is missing from"))
     });
     assert!(page(&cluster, "/topic?name=tiered&offset=6").contains("missing from the bucket or damaged"));
@@ -68,7 +67,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     assert_eq!(read(&mut client, "tiered", 7)[6], value(6));
 
     command(&cluster, "topic delete tiered", "").unwrap();
-    eventually("the bucket is empty", || objects(&bucket).is_empty().then_some(()));
+    until("the bucket is empty", || objects(&bucket).is_empty().then_some(()));
 }
 
 #[test]
@@ -99,7 +98,7 @@ fn a_restored_cluster_reads_the_old_objects_and_deletes_only_its_own() {
     assert_eq!(read(&mut connect(&new, 0), "tiered", 5), Vec::from_iter((0..5).map(value)));
     command(&new, "topic delete tiered", "").unwrap();
     let metrics = || get(&new.endpoints()[0], "/metrics");
-    eventually("the rows are gone", || metrics().contains("triune_mq_tiered_objects 0\n").then_some(()));
+    until("the rows are gone", || metrics().contains("triune_mq_tiered_objects 0\n").then_some(()));
     assert_eq!(objects(&bucket), of_old);
 }
 
@@ -124,15 +123,15 @@ fn write(cluster: &Cluster, numbers: std::ops::Range<u8>) -> Vec<Bytes> {
 
 /// Also restarts the members, because they keep their newest records in memory.
 fn await_upload(cluster: &mut Cluster, members: usize, end_offset: i64) {
-    eventually("the records are only in the bucket", || (offsets(cluster)[1] == end_offset).then_some(()));
-    eventually("the files are gone", || (0..members).all(|it| segment_bytes(cluster, it) < 1_000).then_some(()));
+    until("the records are only in the bucket", || (offsets(cluster)[1] == end_offset).then_some(()));
+    until("the files are gone", || (0..members).all(|it| segment_bytes(cluster, it) < 1_000).then_some(()));
     cluster.kill_all();
     (0..members).for_each(|member| cluster.launch(member));
     (0..members).for_each(|member| connect(cluster, member).create("t"));
 }
 
 fn await_log(cluster: &Cluster, text: &str) {
-    eventually(text, || (0..3).any(|member| cluster.log_text(member).contains(text)).then_some(()));
+    until(text, || (0..3).any(|member| cluster.log_text(member).contains(text)).then_some(()));
 }
 
 /// The earliest, the earliest local and the last tiered offset.

@@ -6,8 +6,8 @@ use std::process::Command;
 use triune_mq::wire::*;
 use triune_mq::{Batch, Sequence, partition_for_key};
 
-use super::client::{Client, batch, eventually, fetch, produce, record};
-use crate::cluster::{Cluster, Server};
+use super::client::{Client, batch, fetch, produce, record};
+use crate::harness::{Cluster, Server, until};
 
 pub(super) struct Producer {
     pub(super) client: Client,
@@ -22,7 +22,7 @@ impl Producer {
         let request =
             InitProducerIdRequest { transactional_id: Some(id.into()), transaction_timeout_ms, ..Default::default() };
         let init = || Some(client.call(&request)).filter(|response| response.error_code == ErrorCode::NONE);
-        let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = eventually("an id is issued", init);
+        let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } = until("an id is issued", init);
         Self { client, id: id.into(), sequence: Sequence { producer_id, epoch, first: 0 } }
     }
 
@@ -88,9 +88,7 @@ fn a_branch_reports_each_partitions_own_error() {
     assert_eq!(found.collect::<Vec<_>>(), [invalid, invalid, (ErrorCode::NONE, 1), unknown]);
 
     let (mut next, filler) = (Producer::new(addr, "p", 600_000), produce("filler", batch(vec![0; 300_000])));
-    eventually("the quota is reached", || {
-        (client.produce(&filler) == Err(ErrorCode::KAFKA_STORAGE_ERROR)).then_some(())
-    });
+    until("the quota is reached", || (client.produce(&filler) == Err(ErrorCode::KAFKA_STORAGE_ERROR)).then_some(()));
     assert_eq!(next.send("refused"), Err(ErrorCode::KAFKA_STORAGE_ERROR));
     let Sequence { producer_id, epoch: producer_epoch, .. } = next.sequence;
     let topics = vec![TopicPartitions { name: "t".into(), partitions: vec![0] }];
@@ -133,7 +131,7 @@ pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usi
 
 fn only_librdkafka_keeps_seeing_a_dead_broker(addr: &str) {
     let mut client = Client::connect(addr);
-    eventually("two brokers are listed", || (client.metadata("t", false).brokers.len() == 2).then_some(()));
+    until("two brokers are listed", || (client.metadata("t", false).brokers.len() == 2).then_some(()));
     client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });
     assert_eq!(
         [client.metadata("t", false), client.call(&MetadataRequest::default())].map(|response| response.brokers.len()),
@@ -156,7 +154,7 @@ fn an_open_transaction_is_described_but_not_read(client: &mut Client) {
     starts.sort_unstable();
     assert_eq!(starts, [-1, 0]);
     let ongoing = ListTransactionsRequest { state_filters: vec!["Ongoing".into()], ..Default::default() };
-    eventually("one broker lists it", || {
+    until("one broker lists it", || {
         let brokers = client.metadata("t", false).brokers.into_iter().map(|at| format!("{}:{}", at.host, at.port));
         let listed = brokers.flat_map(|addr| Client::connect(&addr).call(&ongoing).transaction_states);
         listed.map(|state| state.transactional_id).eq(["p"]).then_some(())
@@ -169,5 +167,5 @@ pub(super) fn read_committed(client: &mut Client) -> FetchPartitionResponse {
 
 fn wait_for_state(client: &mut Client, id: &str, state: &str) -> DescribedTransaction {
     let request = DescribeTransactionsRequest { transactional_ids: vec![id.into()] };
-    eventually(state, || client.call(&request).transaction_states.pop().filter(|it| it.transaction_state == state))
+    until(state, || client.call(&request).transaction_states.pop().filter(|it| it.transaction_state == state))
 }

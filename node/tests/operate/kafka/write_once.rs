@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt as _;
 
 use bytes::Bytes;
 
-use super::client::{batch, eventually, produce};
+use super::client::{batch, produce};
 use super::storage::{delete, segments};
 use super::{connect, start_with};
-use crate::cluster::{Cluster, Server};
+use crate::harness::{Cluster, Server, until};
 
 const VALUE_BYTES: usize = 500_000;
 const TOPICS: [&str; 2] = ["t", "other"];
@@ -47,7 +47,7 @@ fn large_batches_are_written_once_survive_a_power_loss_and_are_freed_with_their_
     }
     cluster.kill_all();
     (0..3).for_each(|member| cluster.launch(member));
-    eventually("the topic is deleted", || {
+    until("the topic is deleted", || {
         delete(&mut connect(&cluster, 0), "other");
         connect(&cluster, 0).metadata("other", false).topics[0].partitions.is_empty().then_some(())
     });
@@ -55,10 +55,9 @@ fn large_batches_are_written_once_survive_a_power_loss_and_are_freed_with_their_
     let mut client = connect(&cluster, 0);
     let filler = batch(vec![0; 50_000]);
     client.create("filler");
-    (0..1_500)
-        .for_each(|_| _ = eventually("it is produced", || client.produce(&produce("filler", filler.clone())).ok()));
+    (0..1_500).for_each(|_| _ = until("it is produced", || client.produce(&produce("filler", filler.clone())).ok()));
     delete(&mut client, "filler");
-    eventually("90 % of the deleted topic's space is free", || {
+    until("90 % of the deleted topic's space is free", || {
         let bytes = |member| shared_and_own_bytes(&cluster, member);
         // The rest of the last file was never used for records.
         let bytes_max = count * VALUE_BYTES / 10 * 11 + (64 << 20);
@@ -67,7 +66,7 @@ fn large_batches_are_written_once_survive_a_power_loss_and_are_freed_with_their_
     let mut client = connect(&cluster, 1);
     let mut offset = 0;
     while offset < count {
-        for found in eventually("the records are read", || client.fetch("t", offset as i64, 100).ok()) {
+        for found in until("the records are read", || client.fetch("t", offset as i64, 100).ok()) {
             assert!(found == value("t", offset), "offset {offset}");
             offset += 1;
         }

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use super::pki::{Ca, Leaf};
 use super::{PING, Secured, assert_contains};
-use crate::until;
+use crate::harness::until_async;
 
 #[tokio::test]
 async fn changed_files_are_used_once_they_are_valid_and_connections_stay_open() {
@@ -44,7 +44,7 @@ async fn changed_files_are_used_once_they_are_valid_and_connections_stay_open() 
     let new = new_ca.member();
     member.write("ca", &new_ca.0.pem());
     member.install("member", &new);
-    until("the new certificate is in use", || async { presents(&new_ca, &new).then_some(()) }).await;
+    until_async("the new certificate is in use", || async { presents(&new_ca, &new).then_some(()) }).await;
     assert_contains(metrics(&new_ca), "triune_tls_reload_failed 0");
     assert!(new_ca.connect(redis, Some(&client), &[]).ask(PING).is_err(), "the old CA is still trusted");
     assert_contains(open.ask(PING).unwrap(), "PONG");

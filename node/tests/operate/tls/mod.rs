@@ -9,8 +9,7 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use self::pki::{Ca, Leaf};
-use crate::cluster::{Cluster, Server};
-use crate::until;
+use crate::harness::{Cluster, Server, until_async};
 
 /// A cluster in which one CA signs the certificates of members and clients.
 struct Secured {
@@ -21,7 +20,6 @@ struct Secured {
 impl Secured {
     fn prepare(flags: &[&'static str]) -> Self {
         let mut this = Self { cluster: Cluster::prepare(Server::Triune { disk: "real" }), ca: Ca::new("ours") };
-        this.cluster.open_admin();
         this.write("ca", &this.ca.0.pem());
         this.install("member", &this.ca.member());
         this.install("client", &this.ca.client());
@@ -54,7 +52,7 @@ impl Secured {
 
     async fn logged(&self, at: usize, text: &str) {
         let what = format!("m{at} logs {text:?}");
-        until(&what, || async { self.cluster.log_text(at).contains(text).then_some(()) }).await;
+        until_async(&what, || async { self.cluster.log_text(at).contains(text).then_some(()) }).await;
     }
 
     /// Runs a client command beside the certificates. Returns its output, or all that it printed if it fails.

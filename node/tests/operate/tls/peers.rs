@@ -6,7 +6,8 @@ use triune_transport::{Channel, Event, NodeId, Transport as _};
 
 use super::pki::Ca;
 use super::{MUTUAL, READY, Secured, assert_contains};
-use crate::{PATIENCE, until};
+use crate::harness::{PATIENCE, until_async};
+use crate::until;
 
 async fn is_admitted(member: &Secured, security: Security) -> bool {
     exchange(&member.cluster.peer_addrs()[0], &security, &Hello::default(), PATIENCE).await.is_ok()
@@ -29,7 +30,7 @@ async fn a_member_joins_and_copies_the_data_over_tls() {
     secured.cluster.launch(1);
     secured.logged(1, READY).await;
     let consume = format!("consume t -b {} {MUTUAL}", kafka[1]);
-    assert!(until("m1 serves", || async { secured.triune(&consume, "").ok() }).await == records);
+    assert!(until_async("m1 serves", || async { secured.triune(&consume, "").ok() }).await == records);
 
     let members = secured.triune(&format!("member list --json {target}"), "").unwrap();
     for addr in [&etcd[0], &peers[0], &peers[1]] {
@@ -73,7 +74,7 @@ async fn the_frame_that_fills_the_socket_is_flushed() {
     let bind = |id| TcpTransport::bind(TcpConfig { security: ca.peer(&ca.member()), ..TcpConfig::new(NodeId(id)) });
     let (sender, receiver) = (bind(1).await.unwrap(), bind(2).await.unwrap());
     sender.set_peer(NodeId(2), receiver.local_addr().to_string());
-    until("the link is up", || async { sender.is_connected(NodeId(2)).then_some(()) }).await;
+    until_async("the link is up", || async { sender.is_connected(NodeId(2)).then_some(()) }).await;
     assert!(matches!(receiver.recv().await, Some(Event::Up { .. })));
 
     let (numbered, mut count) = (|n: u64| Bytes::from(n.to_le_bytes().repeat(2_000)), 0);

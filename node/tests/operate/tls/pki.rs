@@ -12,7 +12,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, StreamOwned};
 use triune_transport::tcp::{PeerTls, Security, server_name};
 
-use crate::PATIENCE;
+use crate::harness::PATIENCE;
+use PATIENCE;
 
 pub struct Ca(pub CertifiedIssuer<'static, KeyPair>);
 

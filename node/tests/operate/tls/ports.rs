@@ -5,8 +5,7 @@ use std::net::Shutdown;
 
 use super::pki::{Ca, plain};
 use super::{MUTUAL, PING, READY, Secured, assert_contains};
-use crate::cluster::{Cluster, Server};
-use crate::until;
+use crate::harness::{Cluster, Server, until_async};
 
 struct Port {
     addr: String,
@@ -85,10 +84,9 @@ async fn alpn_is_negotiated_and_a_close_without_goodbye_is_not_an_error() {
 #[tokio::test]
 async fn a_plain_port_closes_the_connection_of_a_tls_client() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-    cluster.open_admin();
     cluster.start_by(0, &[]);
     cluster.launch(0);
-    until("the member is ready", || async { cluster.log_text(0).contains(READY).then_some(()) }).await;
+    until_async("the member is ready", || async { cluster.log_text(0).contains(READY).then_some(()) }).await;
     for addr in ports(&cluster).iter().map(|port| &port.addr).chain(cluster.peer_addrs().first()) {
         let error = Ca::new("ours").connect(addr, None, &[]).handshake().unwrap_err();
         assert_ne!(error.kind(), ErrorKind::WouldBlock, "{addr}");

@@ -1,0 +1,13 @@
+//! What the tests with real processes share: one way to start a cluster, to claim a port, and to wait.
+//!
+//! The test programs `process`, `operate` and `clients` each include this folder.
+
+#![allow(dead_code, unused_imports, reason = "each test program uses a part")]
+
+mod cluster;
+mod ports;
+mod wait;
+
+pub use cluster::{Cluster, MEMBERS, Server, output, scratch, triune};
+pub use ports::{free_port, free_ports_offset};
+pub use wait::{PATIENCE, until, until_async};

@@ -1,4 +1,4 @@
-"""Three server processes on loopback, and the faults to inject into them: kills, pauses, partitions and new members.
+"""Server processes on loopback, and the faults to inject into them: kills, pauses, partitions and new members.
 
     with Cluster(["--listeners=kafka,admin"]) as cluster:
         cluster.start_all()
@@ -6,8 +6,8 @@
             cluster.until("the clients make progress", ...)
 
 The members reach each other through proxies in this process. Clients connect directly, so they still reach a member
-that is cut off from the others. TRIUNE names the binary. TRIUNE_PORT_OFFSET moves the ports, and SEED
-repeats the choice of faults. After a failure, the data and the logs are kept.
+that is cut off from the others. TRIUNE names the binary, and SEED repeats the choice of faults. After a failure, the
+data and the logs are kept. Every Python test starts its members with this class.
 """
 
 import json
@@ -21,13 +21,15 @@ import tempfile
 import threading
 import time
 import urllib.request
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen, run
 
 HOST = "127.0.0.1"
 MEMBERS = range(3)
 PORTS = ("peer", "etcd", "redis", "redis-cluster", "kafka", "admin")
+# Linux gives outgoing connections the ports from 32,768 on. They would take the port of a member that is down.
+PORT_RANGE = range(10_000, 32_000)
 PATIENCE_SECONDS = 120
 # A short run takes the first few.
 FAULTS = [
@@ -46,20 +48,28 @@ FAULT_SECONDS = (0.3, 3.0)
 
 
 class Cluster:
-    """`flags` go to every member. The admin port must stay open. Without `proxied`, there are no network faults."""
+    """`flags` go to every member. The admin port must stay open. Without `proxied`, there are no network faults.
 
-    def __init__(self, flags=(), proxied=True):
-        self.binary, self.flags = os.environ["TRIUNE"], list(flags)
+    `size` members form the cluster. `faults` needs the default of three.
+    """
+
+    def __init__(self, flags=(), proxied=True, size=len(MEMBERS)):
+        self.binary = os.environ["TRIUNE"]
+        self.flags = list(flags)
+        self.founders = range(size)
         self.seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
         self.random = random.Random(self.seed)
         self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
         self.free_ports = free = free_ports()
-        self.ports = [{name: next(free) for name in PORTS} for _ in MEMBERS]
+        self.ports = [{name: next(free) for name in PORTS} for _ in self.founders]
         self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
-        self.members, self.network = list(MEMBERS), Network()
-        for member in MEMBERS if proxied else ():
+        self.members = list(self.founders)
+        self.network = Network()
+        for member in self.founders if proxied else ():
             self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
-        self.processes, self.replaced, self.env = {}, set(), {}
+        self.processes = {}
+        self.replaced = set()
+        self.env = {}
 
     def __enter__(self):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
@@ -93,8 +103,8 @@ class Cluster:
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def start(self, member, *own_flags, **options):
-        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(MEMBERS, self.advertised))
-        others = ",".join(f"{HOST}:{port}" for n, port in zip(MEMBERS, self.advertised) if n != member)
+        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(self.founders, self.advertised))
+        others = ",".join(f"{HOST}:{port}" for n, port in zip(self.founders, self.advertised) if n != member)
         origin = f"--join={others}" if member in self.replaced else f"--initial-cluster={peers}"
         flags = [f"--name=m{member}", f"--data-dir={self.directory}/m{member}", origin, *own_flags]
         flags += [f"--{name}-addr={HOST}:{port}" for name, port in self.ports[member].items()]
@@ -102,7 +112,8 @@ class Cluster:
         self.spawn(f"m{member}", [self.binary, "start", *flags], env=self.env, **options)
 
     def start_all(self, **options):
-        for member in MEMBERS:
+        """Starts the members that form the cluster, and returns when they are ready."""
+        for member in self.founders:
             self.start(member, **options)
         self.await_service()
 
@@ -123,16 +134,16 @@ class Cluster:
             return any((found["group"], found["role"]) == (group, "leader") for found in groups)
 
         def sole_leader():
-            leaders = list(filter(leads, MEMBERS))
+            leaders = list(filter(leads, self.founders))
             return len(leaders) == 1 and leaders
 
         return self.until("there is one leader", sole_leader)[0]
 
     def await_service(self):
-        names = "triune_caught_up", "etcd_server_has_leader"
-        self.until("all members serve", lambda: all(self.metric(n, name) for n in self.members for name in names))
+        self.until("all members are ready", lambda: all(self.page(member, "/readyz") for member in self.members))
 
     def until(self, what, condition):
+        """Calls `condition` until its result is true, and returns that. Fails at once if a process has failed."""
         deadline = time.monotonic() + PATIENCE_SECONDS
         while True:
             for name, process in list(self.processes.items()):
@@ -140,7 +151,7 @@ class Cluster:
             if result := condition():
                 return result
             assert time.monotonic() < deadline, f"timed out waiting until {what}"
-            time.sleep(0.2)
+            time.sleep(0.1)
 
     def faults(self, count, groups=1, kinds=FAULTS, seconds_range=FAULT_SECONDS):
         """Injects one fault at a time. Yields its entry in `kinds` when it is over and all members serve again.
@@ -261,8 +272,35 @@ def background(function, *arguments):
 
 
 def free_ports():
-    # Below the ephemeral range, so that no outgoing connection takes the port of a stopped member.
-    for port in range(9100 + int(os.environ.get("TRIUNE_PORT_OFFSET", random.randrange(22900, 23600))), 32768):
-        with socket.socket() as probe:
-            if probe.connect_ex((HOST, port)):
-                yield port
+    """Yields ports that no other test takes while this process lives."""
+    return (port for port in shuffled_ports() if claim([port]))
+
+
+def free_offset():
+    """Claims all ports of a `triune dev` with three members, and returns its `--port-offset`."""
+    ports = [port + 100 * n for port in (2379, 2380, 8379) for n in MEMBERS]
+    ports += [port + n for port in (6379, 7000, 9092) for n in MEMBERS]
+    return next(offset for offset in shuffled_ports() if claim([port + offset for port in ports]))
+
+
+def shuffled_ports():
+    return random.SystemRandom().sample(PORT_RANGE, len(PORT_RANGE))
+
+
+def claim(ports):
+    """Claims all of these TCP ports or none, by binding the same UDP ports. node/tests/harness/ports.rs does the same."""
+    with ExitStack() as claims:
+        for port in ports:
+            with socket.socket() as probe:
+                if port not in PORT_RANGE or probe.connect_ex((HOST, port)) == 0:
+                    return False
+            try:
+                claims.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind((HOST, port))
+            except OSError:
+                return False
+        CLAIMS.append(claims.pop_all())
+    return True
+
+
+# Keeps the sockets of `claim` open.
+CLAIMS = []

@@ -1,49 +1,24 @@
-"""Usage: scenario.py TRIUNE
-
-Starts three members and runs jetcd, which leaves authentication enabled, then Patroni. `scripts/clients-etcd` runs it.
-"""
+"""Starts three members and runs jetcd, which leaves authentication enabled, then Patroni. `scripts/clients-etcd` runs it."""
 
 import logging
 import signal
-import socket
 import subprocess
-import sys
-import tempfile
-import time
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
-from urllib.request import urlopen
 
+from cluster import PATIENCE_SECONDS, Cluster
 from patroni.dcs import get_dcs
 from patroni.exceptions import DCSError
 
-PATIENCE_S = 120
-
 
 def wait_until(what, condition):
-    deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:
+    """Patroni raises an error while it looks for another member. That counts as "not yet"."""
+
+    def attempt():
         with suppress(OSError, DCSError):
-            if condition():
-                return
-        time.sleep(0.2)
-    sys.exit(f"timed out while waiting until {what}")
+            return condition()
 
-
-def start_members(stack):
-    """Returns the processes by client URL."""
-    with ExitStack() as sockets:
-        ports = [sockets.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(6)]
-    addrs = [f"127.0.0.1:{port}" for port in ports]
-    cluster = ",".join(f"m{n}={addrs[n]}" for n in range(3))
-    directory, members = stack.enter_context(tempfile.TemporaryDirectory()), {}
-    for n, addr in enumerate(addrs[3:]):
-        flags = f"--name m{n} --listeners etcd --etcd-addr {addr} --peer-addr {addrs[n]} --initial-cluster {cluster}"
-        command = [sys.argv[1], "start", "--log-level=error", f"--data-dir={directory}/{n}", *flags.split()]
-        members[f"http://{addr}"] = process = stack.enter_context(subprocess.Popen(command))
-        stack.callback(process.kill)
-    wait_until("the members are ready", lambda: all(urlopen(f"{url}/health", timeout=10) for url in members))
-    return members
+    cluster.until(what, attempt)
 
 
 def leader_seen_by(store):
@@ -51,9 +26,9 @@ def leader_seen_by(store):
     return leader and leader.name
 
 
-def check_patroni(members):
+def check_patroni(urls):
     # Patroni gets one address and discovers the others.
-    settings = {"host": min(members).removeprefix("http://"), "username": "app", "password": "app-secret"}
+    settings = {"host": urls[0].removeprefix("http://"), "username": "app", "password": "app-secret"}
     common = {"scope": "db", "namespace": "/app/", "ttl": 20, "loop_wait": 1, "retry_timeout": 9}
     a, b = (get_dcs(common | {"name": name, "etcd3": dict(settings)}) for name in "ab")
 
@@ -66,7 +41,7 @@ def check_patroni(members):
     assert (seen.leader.name, seen.sync.voters, seen.failover.candidate, len(seen.members)) == ("a", ["b"], "b", 2)
     assert b.set_config_value("{}", seen.config.version) and not b.set_config_value("{}", seen.config.version)
 
-    members[a._client._base_uri].kill()
+    cluster.stop(f"m{urls.index(a._client._base_uri)}")
     wait_until("the primary renews its lock", lambda: a.update_leader(a.get_cluster(), 42))
     wait_until("the replica sees the renewal", lambda: b.get_cluster().status.last_lsn == 42)
     assert b.get_cluster().leader.version == seen.leader.version, "the primary lost its lock"
@@ -81,11 +56,12 @@ def check_patroni(members):
 
 # Patroni retries its first connection without a limit.
 signal.signal(signal.SIGALRM, signal.default_int_handler)
-signal.alarm(3 * PATIENCE_S)
-with ExitStack() as stack:
-    members = start_members(stack)
-    subprocess.run(["java", Path(__file__).with_name("Jetcd.java"), *members], check=True)
+signal.alarm(3 * PATIENCE_SECONDS)
+with Cluster(["--listeners=etcd,admin"], proxied=False) as cluster:
+    cluster.start_all()
+    urls = [f"http://{address}" for address in cluster.addresses("etcd")]
+    subprocess.run(["java", Path(__file__).with_name("Jetcd.java"), *urls], check=True)
     print("jetcd: ok")
-    check_patroni(members)
+    check_patroni(urls)
     logging.disable()
     print("Patroni: ok; the connection errors above are expected")

@@ -1,24 +1,19 @@
 """Logs stock Kafka clients in to `triune dev --tls`, with each SASL mechanism and with a certificate.
 
-Usage: logins.py TRIUNE CLIENT=DIRECTORY...    It always runs kcat, and kafka-python if that is among the clients.
+Usage: logins.py CLIENT=DIRECTORY...    It always runs kcat, and kafka-python if that is among the clients.
 """
 
-import socket
+import os
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-TRIUNE, HOMES = sys.argv[1], dict(argument.split("=", 1) for argument in sys.argv[2:])
-PORTS = [port + 100 * n for port in (2379, 2380) for n in range(3)] + [9092, 9093, 9094]
+from cluster import free_offset
 
-
-def is_free(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) != 0
-
-
-OFFSET = next(offset for offset in range(14000, 15000) if all(is_free(port + offset) for port in PORTS))
+TRIUNE = os.environ["TRIUNE"]
+HOMES = dict(argument.split("=", 1) for argument in sys.argv[1:])
+OFFSET = free_offset()
 BROKER = f"127.0.0.1:{9092 + OFFSET}"
 MECHANISMS = "PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"
 

@@ -1,6 +1,6 @@
 """Runs Kafka clients against three members, or five with data groups. `scripts/clients-kafka` installs them and calls this.
 
-Usage: scenario.py TRIUNE CLIENT=DIRECTORY...
+Usage: scenario.py CLIENT=DIRECTORY...
 
 Each client is a program with the arguments `produce|consume BROKERS TOPIC`. A producer sends each line of its input.
 A consumer joins the group named like the topic, prints each value, and logs "assigned:" after each rebalance. Both
@@ -11,24 +11,17 @@ Some clients also have the role `copy`: they copy the topic to TOPIC-copy in tra
 TOPIC-copy. They write each batch twice, and abort the first attempt. They use `group.protocol=consumer` if they can.
 """
 
-import json
 import os
-import random
-import shutil
-import socket
 import subprocess
 import sys
-import tempfile
 import time
-import urllib.request
 from pathlib import Path
 
-TRIUNE = sys.argv[1]
+from cluster import PATIENCE_SECONDS, Cluster
+
+TRIUNE = os.environ["TRIUNE"]
 HERE = Path(__file__).parent
-WORK = Path(tempfile.mkdtemp(prefix="triune-kafka-"))
-PATIENCE_SECONDS = 120
 DATA_GROUPS = int(os.environ.get("CLUSTER_DATA_GROUPS", 0))
-MEMBERS = 5 if DATA_GROUPS else 3
 # The others store a record twice if the connection breaks before its response.
 IDEMPOTENT = {"kafka-python", "franz-go", "java"}
 # These join their group again by themselves when a connection breaks.
@@ -36,23 +29,6 @@ REJOINING = {"kafkajs", "franz-go"}
 COPYING = {"kafka-python", "confluent-kafka", "java"}
 # kafka-python copies after the election.
 COPYING_THROUGH_ELECTION = COPYING - {"kafka-python"}
-processes = []
-
-
-def spawn(name, command, **options):
-    with open(WORK / f"{name}.out", "w") as output, open(WORK / f"{name}.log", "a") as log:
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=log, bufsize=0, **options)
-    process.name = name
-    processes.append(process)
-    return process
-
-
-def kill(victims):
-    for process in victims:
-        process.kill()
-    for process in list(victims):
-        process.wait()
-        processes.remove(process)
 
 
 def run(*command, stdin=""):
@@ -60,59 +36,20 @@ def run(*command, stdin=""):
     return subprocess.run(command, input=stdin, **options).stdout
 
 
-def until(what, condition):
-    began = time.monotonic()
-    while not (result := condition()):
-        for process in processes:
-            assert not process.poll(), f"{process.name} failed:\n{(WORK / f'{process.name}.log').read_text()[-3000:]}"
-        assert time.monotonic() - began < PATIENCE_SECONDS, f"timed out waiting until {what}"
-        time.sleep(0.1)
-    print(f"{time.monotonic() - began:5.1f} s  {what}", flush=True)
-    return result
+class Brokers(Cluster):
+    """The cluster as Kafka's tools see it."""
 
-
-def free_addresses():
-    # Below the ephemeral range, so that no outgoing connection takes the port of a stopped member.
-    for port in range(random.randrange(32000, 32700), 32768):
-        with socket.socket() as probe:
-            if probe.connect_ex(("127.0.0.1", port)):
-                yield f"127.0.0.1:{port}"
-
-
-class Cluster:
     def __init__(self):
-        free = free_addresses()
-        self.addresses = [{port: next(free) for port in ("peer", "etcd", "kafka", "admin")} for _ in range(MEMBERS)]
-        self.brokers = ",".join(member["kafka"] for member in self.addresses)
-        self.running = {}
-
-    def start(self):
-        peers = ",".join(f"m{n}={member['peer']}" for n, member in enumerate(self.addresses))
-        for n, member in enumerate(self.addresses):
-            flags = [f"--name=m{n}", f"--data-dir={WORK}/m{n}", f"--initial-cluster={peers}"]
-            flags += ["--listeners=etcd,kafka,admin" if DATA_GROUPS else "--listeners=kafka,admin"]
-            flags += [f"--{port}-addr={address}" for port, address in member.items()] + ["--mq-cleanup-interval-ms=200"]
-            flags += [f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
-            self.running[n] = spawn(f"m{n}", [TRIUNE, "start", *flags], env={})
-        until("all members serve", lambda: len(self.reporting("triune_caught_up 1")) == MEMBERS)
-        until("all brokers are listed", lambda: len(json.loads(self.kcat("-LJ"))["brokers"]) == MEMBERS)
+        flags = ["--listeners=etcd,kafka,admin" if DATA_GROUPS else "--listeners=kafka,admin"]
+        flags += ["--mq-cleanup-interval-ms=200", f"--groups={os.environ.get('CLUSTER_GROUPS', 1)}"]
+        super().__init__(flags, proxied=False, size=5 if DATA_GROUPS else 3)
+        self.brokers = ",".join(self.addresses("kafka"))
 
     def add_data_groups(self):
-        endpoint = f"--endpoints={self.addresses[0]['etcd']}"
+        endpoint = f"--endpoints={self.addresses('etcd')[0]}"
         run(TRIUNE, "group", "add", str(DATA_GROUPS), endpoint)
         probe = [TRIUNE, "topic", "create", "probe", f"--set=triune.group={1999 + DATA_GROUPS}", endpoint]
-        until("new topics use the data groups", lambda: subprocess.run(probe, capture_output=True).returncode == 0)
-
-    def reporting(self, metric):
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            pages = {n: opener.open(f"http://{self.addresses[n]['admin']}/metrics").read() for n in self.running}
-        except OSError:
-            return []
-        return [n for n, page in pages.items() if metric.encode() in page.splitlines()]
-
-    def kill(self, members):
-        kill([self.running.pop(n) for n in members])
+        self.until("new topics use the data groups", lambda: subprocess.run(probe, capture_output=True).returncode == 0)
 
     def kcat(self, *arguments, stdin=""):
         return run("kcat", "-b", self.brokers, *arguments, stdin=stdin)
@@ -124,12 +61,16 @@ class Cluster:
 class Client:
     """A producer and a consumer on the topic that has the client's name. Values are numbered from 0."""
 
-    def __init__(self, name, home, brokers):
-        self.name, self.home, self.brokers, self.sent = name, home, brokers, 0
-        run(TRIUNE, "topic", "create", name, "--partitions=2", "--brokers", brokers)
+    def __init__(self, name, home, cluster):
+        self.name = name
+        self.home = home
+        self.cluster = cluster
+        self.brokers = cluster.brokers
+        self.sent = 0
+        run(TRIUNE, "topic", "create", name, "--partitions=2", "--brokers", self.brokers)
         self.producer, self.consumer = self.start("produce"), self.start("consume")
         if name in COPYING:
-            run(TRIUNE, "topic", "create", f"{name}-copy", "--partitions=2", "--brokers", brokers)
+            run(TRIUNE, "topic", "create", f"{name}-copy", "--partitions=2", "--brokers", self.brokers)
         self.copier = self.start("copy") if name in COPYING_THROUGH_ELECTION else None
 
     def start(self, role):
@@ -145,7 +86,8 @@ class Client:
         }[self.name]
         home = self.home
         paths = {"PYTHONPATH": home, "NODE_PATH": f"{home}/node_modules", "CLASSPATH": f"{home}:{home}/*"}
-        return spawn(f"{self.name}-{role}", command, env=os.environ | paths)
+        (self.cluster.directory / f"{self.name}-{role}.out").unlink(missing_ok=True)
+        return self.cluster.spawn(f"{self.name}-{role}", command, env=os.environ | paths)
 
     def send(self):
         # kcat reads its input in blocks, which short lines would take long to fill.
@@ -154,16 +96,17 @@ class Client:
         self.sent += 1
 
     def received(self):
-        return [int(line) for line in (WORK / f"{self.name}-consume.out").read_text().split("\n")[:-1]]
+        output = (self.cluster.directory / f"{self.name}-consume.out").read_text()
+        return [int(line) for line in output.split("\n")[:-1]]
 
     def has_received(self, count):
         return set(self.received()) >= set(range(count))
 
     def rebalances(self):
-        return (WORK / f"{self.name}-consume.log").read_text().count("assigned:")
+        return self.cluster.log(f"{self.name}-consume").count("assigned:")
 
 
-def keep_sending(clients, what):
+def keep_sending(cluster, clients, what):
     target, began, seconds = clients[0].sent + 20, time.monotonic(), {}
 
     def step():
@@ -174,50 +117,50 @@ def keep_sending(clients, what):
         return len(seconds) == len(clients)
 
     try:
-        until(what, step)
+        cluster.until(what, step)
     finally:
         print("        ", seconds)
 
 
-def stop_consumers(clients):
+def stop_consumers(cluster, clients):
     for client in clients:
         client.consumer.stdin.close()
         if client.name == "kcat":
             client.consumer.terminate()
-    until("the consumers have left", lambda: all(client.consumer.poll() == 0 for client in clients))
+    cluster.until("the consumers have left", lambda: all(client.consumer.poll() == 0 for client in clients))
 
 
 def no_call_fails_when_the_leader_dies(cluster, clients):
-    keep_sending(clients, "every client has sent and received")
+    keep_sending(cluster, clients, "every client has sent and received")
     for name in COPYING_THROUGH_ELECTION & {client.name for client in clients}:
-        until(f"{name} has committed a transaction", lambda: cluster.read(f"{name}-copy"))
+        cluster.until(f"{name} has committed a transaction", lambda: cluster.read(f"{name}-copy"))
     before = [client.rebalances() for client in clients]
     assert all(before)
-    cluster.kill(until("a leader is found and killed", lambda: cluster.reporting("etcd_server_is_leader 1"))[:1])
-    keep_sending(clients, "every client has sent and received again")
+    cluster.stop(f"m{cluster.leader()}")
+    keep_sending(cluster, clients, "every client has sent and received again")
     for client in clients:
         client.producer.stdin.close()
-    until("every record is acknowledged", lambda: all(client.producer.poll() == 0 for client in clients))
-    until("every record is received", lambda: all(client.has_received(client.sent) for client in clients))
+    cluster.until("every record is acknowledged", lambda: all(client.producer.poll() == 0 for client in clients))
+    cluster.until("every record is received", lambda: all(client.has_received(client.sent) for client in clients))
     for client, rebalances in zip(clients, before):
         assert client.name in REJOINING or client.rebalances() == rebalances, f"{client.name} rebalanced"
-    stop_consumers(clients)
+    stop_consumers(cluster, clients)
 
 
 def transactions_copy_each_record_exactly_once(cluster, clients):
     for client in (client for client in clients if client.name in COPYING):
         client.copier = client.copier or client.start("copy")
         original, copy = cluster.read(client.name), f"{client.name}-copy"
-        until(f"{client.name} has copied each record once", lambda: cluster.read(copy) == original)
+        cluster.until(f"{client.name} has copied each record once", lambda: cluster.read(copy) == original)
         assert len(cluster.read(copy, "read_uncommitted")) == 2 * len(original)
         client.copier.stdin.close()
-        until("the copier has left", lambda: client.copier.poll() == 0)
+        cluster.until("the copier has left", lambda: client.copier.poll() == 0)
         assert not cluster.kcat("-eq", "-Xauto.offset.reset=earliest", "-G", copy, client.name), "offsets are missing"
 
 
 def records_and_offsets_survive_a_restart(cluster, clients):
-    cluster.kill(list(cluster.running))
-    cluster.start()
+    cluster.stop(*(f"m{member}" for member in cluster.members if f"m{member}" in cluster.processes))
+    cluster.start_all()
     for client in clients:
         stored = [int(line) for line in cluster.kcat("-Ceq", "-t", client.name).split()]
         assert set(stored) == set(range(client.sent)), f"records of {client.name} are missing"
@@ -225,8 +168,8 @@ def records_and_offsets_survive_a_restart(cluster, clients):
         # One new record in each partition: the group must get these and nothing older.
         run(TRIUNE, "produce", client.name, "--brokers", cluster.brokers, stdin="-1\n-1\n")
         client.consumer = client.start("consume")
-    until("every group has resumed", lambda: all(client.received().count(-1) == 2 for client in clients))
-    stop_consumers(clients)
+    cluster.until("every group has resumed", lambda: all(client.received().count(-1) == 2 for client in clients))
+    stop_consumers(cluster, clients)
     for client in clients:
         assert client.received() == [-1, -1], f"{client.name} lost its committed offsets"
 
@@ -245,15 +188,15 @@ def consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients):
             cluster.kcat("-PZK:", "-t", client.name, "-p0", stdin=lines)
         triune("consumer-group", "reset", client.name, client.name, "--to=1")
     for client in clients:
-        until(f"{client.name}'s topic is compacted", lambda: triune("consume", client.name) == "1\n2\n")
+        cluster.until(f"{client.name}'s topic is compacted", lambda: triune("consume", client.name) == "1\n2\n")
         triune("topic", "alter", client.name, "--reset=cleanup.policy")
     for client in clients:
         client.consumer = client.start("consume")
-    until("every group has read the last values", lambda: all(client.received() == [1, 2] for client in clients))
+    cluster.until("every group has read the last values", lambda: all(client.received() == [1, 2] for client in clients))
     for client in clients:
         triune("produce", client.name, stdin="3\n3\n")
-    until("every group has continued", lambda: all(client.received() == [1, 2, 3, 3] for client in clients))
-    stop_consumers(clients)
+    cluster.until("every group has continued", lambda: all(client.received() == [1, 2, 3, 3] for client in clients))
+    stop_consumers(cluster, clients)
 
 
 def compressed_batches_pass_through(cluster):
@@ -266,25 +209,14 @@ def compressed_batches_pass_through(cluster):
         assert read.stdout == value and f", {codec})" in read.stderr, read.stderr
 
 
-def main():
-    cluster = Cluster()
-    cluster.start()
+with Brokers() as cluster:
+    cluster.start_all()
     if DATA_GROUPS:
         cluster.add_data_groups()
-    clients = [Client(*argument.split("=", 1), cluster.brokers) for argument in sys.argv[2:]]
+    clients = [Client(*argument.split("=", 1), cluster) for argument in sys.argv[1:]]
     no_call_fails_when_the_leader_dies(cluster, clients)
     transactions_copy_each_record_exactly_once(cluster, clients)
     records_and_offsets_survive_a_restart(cluster, clients)
     consumers_cross_the_gaps_of_a_compacted_topic(cluster, clients)
     compressed_batches_pass_through(cluster)
     print("passed:", *(client.name for client in clients))
-
-
-try:
-    main()
-except BaseException:
-    print(f"data and logs are kept in {WORK}", file=sys.stderr)
-    raise
-finally:
-    kill(processes)
-shutil.rmtree(WORK)

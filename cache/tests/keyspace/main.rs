@@ -65,6 +65,9 @@ fn readable(reply: &[u8]) -> String {
     String::from_utf8_lossy(reply).trim_end().replace("\r\n", " ")
 }
 
+/// The seeds of a run: `SEEDS` of them, or `default` if that is not set, from `SEED` on.
 fn seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
+    let number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
+    let first = number("SEED").unwrap_or(0);
+    first..first + number("SEEDS").unwrap_or(default)
 }

@@ -2,7 +2,7 @@
 //! transfers, expiry, eviction, flushes and unreliable frames. `docs/internals/guarantees.md` defines the invariants.
 //!
 //! Values are rising numbers. A key's *floor* is the highest one that was acknowledged, and no later read may be lower.
-//! Unlike in `seeds.rs`, a step is much shorter than a copy's life. `SEEDS=N` runs the first N seeds.
+//! Unlike in `seeds.rs`, a step is much shorter than a copy's life. `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -19,7 +19,7 @@ use crate::tracking::resume;
 #[test]
 fn no_copy_of_a_value_is_stale_under_faults() {
     let mut seen = BTreeSet::new();
-    for seed in 0..std::env::var("SEEDS").map_or(3, |count| count.parse().unwrap()) {
+    for seed in crate::seeds(3) {
         seen.extend(World::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
     assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "refused fill", "resumption", "sync"].into());

@@ -20,3 +20,10 @@ mod sharing;
 mod slots;
 mod streams;
 mod tracking;
+
+/// The seeds of a run: `SEEDS` of them, or `default` if that is not set, from `SEED` on.
+fn seeds(default: u64) -> std::ops::Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
+    let first = number("SEED").unwrap_or(0);
+    first..first + number("SEEDS").unwrap_or(default)
+}

@@ -1,6 +1,6 @@
 //! The memory limit with its buffers (I9): scripted cases, and seeded runs with greedy clients, elections and lost frames.
 //!
-//! `SEEDS=N` runs the first N seeds.
+//! `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::BTreeSet;
 
@@ -156,7 +156,7 @@ fn blocked_readers_are_woken_no_faster_than_the_link_takes_their_replies() {
 #[test]
 fn greedy_clients_never_take_a_member_past_its_limit_under_seeds() {
     let mut closed = BTreeSet::new();
-    for seed in 0..std::env::var("SEEDS").map_or(3, |count| count.parse().unwrap()) {
+    for seed in crate::seeds(3) {
         closed.extend(World::new(seed, MAXMEMORY).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
     assert!(HABITS.iter().all(|habit| closed.contains(habit)), "only {closed:?} were closed");

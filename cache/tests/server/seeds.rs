@@ -7,7 +7,7 @@
 //! 3. A refused write is never read, and no command runs twice at one owner.
 //! 4. Once the faults end, every client is served again.
 //!
-//! `SEEDS=N` runs the first N seeds.
+//! `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ use crate::failover::set_txn;
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn no_read_is_stale_under_crashes_pauses_and_partitions() {
-    for seed in 0..std::env::var("SEEDS").map_or(12, |count| count.parse().unwrap()) {
+    for seed in crate::seeds(12) {
         assert_eq!(World::new(seed, LEASE).run(), Ok(()), "seed {seed}");
     }
 }

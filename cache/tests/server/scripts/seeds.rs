@@ -1,4 +1,4 @@
-//! Seeded runs of durable scripts. `SEEDS=N` runs the first N seeds.
+//! Seeded runs of durable scripts. `SEED` is the first seed, and `SEEDS` their number.
 
 #[path = "../../keyspace/grammar.rs"]
 #[allow(dead_code, reason = "the tests of the keyspace use more of it")]
@@ -43,7 +43,7 @@ const RUN_AND_DESCRIBE: &str = "
 
 #[test]
 fn a_replica_ends_up_with_exactly_what_the_script_saw() {
-    for seed in seeds(3) {
+    for seed in crate::seeds(3) {
         let (mut world, mut grammar) = (World::new(), Grammar::new(seed));
         let conn = world.connect(0, 8);
         for _ in 0..30 {
@@ -64,7 +64,7 @@ fn a_replica_ends_up_with_exactly_what_the_script_saw() {
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {
-    for seed in seeds(8) {
+    for seed in crate::seeds(8) {
         let (mut world, mut rng) = (World::new(), Rng::new(seed));
         let mut clients: Vec<(Conn, Option<u64>)> = (0..6).map(|index| (world.connect(index % 3, 9), None)).collect();
         let mut replies = BTreeMap::new();
@@ -122,8 +122,4 @@ impl World {
         }
         self.cluster.advance(10);
     }
-}
-
-fn seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("SEEDS").map_or(default, |count| count.parse().unwrap())
 }

@@ -8,7 +8,7 @@
 //! 6. No command takes effect twice, and `DBSIZE` counts each key once.
 //! 7. Every move ends, and the replicas are equal.
 //!
-//! `SEEDS=N` runs the first N seeds.
+//! `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::VecDeque;
 
@@ -37,7 +37,7 @@ fn watch_does_not_compare_the_versions_of_two_groups() {
 }
 
 fn seeds() -> impl Iterator<Item = u64> {
-    (0..std::env::var("SEEDS").map_or(1, |count| count.parse().unwrap())).inspect(|seed| eprintln!("seed {seed}"))
+    crate::seeds(1).inspect(|seed| eprintln!("seed {seed}"))
 }
 
 struct Run {

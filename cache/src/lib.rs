@@ -31,31 +31,18 @@
 //!
 //! # Reading order
 //!
-//! | path | contents |
+//! Each folder uses only those above it, and its `mod.rs` lists what it holds.
+//!
+//! | folder | contents |
 //! |---|---|
-//! | `resp/` | [`Parser`] and [`Writer`] |
-//! | `command/` | [`Command`]: the only source of names, arity, flags and key positions |
-//! | `families/` | the data commands, one file per family |
-//! | `keyspace/` | [`Keyspace`]: entries, expiry, eviction, versions |
-//! | `value/`, `table.rs` | the collections, and the hash table under them |
-//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for [`local`] |
-//! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
-//! | `durable/` | [`Durable`]: a keyspace that is driven by a log |
-//! | `partition/` | which group holds which slots, and the steps of a move |
-//! | `txn/` | the cache's part of a transaction over several stores |
-//! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
-//! | `acl/` | [`acl::Rules`]: what a user may do |
-//! | `messages/` | the types that the next four share |
-//! | `owner/` | one group's memory class under a lease, with its fences and its rounds of scripts |
-//! | `router/` | the way to each group's owner: a call or a link |
-//! | `api/` | connections, the server's commands, publish and subscribe |
-//! | `server/` | [`server::Server`]: passes events to those three, and moves values between owners |
-//! | `store/` | the durable class as a store of `triune-member` (feature `replicated`) |
-//! | `service/` | the thread and the sockets that run the server on a member (feature `server`) |
+//! | `model/` | Redis in memory: [`Parser`], [`Command`], [`Keyspace`], values, RDB, Lua, and the [`local`] cache |
+//! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
+//! | `memory/` | the memory class: the owner of each group's values, and the way to it |
+//! | `api/` | the Redis server: connections, [`server::Server`], and the thread that runs it |
 //! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
 //!
-//! To add a data command, write a function in `families/` and a row in `command/data.rs`. Byte accounting, `WATCH`
-//! and persistence follow from the keyspace's methods.
+//! To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
+//! `WATCH` and persistence follow from the keyspace's methods.
 //!
 //! # Differences from Redis 8.8
 //!
@@ -86,64 +73,36 @@
 
 #![forbid(unsafe_code)]
 
-pub mod acl;
 mod api;
-mod bindings;
-mod classes;
-mod command;
-#[cfg(feature = "server")]
-pub mod config;
-mod deadlines;
-mod durable;
-mod error;
-mod families;
-mod fill;
-mod glob;
-mod hash;
-#[cfg(feature = "replicated")]
-pub mod hosting;
-mod keyspace;
-pub mod local;
-mod messages;
+mod memory;
 #[cfg(feature = "server")]
 pub mod migrate;
-mod number;
-mod owner;
-pub mod partition;
-mod prefetch;
-mod rdb;
-mod resp;
-mod router;
-mod s3fifo;
-#[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
-mod script;
-pub mod server;
-#[cfg(feature = "server")]
-pub mod service;
-mod slot;
-#[cfg(feature = "replicated")]
+mod model;
 pub mod store;
-mod table;
-pub mod txn;
-mod value;
-mod waiters;
 
-pub use bindings::Bindings;
-pub use classes::{Class, Classes, DATABASES};
-pub use command::{Call, Command, Flags};
-pub use durable::{
-    Batch, Budget, Checkpoint, Durable, End, Eviction, HeldKeys, Loader, Replies, Run, Scan, Speculation, Stamp,
-};
-pub use error::{Error, FormatError};
-pub use families::Outcome;
-pub use fill::{Claim, FillToken, Fills};
-pub use glob::glob_match;
-pub use keyspace::{
+#[cfg(feature = "replicated")]
+pub use api::hosting;
+pub use api::server;
+#[cfg(feature = "server")]
+pub use api::{config, service};
+pub use model::bindings::Bindings;
+pub use model::classes::{Class, Classes, DATABASES};
+pub use model::command::{Call, Command, Flags};
+pub use model::error::{Error, FormatError};
+pub use model::families::Outcome;
+pub use model::fill::{Claim, FillToken, Fills};
+pub use model::glob::glob_match;
+pub use model::keyspace::{
     ChangedKeys, DatabaseStats, DeadRows, EventClasses, Garbage, Keyspace, Policy, Stats, UnknownPolicy, Watch,
 };
-pub use number::parse_int;
-pub use resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
-pub use slot::{SLOTS, slot};
+pub use model::number::parse_int;
+pub use model::resp::{Parser, Protocol, ProtocolError, Request, Writer, encode_request};
+pub use model::slot::{SLOTS, slot};
+pub use model::{acl, local, partition};
+pub use store::durable::{
+    Batch, Budget, Checkpoint, Durable, End, Eviction, HeldKeys, Loader, Replies, Run, Scan, Speculation, Stamp,
+};
+pub use store::txn;
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

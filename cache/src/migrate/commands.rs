@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use super::databases::{Databases, Existing};
 use super::values::{Destination, Values};
 use super::{Error, Sink};
-use crate::command::Command;
-use crate::number::parse_int;
-use crate::rdb::{Payload, Record};
+use crate::model::command::Command;
+use crate::model::number::parse_int;
+use crate::model::rdb::{Payload, Record};
 
 pub(super) struct Translator {
     pub(super) databases: Databases,

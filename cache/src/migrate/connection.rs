@@ -7,7 +7,7 @@ use std::time::Duration;
 use triune_listener::blocking::{Endpoint, Stream};
 
 use super::Error;
-use crate::resp::encode_request;
+use crate::model::resp::encode_request;
 
 /// How to reach a Redis port.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Error, Sink};
-use crate::classes::{Class, Classes, DATABASES};
+use crate::model::classes::{Class, Classes, DATABASES};
 
 /// What to do with a destination that has keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

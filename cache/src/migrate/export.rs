@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use super::connection::{Connection, Reply, Server};
 use super::{Error, Event, Product, REPORT_INTERVAL};
-use crate::classes::DATABASES;
-use crate::rdb::FileWriter;
-use crate::resp::encode_request;
+use crate::model::classes::DATABASES;
+use crate::model::rdb::FileWriter;
+use crate::model::resp::encode_request;
 
 /// Writes all databases of both classes to an empty `file`, and returns the number of keys.
 ///

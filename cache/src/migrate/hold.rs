@@ -4,7 +4,7 @@
 
 use super::Error;
 use super::connection::{Connection, Reply};
-use crate::resp::encode_request;
+use crate::model::resp::encode_request;
 
 /// The default holds nothing.
 #[derive(Default)]

@@ -14,8 +14,8 @@ use super::pipeline::Pipeline;
 use super::replica::Replica;
 use super::values::Values;
 use super::{Error, Event, FileError, REPORT_INTERVAL, Sink};
-use crate::classes::{Class, Classes, DATABASES};
-use crate::rdb::{FileReader, Record};
+use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::rdb::{FileReader, Record};
 
 /// Copies the keys and functions of a Redis 5 to 8.8 or a Valkey up to 9.1.
 #[derive(Clone)]

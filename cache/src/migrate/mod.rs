@@ -32,7 +32,7 @@ pub use databases::Existing;
 pub use export::export;
 pub use import::{Import, Summary, verify};
 
-pub use crate::rdb::{FileError, Product};
+pub use crate::model::rdb::{FileError, Product};
 
 /// What an import or an export reports while it runs.
 #[derive(Debug)]

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::connection::{Connection, Reply, Server};
 use super::{Error, Event, Sink};
-use crate::resp::encode_request;
+use crate::model::resp::encode_request;
 
 pub(super) struct Pipeline<'a> {
     lanes: Vec<Lane>,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use super::connection::{Connection, Server, TIMEOUT, closed, read_line};
-use crate::resp::Parser;
+use crate::model::resp::Parser;
 
 pub(super) struct Replica<'a> {
     source: &'a Server,

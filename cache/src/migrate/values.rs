@@ -5,12 +5,12 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use super::hold::Hold;
 use super::{Error, Sink};
-use crate::hash::Hasher;
-use crate::keyspace::Keyspace;
-use crate::rdb::{Foreign, Payload};
-use crate::resp::Parser;
-use crate::table::Item as _;
-use crate::value::{Collection as _, Hash, Header, Stream, Value};
+use crate::model::hash::Hasher;
+use crate::model::keyspace::Keyspace;
+use crate::model::rdb::{Foreign, Payload};
+use crate::model::resp::Parser;
+use crate::model::table::Item as _;
+use crate::model::value::{Collection as _, Hash, Header, Stream, Value};
 
 pub(super) struct Values {
     pub(super) hold: Hold,

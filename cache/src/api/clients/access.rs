@@ -1,0 +1,214 @@
+//! Who a connection acts as, and whether it may run a command.
+//!
+//! 1. Rights are checked at the member that holds the connection, before anything else looks at a command. The owner
+//!    and the log trust that member.
+//! 2. A held or blocked command is checked again before each attempt, unless a part of it has run.
+//! 3. A connection keeps its user. Only a change of the table makes it look again.
+
+use std::sync::Arc;
+
+use triune_transport::Nanos;
+
+use super::Clients;
+use super::commands::Refusal;
+use super::connection::Connection;
+use super::login::Login;
+use super::progress::{Progress, Stop};
+use crate::memory::messages::{Denied, Flow, ToOwner, UserRequest, UserResult};
+use crate::memory::owner::Effect;
+use crate::model::acl::{Denial, Password, User, Users};
+use crate::model::error::printable;
+use crate::{Command, Flags, Parser};
+
+impl Connection {
+    #[inline]
+    pub(super) fn may_run(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.login.as_ref().is_some_and(|login| login.check(command, args).is_ok())
+    }
+
+    pub(super) fn proven_user(&self) -> Option<Arc<User>> {
+        self.login.as_ref().filter(|login| login.proven).map(|login| Arc::clone(&login.user))
+    }
+
+    pub(super) fn may_keep_subscriptions(&self) -> bool {
+        let Self { login: Some(login), subscriptions, .. } = self else { return self.subscriptions.is_empty() };
+        let allows = |name: &[u8], is_pattern| login.user.rules.get().allows_subscription(name, is_pattern);
+        login.unrestricted
+            || subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
+                && subscriptions.patterns.iter().all(|name| allows(name, true))
+    }
+
+    fn may_run_first_command(&self) -> bool {
+        let mut parser = Parser::default();
+        let Ok(Some(args)) = parser.parse(&self.input) else { return false };
+        Command::resolve(&args).is_ok_and(|command| self.may_run(command, &args))
+    }
+}
+
+impl Clients {
+    /// Returns the error for the client if the command is not allowed.
+    pub(super) fn authorize(&mut self, conn: &Connection, command: &Command, args: &[&[u8]]) -> Result<(), String> {
+        if command.flags.contains(Flags::NO_AUTH) || conn.pending.has_run() {
+            return Ok(());
+        }
+        let login = conn.login.as_ref().ok_or("NOAUTH Authentication required.")?;
+        let Err(denial) = login.check(command, args) else { return Ok(()) };
+        self.log_denial(conn, command, denial);
+        Err(match denial {
+            Denial::Command => {
+                format!("NOPERM User {} has no permissions to run the '{}' command", conn.user(), command.name)
+            }
+            Denial::Key(..) => "NOPERM No permissions to access a key".into(),
+            Denial::Channel(..) => "NOPERM No permissions to access a channel".into(),
+            Denial::SortOption(option) => {
+                format!("ERR {option} option of SORT denied due to insufficient ACL permissions.")
+            }
+        })
+    }
+
+    /// A failed attempt leaves the connection with the user that it had.
+    pub(super) fn log_in(&mut self, conn: &mut Connection, name: &[u8], password: &[u8]) -> Result<(), Stop> {
+        let user = self.users.get(name).filter(|user| user.enabled).cloned();
+        let needs_password = user.as_ref().is_none_or(|user| self.users.needs_password(user));
+        let mut verified = None;
+        // An unknown name takes the same path, so that the delay does not reveal which users exist.
+        if needs_password {
+            let (name, remote) = (String::from_utf8_lossy(name).into_owned(), conn.client.remote.clone());
+            let request = UserRequest::LogIn { name, password: Password(password.to_vec()), remote };
+            if let UserResult::Verified(generation) = self.ask_users(conn, request)? {
+                verified = Some(generation);
+            }
+        }
+        let Some(user) = user.filter(|user| !needs_password || verified == Some(user.generation)) else {
+            self.log_failed_login(conn, name);
+            return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
+        };
+        conn.login = Some(Login::new(&self.users, &user, needs_password));
+        // Otherwise a subscriber could escape the removal of its user by changing to another one.
+        if !conn.may_keep_subscriptions() {
+            self.close(conn, Flow::Finish);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::ask_owner`], for the user table.
+    pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
+        match conn.pending.from_users.take() {
+            Some(UserResult::Refused(error)) => Err(error.into()),
+            Some(result) => Ok(result),
+            None => {
+                let call = self.start_call(conn, Progress::AwaitsUsers);
+                self.router.effects.push(Effect::User(call, request));
+                Err(Stop::Wait)
+            }
+        }
+    }
+
+    pub(crate) fn on_user_result(&mut self, call: u64, result: UserResult) {
+        self.with_caller(call, |clients, conn| {
+            match result {
+                UserResult::Unknown => return clients.close_in_doubt(conn),
+                UserResult::Conflict => {}
+                result => conn.pending.from_users = Some(result),
+            }
+            clients.end_call(conn);
+            clients.runnable.push_back(conn.id);
+        });
+    }
+
+    pub(crate) fn set_users(&mut self, users: Users) {
+        self.users = users.with_default();
+        self.router.awaits_users = self.users.is_outdated;
+        for id in self.other_connections().map(|conn| conn.id).collect::<Vec<_>>() {
+            self.with_connection(id, Self::renew_login);
+        }
+        self.retry_unsent_calls();
+    }
+
+    /// Closes the connections that do not log in, which could otherwise occupy all places, and applies `timeout`.
+    pub(crate) fn close_unused(&mut self) {
+        if self.router.time.now < self.next_sweep {
+            return;
+        }
+        self.next_sweep = self.router.time.now.after(Nanos::from_secs(1));
+        let (now, mut overdue) = (self.router.time.now, Vec::new());
+        let timeout = Nanos::from_secs(self.router.settings.tuning.idle_timeout_s);
+        for conn in self.connections.values_mut().flatten() {
+            if !conn.is_idle() || self.activity.monitors.contains(&conn.id) {
+                conn.needed_at = now;
+            }
+            if timeout > Nanos::ZERO && now.since(conn.active_at.max(conn.needed_at)) > timeout {
+                overdue.push(conn.id);
+            } else if conn.login.is_some() {
+                conn.had_login_at = now;
+            } else if now.since(conn.had_login_at) >= LOGIN_WAIT {
+                overdue.push(conn.id);
+            }
+        }
+        overdue.into_iter().for_each(|id| self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort)));
+    }
+
+    pub(super) fn log_denial(&mut self, conn: &Connection, command: &Command, denial: Denial<'_>) {
+        self.log_denied(conn, Denied::new(command, denial), if conn.multi.is_some() { "multi" } else { "toplevel" });
+    }
+
+    pub(super) fn log_denied(&mut self, conn: &Connection, Denied { reason, object }: Denied, context: &'static str) {
+        self.log_refusal(conn, Refusal { reason, context, object, user: conn.user().to_owned() });
+    }
+
+    fn log_failed_login(&mut self, conn: &Connection, name: &[u8]) {
+        let object = conn.last_command.to_uppercase();
+        self.log_refusal(conn, Refusal { reason: "auth".into(), context: "toplevel", object, user: printable(name) });
+    }
+
+    fn log_refusal(&mut self, conn: &Connection, refusal: Refusal) {
+        self.counters.denied += 1;
+        let client = self.describe(conn);
+        self.acl_log.add(refusal, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
+    }
+
+    fn renew_login(&mut self, conn: &mut Connection) {
+        // When authentication is turned on, an anonymous client stays connected and can log in.
+        let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
+        conn.login = match &before {
+            Some(login) => login.renewed(&self.users),
+            None => Login::initial(&self.users, &conn.client),
+        };
+        let has_ended = before.is_some() && conn.login.is_none();
+        if let Some(multi) = &mut conn.multi {
+            multi.rights_changed = true;
+        }
+        // A client that removes its own user still gets the reply.
+        if has_ended && !matches!(conn.progress, Progress::AwaitsUsers(_)) || !conn.may_keep_subscriptions() {
+            return self.close(conn, Flow::Finish);
+        }
+        if conn.progress.is_ready() || !conn.pending.is_blocking() || conn.may_run_first_command() {
+            return;
+        }
+        // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
+        match conn.progress {
+            Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
+            Progress::AwaitsElement(_) => self.retry_call(conn),
+            _ => conn.pending.signal(),
+        }
+    }
+}
+
+/// Whether the command may call [`Clients::ask_users`]. A transaction cannot wait for that.
+pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
+    match command.name {
+        "hello" => args.iter().any(|arg| arg.eq_ignore_ascii_case(b"auth")),
+        name => matches!(name, "auth" | "acl|setuser" | "acl|deluser" | "acl|genpass"),
+    }
+}
+
+/// Whether the command has to wait while the table [is outdated](Users::is_outdated). Data commands always do.
+/// So does a refusal, because clients do not retry after one.
+pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
+    command.flags.contains(Flags::ADMIN)
+        || matches!(command.group(), "cluster" | "pubsub")
+        || asks_users(command, args)
+        || !command.flags.contains(Flags::NO_AUTH) && !conn.may_run(command, args)
+}
+
+const LOGIN_WAIT: Nanos = Nanos::from_secs(30);

@@ -1,0 +1,156 @@
+//! Records the commands of this member's clients: for `INFO`, `LATENCY`, `SLOWLOG` and `MONITOR`.
+//!
+//! A command is recorded once, when it has its reply. Its duration includes the time at another member or in the log.
+//! Blocking and paused commands do not count their wait.
+//!
+//! The hot path reads no clock for this. Short string commands are only tallied, and then share the time between the
+//! two readings that the lease needs anyway.
+
+mod latency;
+mod monitor;
+mod slowlog;
+mod statistics;
+
+use std::collections::BTreeSet;
+
+use triune_transport::Nanos;
+
+use self::latency::Spikes;
+use self::slowlog::Slowlog;
+use self::statistics::Statistics;
+use super::Clients;
+use super::connection::Connection;
+use super::progress::Stage;
+use crate::memory::messages::{ConnectionId, Reply, Status};
+use crate::{Command, Parser, Protocol};
+
+#[derive(Debug, Default)]
+pub(crate) struct Activity {
+    pub(super) statistics: Statistics,
+    pub(super) monitors: BTreeSet<ConnectionId>,
+    slowlog: Slowlog,
+    spikes: Spikes,
+}
+
+/// A command that has its reply.
+#[derive(Clone, Copy)]
+pub(crate) struct Answered<'a> {
+    pub(super) command: &'static Command,
+    pub(super) args: &'a [&'a [u8]],
+    /// The text of an error reply, without the leading `-`.
+    pub(super) error: Option<&'a [u8]>,
+    pub(super) duration: Nanos,
+}
+
+impl Clients {
+    /// Whether even short string commands must be recorded one by one.
+    #[inline]
+    pub(super) fn records_each_command(&self) -> bool {
+        !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.router.settings.tuning.slowlog_threshold_us)
+    }
+
+    pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
+        let Answered { command, args, error, duration } = answered;
+        if !self.activity.statistics.count(command, error, duration) {
+            return;
+        }
+        self.activity.note_if_slow(&self.router, conn, answered);
+        self.activity.note_if_spike(&self.router, command, duration);
+        self.show_to_monitors((conn.db, &conn.client.remote), command, args);
+    }
+
+    /// Records a command whose reply begins at `start` in the output.
+    pub(super) fn record_reply(&mut self, conn: &Connection, args: &[&[u8]], start: usize, duration: Nanos) {
+        match (conn.pending.stage, error_at(&conn.output, start)) {
+            (Stage::Admitted(command), error) => self.record(conn, Answered { command, args, error, duration }),
+            (Stage::Received, Some(error)) => self.activity.statistics.reject(Command::lookup(args).ok(), error),
+            _ => {}
+        }
+    }
+
+    /// Records the first `count` commands of the input. Those that can be slow share the time of their batch.
+    pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, reply: &Reply) {
+        let pending = &conn.pending;
+        if matches!(pending.stage, Stage::Recorded) {
+            return;
+        }
+        let total =
+            pending.started_at.filter(|_| !pending.is_blocking()).map_or(0, |at| self.router.time.now.since(at).0);
+        let (mut parser, mut rest) = (Parser::default(), &*conn.input);
+        for index in 0..count {
+            let Ok(Some(args)) = parser.parse(rest) else { return };
+            let Ok(command) = Command::lookup(&args) else { return };
+            let duration = Nanos(match pending.slow_commands.min(count) {
+                0 => total / count as u64,
+                _ if command.is_quick() => 0,
+                slow => total / slow as u64,
+            });
+            let refusal = (reply.status() == Status::Refused).then_some(&*reply.bytes);
+            let error = refusal.or_else(|| error_at(reply.part(index)?, 0));
+            self.record(conn, Answered { command, args: &args, error, duration });
+            rest = rest.split_at(args.consumed).1;
+        }
+    }
+
+    /// The connection's line in `CLIENT LIST`.
+    pub(super) fn describe(&self, conn: &Connection) -> String {
+        let Connection { client, name, db, subscriptions, last_command, library, library_version, .. } = conn;
+        let seconds_since = |time| self.router.time.now.since(time).as_millis() / 1000;
+        let flags = [
+            self.activity.monitors.contains(&conn.id),
+            !subscriptions.is_empty(),
+            conn.multi.is_some(),
+            conn.is_blocked(),
+            conn.readonly,
+            conn.is_evicted_last,
+            conn.no_touch,
+        ];
+        let flags: String = "OPxbreT".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
+        let flags = flags + self.tracking.flags(conn);
+        let (qbuf, free) = (conn.input.len().max(conn.pending.input_bytes), conn.input.capacity() - conn.input.len());
+        let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());
+        format!(
+            "id={id} addr={remote} laddr={local} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
+             sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} qbuf-free={free} argv-mem=0 multi-mem={queued} \
+             rbs={rbs} rbp={rbs} obl=0 oll=0 omem={omem} tot-mem={total} events=r cmd={last_command} user={user} \
+             redir={redir} resp={resp} lib-name={library} lib-ver={library_version}\n",
+            id = conn.id.0,
+            remote = client.remote,
+            local = client.local,
+            age = seconds_since(conn.opened_at),
+            idle = seconds_since(conn.active_at),
+            flags = if flags.is_empty() { "N" } else { &flags },
+            sub = subscriptions.channels.len(),
+            psub = subscriptions.patterns.len(),
+            ssub = subscriptions.shards.len(),
+            multi = conn.multi.as_ref().map_or(-1, |multi| multi.commands.len().cast_signed()),
+            total = size_of::<Connection>() as u64 + conn.counted_bytes,
+            omem = conn.output.len(),
+            user = conn.user(),
+            redir = self.tracking.redirection(conn),
+            resp = if conn.protocol == Protocol::Resp3 { 3 } else { 2 },
+        )
+    }
+}
+
+#[inline]
+pub(super) fn error_at(output: &[u8], start: usize) -> Option<&[u8]> {
+    output.get(start..)?.strip_prefix(b"-")
+}
+
+/// Hides what may be a password.
+fn redacted<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+    let is_secret =
+        |arg: &&[u8]| [b"requirepass".as_slice(), b"masterauth"].iter().any(|s| arg.eq_ignore_ascii_case(s));
+    let shown = match command.name {
+        "auth" => 1,
+        "acl|setuser" => 2,
+        "config|set" if args.iter().any(is_secret) => 2,
+        "hello" => args.iter().position(|arg| arg.eq_ignore_ascii_case(b"auth")).map_or(usize::MAX, |at| at + 1),
+        _ => usize::MAX,
+    };
+    args.iter().enumerate().map(move |(at, arg)| if at < shown { *arg } else { b"(redacted)" })
+}
+
+/// With a lower threshold, the slow log also considers short string commands.
+const QUICK_US: i64 = 1000;

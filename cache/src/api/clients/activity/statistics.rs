@@ -1,0 +1,176 @@
+//! Counts calls, durations and errors by command.
+
+use std::collections::BTreeMap;
+use std::ptr;
+
+use triune_transport::Nanos;
+
+use crate::Command;
+use crate::memory::messages::Tally;
+
+#[derive(Debug, Default)]
+pub(crate) struct Statistics {
+    /// Sorted by the address of the command.
+    rows: Vec<(&'static Command, Box<Row>)>,
+    /// Calls whose duration is not known yet. Each command is listed once.
+    tallies: Vec<(&'static Command, u64)>,
+    /// By the first word of the reply.
+    errors: BTreeMap<String, u64>,
+    pub(crate) error_replies: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Row {
+    pub(super) calls: u64,
+    total: Nanos,
+    rejected: u64,
+    failed: u64,
+    /// Bucket n counts the calls that took up to 2ⁿ µs.
+    histogram: [u64; 32],
+}
+
+impl Statistics {
+    /// Counts a successful call. [`Self::share_time`] must follow.
+    #[inline]
+    pub(crate) fn tally(&mut self, command: &'static Command) {
+        match self.tallies.iter_mut().find(|(listed, _)| ptr::eq(*listed, command)) {
+            Some((_, calls)) => *calls += 1,
+            None => self.tallies.push((command, 1)),
+        }
+    }
+
+    pub(crate) fn has_tallies(&self) -> bool {
+        !self.tallies.is_empty()
+    }
+
+    pub(crate) fn share_time(&mut self, time: Nanos) {
+        let all: u64 = self.tallies.iter().map(|(_, calls)| calls).sum();
+        while let Some((command, calls)) = self.tallies.pop() {
+            self.row(command).add(calls, Nanos(time.0 / all));
+        }
+    }
+
+    /// Returns false if the error means that the command did not run.
+    pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
+        if let Some(error) = error {
+            // A script passes on the errors of its commands.
+            let is_from_script = command.is_scripting() && code(error) == "OOM";
+            if REFUSALS.contains(&code(error)) && !is_from_script {
+                self.reject(Some(command), error);
+                return false;
+            }
+            self.count_error(error, 1);
+            self.row(command).failed += 1;
+        }
+        self.row(command).add(1, time);
+        true
+    }
+
+    pub(crate) fn reject(&mut self, command: Option<&'static Command>, error: &[u8]) {
+        self.count_error(error, 1);
+        if let Some(command) = command {
+            self.row(command).rejected += 1;
+        }
+    }
+
+    /// Adds commands that scripts have called.
+    pub(crate) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
+        let errors = if tally.code.is_empty() { 0 } else { tally.calls };
+        if errors > tally.returned {
+            // A code counts as one only if a space follows it.
+            self.count_error(&[&*tally.code, b" "].concat(), errors - tally.returned);
+        }
+        match command.map(|command| self.row(command)) {
+            Some(row) if tally.has_run => {
+                row.failed += errors;
+                row.add(tally.calls, Nanos(tally.nanos / tally.calls.max(1)));
+            }
+            Some(row) => row.rejected += errors,
+            None => {}
+        }
+    }
+
+    pub(crate) fn micros(&self) -> u64 {
+        self.rows.iter().map(|(_, row)| row.total.0 / 1000).sum()
+    }
+
+    pub(crate) fn command_lines(&self) -> String {
+        let line = |(name, Row { calls, total, rejected, failed, .. }): (_, &Row)| {
+            let (us, each) = (total.0 / 1000, total.0 as f64 / 1000.0 / (*calls).max(1) as f64);
+            format!(
+                "cmdstat_{name}:calls={calls},usec={us},usec_per_call={each:.2},rejected_calls={rejected},\
+                 failed_calls={failed}\r\n"
+            )
+        };
+        self.by_name().into_iter().map(line).collect()
+    }
+
+    pub(crate) fn error_lines(&self) -> String {
+        self.errors.iter().map(|(code, count)| format!("errorstat_{code}:count={count}\r\n")).collect()
+    }
+
+    pub(crate) fn percentile_lines(&self) -> String {
+        let line = |(name, row): (_, &Row)| {
+            let at = |permille| Some(row.cumulative().find(|(_, calls)| calls * 1000 >= row.calls * permille)?.0);
+            let (p50, p99, p999) = (at(500)?, at(990)?, at(999)?);
+            Some(format!("latency_percentiles_usec_{name}:p50={p50}.000,p99={p99}.000,p99.9={p999}.000\r\n"))
+        };
+        self.by_name().into_iter().filter_map(line).collect()
+    }
+
+    pub(super) fn by_name(&self) -> BTreeMap<&'static str, &Row> {
+        self.rows.iter().map(|(command, row)| (command.name, &**row)).collect()
+    }
+
+    fn count_error(&mut self, error: &[u8], times: u64) {
+        self.error_replies += times;
+        if self.errors.len() < ERROR_CODES_MAX || self.errors.contains_key(code(error)) {
+            *self.errors.entry(code(error).to_owned()).or_default() += times;
+        }
+    }
+
+    fn row(&mut self, command: &'static Command) -> &mut Row {
+        let found = self.rows.binary_search_by_key(&ptr::from_ref(command), |(listed, _)| ptr::from_ref(*listed));
+        let (Ok(at) | Err(at)) = found.inspect_err(|at| self.rows.insert(*at, (command, Box::default())));
+        &mut self.rows.get_mut(at).expect("it was found or inserted").1
+    }
+}
+
+impl Row {
+    /// Yields the bound in µs of each bucket that is in use, with the calls up to that bound.
+    pub(super) fn cumulative(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.histogram.iter().zip(0..).filter(|(calls, _)| **calls > 0).scan(0, |sum, (calls, bit)| {
+            *sum += calls;
+            Some((1 << bit, *sum))
+        })
+    }
+
+    fn add(&mut self, calls: u64, each: Nanos) {
+        self.calls += calls;
+        self.total = self.total.after(Nanos(each.0 * calls));
+        let bucket = (each.0 / 1000).next_power_of_two().ilog2().min(31);
+        self.histogram.get_mut(bucket as usize).into_iter().for_each(|count| *count += calls);
+    }
+}
+
+fn code(error: &[u8]) -> &str {
+    let length = error.iter().take(32).take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
+    match error.split_at(length) {
+        (code @ [_, ..], [b' ', ..]) => str::from_utf8(code).unwrap_or_default(),
+        _ => "ERR",
+    }
+}
+
+const REFUSALS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
+/// A script can invent any number of them.
+const ERROR_CODES_MAX: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn invented_error_codes_are_counted_but_do_not_pile_up() {
+        let mut statistics = super::Statistics::default();
+        (0..1000).for_each(|number| statistics.reject(None, format!("E{number} text").as_bytes()));
+        assert_eq!((statistics.errors.len(), statistics.error_replies), (128, 1000));
+    }
+}

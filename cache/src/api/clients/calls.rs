@@ -1,0 +1,398 @@
+//! Commands that have to wait: for the owner, for the log, or for a leader to exist.
+//!
+//! A command stays in the connection's input until it has its reply. Its handler starts a call and returns
+//! [`Stop::Wait`]. When the call ends, the command is dispatched again and finds the result in [`PendingCommand`]. A
+//! change of owner just drops the call, so the same mechanism runs the command again or redirects it.
+//!
+//! 1. A connection has at most one call.
+//! 2. An error means that the command has not run. If a write may have run, the connection is closed instead.
+
+use std::mem;
+
+use bytes::Buf as _;
+use triune_transport::{GroupId, Nanos};
+
+use super::Clients;
+use super::connection::Connection;
+use super::progress::{PendingCommand, Progress, Sent, Stop};
+use super::sharing::{BATCH_BYTES_MAX, Kind, Part};
+use crate::memory::messages::{
+    Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
+};
+use crate::memory::owner::Effect;
+use crate::model::error::LOADING;
+use crate::{Batch, Class};
+
+impl Clients {
+    /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
+    pub(super) fn ask_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(Class::Memory) {
+            return accepted(reply);
+        }
+        self.require_leader(conn)?;
+        self.require_room_in_link(conn, &batch)?;
+        self.tracking.begin_call(&batch);
+        let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
+        let call =
+            self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, action == Action::Write, Some(&batch))));
+        self.counters.forwarded += u64::from(self.router.shards[conn.pending.group].owner.is_none());
+        let job = Job {
+            call,
+            action: action.into(),
+            batch,
+            watch_epoch: conn.watch_epoch,
+            waited_ms,
+            earlier_calls: conn.doubts.calls.clone(),
+            layout_version: self.router.layout.version,
+            ..Job::default()
+        };
+        self.router.send_to_owner(conn.pending.group, ToOwner::Job(job));
+        Err(Stop::Wait)
+    }
+
+    /// Like [`Self::ask_owner`], for the durable class.
+    pub(super) fn ask_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(Class::Durable) {
+            return accepted(reply);
+        }
+        self.require_leader(conn)?;
+        let (writes, batch) = match &request {
+            DurableRequest::Write(batch) => (true, Some(batch)),
+            DurableRequest::Read(batch) => (false, Some(batch)),
+            _ => (false, None),
+        };
+        let call = self.start_call(conn, |call| Progress::InLog(Sent::new(call, writes, batch)));
+        if let Some(batch) = batch {
+            self.tracking.begin_call(batch);
+        }
+        let (group, router) = (conn.pending.group, &mut self.router);
+        match request {
+            DurableRequest::Write(batch) | DurableRequest::Read(batch) if mem::take(&mut conn.pending.may_share) => {
+                let (kind, commands) = Kind::of(group, writes, batch);
+                self.sharing.push(router, kind, Part { call, commands, count: conn.pending.pipeline.len() });
+            }
+            request => {
+                if writes {
+                    self.sharing.send_writes(router, group);
+                }
+                router.effects.push(Effect::Durable(call, group, request));
+            }
+        }
+        Err(Stop::Wait)
+    }
+
+    /// Asks one group after the other. A command can do so once for each class.
+    pub(super) fn ask_each(
+        &mut self,
+        conn: &mut Connection,
+        class: Class,
+        groups: impl IntoIterator<Item = GroupId>,
+        ask: impl Fn(&mut Self, &mut Connection) -> Result<Reply, Stop>,
+    ) -> Result<Vec<Reply>, Stop> {
+        let mut replies = Vec::new();
+        for group in groups {
+            conn.pending.group = group;
+            conn.pending.select_reply(class, group);
+            replies.push(ask(self, conn)?);
+        }
+        Ok(replies)
+    }
+
+    /// Withholds the connection's output until each owner has this member's earlier messages. An owner that cannot be
+    /// reached is no error: it gets them when this member registers.
+    pub(super) fn await_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        conn.pending.withholds_output = true;
+        let barrier =
+            |clients: &mut Self, conn: &mut Connection| clients.ask_owner(conn, Action::Barrier, Batch::default());
+        match self.ask_each(conn, Class::Memory, self.router.groups(), barrier) {
+            Err(Stop::Wait) => Err(Stop::Wait),
+            _ => Ok(()),
+        }
+    }
+
+    /// Holds the command until a leader is reachable, and refuses it once it is overdue.
+    pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        let has_leader =
+            self.router.reachable_leader(conn.pending.group).is_some() && !self.router.awaits_first_owner();
+        let reachable = has_leader && conn.pending.misrouted_at != Some(self.router.slot_updates);
+        if conn.pending.overdue || conn.pending.optional && !reachable {
+            self.counters.unavailable += u64::from(!conn.pending.optional);
+            // Unless slots move, only a held key makes a group turn a command away.
+            if has_leader && conn.pending.misrouted_at.is_some() && self.router.layout.moving.is_none() {
+                return Err(HELD.into());
+            }
+            return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
+        }
+        if !reachable {
+            self.start_call(conn, Progress::AwaitsLeader);
+            return Err(Stop::Wait);
+        }
+        Ok(())
+    }
+
+    /// Holds a large batch while the link to the owner is behind.
+    pub(super) fn require_room_in_link(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
+        if batch.commands.len() > BATCH_BYTES_MAX && self.router.is_uplink_full(conn.pending.group) {
+            self.start_call(conn, Progress::AwaitsLink);
+            return Err(Stop::Wait);
+        }
+        Ok(())
+    }
+
+    /// `state` gets the number of the call, which is also returned.
+    pub(super) fn start_call(&mut self, conn: &mut Connection, state: impl FnOnce(u64) -> Progress) -> u64 {
+        assert!(conn.progress.is_ready(), "a connection has at most one call");
+        let call = self.router.next_number();
+        self.calls.insert(call, conn.id);
+        conn.progress = state(call);
+        conn.pending.routed_at = self.router.slot_updates;
+        conn.pending.started_at.get_or_insert(self.router.time.now);
+        conn.pending.held_since.get_or_insert(self.router.time.now);
+        call
+    }
+
+    pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
+        match reply.status() {
+            Status::ReplyLost => return self.close_in_doubt(conn),
+            Status::Moved => conn.pending.misrouted_at = Some(conn.pending.routed_at),
+            _ => {}
+        }
+        if matches!(reply.status(), Status::NotRun | Status::Moved) {
+            conn.pending.rewrite(&reply.bytes);
+            return self.retry_call(conn);
+        }
+        if self.intercept_script_reply(conn, &reply) {
+            return;
+        }
+        let ended = self.end_call(conn);
+        if ended.is_ready() {
+            return;
+        }
+        self.runnable.push_back(conn.id);
+        conn.pending.overdue = false;
+        if !conn.pending.pipeline.is_empty() {
+            self.answer_pipeline(conn, &reply);
+        } else {
+            let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
+            let class = conn.pending.script.take().map_or(class, |script| script.class);
+            conn.pending.epochs.insert(conn.pending.group, self.router.shards[conn.pending.group].epoch);
+            conn.pending.replies.push((class, conn.pending.selected(class), reply));
+        }
+    }
+
+    /// Dispatches the command again.
+    pub(super) fn retry_call(&mut self, conn: &mut Connection) {
+        if conn.input_ended && !matches!(conn.progress, Progress::AwaitsLink(_)) {
+            return self.close(conn, Flow::Finish);
+        }
+        if conn.pending.is_blocking() && !conn.progress.waits_to_send() {
+            conn.pending.held_since = None;
+        }
+        self.end_call(conn);
+        conn.pending.pipeline.clear();
+        self.runnable.push_back(conn.id);
+    }
+
+    /// Retries the commands that wait for a leader or for room in the link to it.
+    pub(crate) fn retry_unsent_calls(&mut self) {
+        self.for_each_call(|clients, conn| {
+            if conn.progress.waits_to_send() {
+                clients.retry_call(conn);
+            }
+        });
+    }
+
+    /// The group's owner will not answer any more.
+    pub(crate) fn retry_jobs(&mut self, group: GroupId) {
+        self.for_each_call(|clients, conn| {
+            if let Progress::AtOwner(sent) = conn.progress
+                && conn.pending.group == group
+            {
+                // The write may have run, so it can no longer be refused. The next owner knows whether it has.
+                if sent.writes {
+                    (conn.pending.in_doubt, conn.pending.overdue) = (true, false);
+                    conn.doubts.calls.push(sent.call);
+                    conn.doubts.calls.drain(..conn.doubts.calls.len().saturating_sub(DOUBTS_MAX));
+                    conn.doubts.commands = conn.doubts.commands.max(conn.pending.pipeline.len());
+                }
+                clients.retry_call(conn);
+            }
+        });
+    }
+
+    /// The owner has closed the link, and with it dropped replies and messages. The clients concerned must find out.
+    pub(crate) fn on_link_closed(&mut self, group: GroupId) {
+        self.for_each_call(|clients, conn| {
+            if matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && conn.pending.group == group {
+                clients.close_in_doubt(conn);
+            }
+        });
+        self.close_subscribers();
+    }
+
+    /// Returns the state that the connection was in.
+    pub(super) fn end_call(&mut self, conn: &mut Connection) -> Progress {
+        if let Some(call) = conn.progress.call() {
+            self.calls.remove(&call);
+        }
+        mem::take(&mut conn.progress)
+    }
+
+    pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
+        match self.end_call(conn) {
+            Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
+            Progress::InLog(Sent { call, .. }) | Progress::AwaitsUsers(call) => {
+                self.sharing.cancel(call);
+                self.router.effects.push(Effect::Cancel(call));
+            }
+            _ => {}
+        }
+    }
+
+    /// Forgets the progress of a command that has its reply.
+    pub(super) fn finish_command(&mut self, conn: &mut Connection) {
+        if conn.tracker.is_some() {
+            self.tracking.end_command(conn);
+        }
+        conn.doubts.commands = conn.doubts.commands.saturating_sub(1);
+        if conn.doubts.commands == 0 {
+            conn.doubts.calls.clear();
+        }
+
+        while let Some(report) = conn.pending.reports.pop() {
+            self.record_scripts(conn, report);
+        }
+        conn.output.append(&mut conn.pending.messages);
+        conn.progress = Progress::Ready;
+        if mem::take(&mut conn.pending).is_blocking() {
+            self.remove_durable_waiter(conn.id);
+        }
+    }
+
+    pub(super) fn close_in_doubt(&mut self, conn: &mut Connection) {
+        self.counters.unknown_outcomes += 1;
+        self.close(conn, Flow::Finish);
+    }
+
+    /// A client that hangs up after waiting has given up and may repeat its command elsewhere. One that hangs up right
+    /// after sending, like `nc`, still expects its commands to run.
+    pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
+        self.with_connection(id, |clients, conn| {
+            conn.input_ended = true;
+            let waited = clients.router.time.now.since(conn.active_at) >= IMPATIENT_HOLD;
+            if waited && !conn.progress.is_ready() {
+                clients.close(conn, Flow::Finish);
+            } else {
+                clients.runnable.push_back(id);
+            }
+        });
+    }
+
+    pub(super) fn check_deadline(&mut self, conn: &mut Connection) {
+        let PendingCommand { held_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
+        // The next tick would be too late.
+        let held = self.router.time.now.since(since).after(TICK);
+        let silence = self.router.owner_silence(conn.pending.group).min(held);
+        let overdue = held > if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
+        let refuse = match conn.progress {
+            Progress::Ready => false,
+            _ if optional => overdue,
+            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && held > DOUBT_HOLD => {
+                return self.close_in_doubt(conn);
+            }
+            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => overdue && !in_doubt,
+            Progress::AtOwner(sent) if silence > DOUBT_HOLD && sent.writes => return self.close_in_doubt(conn),
+            Progress::AtOwner(sent) if overdue && !in_doubt && !conn.pending.is_blocking() => {
+                // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
+                if !mem::replace(&mut conn.pending.overdue, true) {
+                    self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call));
+                }
+                !sent.writes && silence >= SUSPECT_AFTER
+            }
+            // The log has a time limit of its own.
+            Progress::AtOwner(_) | Progress::InLog(_) => false,
+            Progress::AwaitsElement(_) | Progress::AwaitsUsers(_) | Progress::Paused(_) => false,
+        };
+        if refuse {
+            conn.pending.overdue = true;
+            // There is nothing to cancel, and a client that has ended its input must still get the error.
+            if !matches!(conn.progress, Progress::AwaitsLink(_)) {
+                self.abandon_call(conn);
+            }
+            self.retry_call(conn);
+        }
+    }
+
+    pub(crate) fn callers_of(&self, request: u64) -> impl Iterator<Item = ConnectionId> {
+        self.sharing.calls_in(request).filter_map(|call| self.calls.get(&call).copied())
+    }
+
+    /// Whether a connection has made this request, or has shared in it.
+    pub(crate) fn has_made(&self, request: u64) -> bool {
+        self.calls.contains_key(&request) || self.sharing.has_sent(request)
+    }
+
+    pub(super) fn with_caller(&mut self, call: u64, work: impl FnOnce(&mut Self, &mut Connection)) {
+        if let Some(id) = self.calls.get(&call) {
+            self.with_connection(*id, work);
+        }
+    }
+
+    /// Visits the connections that have a call, oldest call first.
+    pub(super) fn for_each_call(&mut self, work: impl Fn(&mut Self, &mut Connection)) {
+        for id in self.calls.values().copied().collect::<Vec<_>>() {
+            self.with_connection(id, &work);
+        }
+    }
+
+    fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
+        let mut sizes = mem::take(&mut conn.pending.pipeline);
+        // A full disk refuses the whole entry, although reads and deletions would succeed.
+        if reply.status() == Status::Refused && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
+            conn.pending.travels_alone = true;
+            return;
+        }
+        // While the server does not read, the client's silence is no sign of impatience.
+        conn.active_at = self.router.time.now;
+        let start = conn.output.len();
+        if reply.status() == Status::Refused {
+            sizes.iter().for_each(|_| conn.reply().error(&reply.bytes));
+        } else if reply.ends.is_empty() {
+            // The owner runs another version and does not know the command. Sending it again would never end.
+            return self.close_in_doubt(conn);
+        } else {
+            sizes.truncate(reply.ends.len());
+            conn.output.extend_from_slice(&reply.bytes);
+        }
+        self.record_pipeline(conn, sizes.len(), reply);
+        conn.obey_reply_mode(start);
+        conn.input.advance(sizes.iter().sum());
+        self.counters.commands += sizes.len() as u64;
+        self.finish_command(conn);
+    }
+}
+
+pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
+    if reply.status() == Status::Refused { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
+}
+
+/// How long a command may be held. Some libraries report a timeout but keep the connection open, and their command
+/// must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no name, after
+/// 3 s.
+fn hold_limit(conn: &Connection) -> Nanos {
+    match conn.library.as_str() {
+        "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_HOLD,
+        name if name.starts_with("Glide") => IMPATIENT_HOLD,
+        "" => Nanos::from_millis(2500),
+        _ => Nanos::from_secs(4),
+    }
+}
+
+/// A blocked command can outlive any number of owners.
+const DOUBTS_MAX: usize = 16;
+const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
+const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
+/// How long a write that may have run waits for a new owner before its connection is closed.
+const DOUBT_HOLD: Nanos = Nanos::from_secs(10);
+const HELD: &str = "TRYAGAIN A transaction across groups holds a key of this command";
+const CLUSTER_DOWN: &str = "CLUSTERDOWN The cluster is down";

@@ -1,0 +1,140 @@
+//! `ACL`. Users belong to the whole cluster, so changes go through the embedder.
+
+use super::{SYNTAX, integer, text_field};
+use crate::api::clients::Clients;
+use crate::api::clients::connection::Connection;
+use crate::api::clients::login::Login;
+use crate::api::clients::progress::Stop;
+use crate::memory::messages::{UserRequest, UserResult};
+use crate::model::acl::{DEFAULT_USER, Denial, Selector, Update, User, Users};
+use crate::model::command::Category;
+use crate::model::error::printable;
+use crate::{Command, Writer};
+
+pub(super) fn run(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<(), Stop> {
+    match (subcommand, operands) {
+        ("setuser", [name, modifiers @ ..]) => {
+            // The modifiers may be invalid for the user that they have produced.
+            if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
+                let update = Box::new(Update::parse(&clients.users, name, modifiers)?);
+                clients.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
+            }
+            conn.reply().ok();
+        }
+        ("deluser", names) => delete_users(clients, conn, names)?,
+        ("getuser", [name]) => {
+            conn.reply().or_null(clients.users.get(name), |out, user| write_user(&clients.users, user, out))
+        }
+        ("list", _) => conn.reply().bulks(clients.users.by_name.values().map(|user| user_line(&clients.users, user))),
+        ("users", _) => conn.reply().bulks(clients.users.by_name.keys()),
+        ("whoami", _) => {
+            let name = conn.user().to_owned();
+            conn.reply().bulk(name.as_bytes());
+        }
+        ("cat", []) => conn.reply().bulks(Category::ALL.map(Category::bare_name)),
+        ("cat", [name]) => {
+            let category = Category::find(name).ok_or(format!("ERR Unknown category '{}'", printable(name)))?;
+            let commands = Command::rows().filter(|command| category.contains(command));
+            conn.reply().bulks(commands.map(|command| command.name).collect::<Vec<_>>());
+        }
+        ("dryrun", [name, args @ ..]) => dry_run(&clients.users, name, args, &mut conn.reply())?,
+        ("genpass", []) => generate_password(clients, conn, 256)?,
+        ("genpass", [bits]) => generate_password(clients, conn, integer(bits)?)?,
+        ("log", [] | [_]) => {
+            clients.acl_log.run(operands.first().copied(), clients.router.time.now, &mut conn.reply())?
+        }
+        ("load" | "save", _) => return Err(NO_FILE.into()),
+        _ => {
+            let error = "ERR unknown subcommand or wrong number of arguments";
+            return Err(format!("{error} for '{subcommand}'. Try ACL HELP.").into());
+        }
+    }
+    Ok(())
+}
+
+fn delete_users(clients: &mut Clients, conn: &mut Connection, names: &[&[u8]]) -> Result<(), Stop> {
+    if names.contains(&DEFAULT_USER.as_bytes()) {
+        return Err("ERR The 'default' user cannot be removed".into());
+    }
+    let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
+    let request = UserRequest::Delete { names, by: conn.proven_user() };
+    let UserResult::Changed(count) = clients.ask_users(conn, request)? else {
+        unreachable!("the result belongs to another request")
+    };
+    conn.reply().count(count);
+    Ok(())
+}
+
+fn generate_password(clients: &mut Clients, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
+    let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
+    let UserResult::Random(bytes) = clients.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
+        unreachable!("the result belongs to another request")
+    };
+    conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());
+    Ok(())
+}
+
+fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
+    let user = users.get(name).ok_or(format!("ERR User '{}' not found", printable(name)))?;
+    let first = args.first().ok_or(SYNTAX)?;
+    Command::lookup(args).or(Err(format!("ERR Command '{}' not found", printable(first))))?;
+    let command = Command::resolve(args)?;
+    let action: [&[u8]; 3] = match Login::new(users, user, true).check(command, args) {
+        Ok(()) => {
+            out.ok();
+            return Ok(());
+        }
+        Err(Denial::Command) => [b"run the '", command.name.as_bytes(), b"' command"],
+        Err(Denial::Key(_, key)) => [b"access the '", key, b"' key"],
+        Err(Denial::Channel(_, channel)) => [b"access the '", channel, b"' channel"],
+        Err(Denial::SortOption(option)) => [b"use the '", option.as_bytes(), b"' option"],
+    };
+    out.bulk(&[b"User ", name, b" has no permissions to ", action.concat().as_slice()].concat());
+    Ok(())
+}
+
+fn write_user(users: &Users, user: &User, out: &mut Writer<'_>) {
+    let flags = user_flags(users, user);
+    out.map(6);
+    out.bulk(b"flags");
+    out.set(flags.len());
+    flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
+    out.bulk(b"passwords");
+    out.bulks(vec![HIDDEN_HASH; user.passwords]);
+    write_selector(&user.rules.get().main, out);
+    out.bulk(b"selectors");
+    out.array(user.rules.get().others.len());
+    for selector in &user.rules.get().others {
+        out.map(3);
+        write_selector(selector, out);
+    }
+}
+
+fn user_line(users: &Users, user: &User) -> String {
+    let (flags, passwords) = (user_flags(users, user).join(" "), format!(" #{HIDDEN_HASH}").repeat(user.passwords));
+    let others: String = user.rules.get().others.iter().map(|selector| format!(" ({selector})")).collect();
+    format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.get().main)
+}
+
+fn user_flags(users: &Users, user: &User) -> Vec<&'static str> {
+    let nopass = (!users.needs_password(user)).then_some("nopass");
+    [if user.enabled { "on" } else { "off" }].into_iter().chain(nopass).collect()
+}
+
+fn write_selector(selector: &Selector, out: &mut Writer<'_>) {
+    text_field(out, "commands", &selector.describe_commands());
+    text_field(out, "keys", &selector.describe_keys());
+    text_field(out, "channels", &selector.describe_channels());
+}
+
+/// Stands where Redis shows the SHA-256 of a password.
+const HIDDEN_HASH: &str = "salted";
+const NO_FILE: &str =
+    "ERR This Redis instance is not configured to use an ACL file. Every change of a user is replicated and saved.";
+const PASSWORD_BITS: &str =
+    "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096";

@@ -1,0 +1,66 @@
+//! `ACL LOG`: the latest refused commands and logins on this member.
+
+use std::collections::VecDeque;
+
+use triune_transport::Nanos;
+
+use super::{integer, integer_field, keyword, text_field};
+use crate::Writer;
+use crate::api::clients::progress::Stop;
+
+#[derive(Debug, Default)]
+pub(crate) struct AclLog {
+    /// Newest first.
+    entries: VecDeque<Entry>,
+}
+
+/// Equal refusals that follow each other closely share one entry.
+#[derive(Debug)]
+struct Entry {
+    refusal: Refusal,
+    count: i64,
+    last_at: Nanos,
+    client: String,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Refusal {
+    pub(crate) reason: String,
+    pub(crate) context: &'static str,
+    pub(crate) object: String,
+    pub(crate) user: String,
+}
+
+impl AclLog {
+    pub(super) fn run(&mut self, operand: Option<&[u8]>, now: Nanos, out: &mut Writer<'_>) -> Result<(), Stop> {
+        if operand.is_some_and(|operand| keyword(operand) == "reset") {
+            self.entries.clear();
+            out.ok();
+            return Ok(());
+        }
+        let entries = self.entries.iter().take(operand.map_or(Ok(10), integer)?.try_into().unwrap_or(0));
+        out.array(entries.len());
+        for Entry { refusal, count, last_at, client } in entries {
+            out.map(7);
+            integer_field(out, "count", *count);
+            text_field(out, "reason", &refusal.reason);
+            text_field(out, "context", refusal.context);
+            text_field(out, "object", &refusal.object);
+            text_field(out, "username", &refusal.user);
+            out.bulk(b"age-seconds");
+            out.double(now.since(*last_at).as_millis() as f64 / 1000.0);
+            text_field(out, "client-info", client.trim_end());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn add(&mut self, refusal: Refusal, client: String, now: Nanos, entries_max: usize) {
+        let mut recent = self.entries.iter().take_while(|entry| now.since(entry.last_at) <= GROUP_WITHIN);
+        let earlier = recent.position(|entry| entry.refusal == refusal).and_then(|at| self.entries.remove(at));
+        let count = earlier.map_or(0, |entry| entry.count) + 1;
+        self.entries.push_front(Entry { refusal, count, last_at: now, client });
+        self.entries.truncate(entries_max);
+    }
+}
+
+const GROUP_WITHIN: Nanos = Nanos::from_secs(60);

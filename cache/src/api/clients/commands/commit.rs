@@ -1,0 +1,75 @@
+//! Commands and transactions that the cache cannot commit alone, because they concern another store, both classes or
+//! several groups.
+//!
+//! They leave as one [`Effect::Commit`], and return like a batch from the log. The embedder parses `KV.*`, `MQ.*`,
+//! `TXN.*` and `SOURCE.WAIT`. The cache knows only their rows in the command table.
+
+use bytes::Bytes;
+
+use crate::api::clients::Clients;
+use crate::api::clients::calls::accepted;
+use crate::api::clients::connection::Connection;
+use crate::api::clients::progress::{Progress, Sent, Stop};
+use crate::memory::messages::{CommitRequest, FIRST, Reply, Status};
+use crate::memory::owner::Effect;
+use crate::model::command::slices;
+use crate::model::partition::SlotMap;
+use crate::store::txn::{TxnError, Watched};
+use crate::{Batch, Class, Classes, Command, Protocol, encode_request};
+
+/// Runs a command outside `MULTI`. It leaves the connection's watches alone.
+pub(super) fn run_alone(clients: &mut Clients, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+    let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
+    let reply = ask_commit(clients, conn, vec![(conn.db, args)], Vec::new())?;
+    if reply.status() == Status::WatchFailed {
+        conn.reply().null()
+    } else {
+        conn.reply().raw(&reply.bytes)
+    }
+    Ok(())
+}
+
+/// Whether a command of the cache can reach keys of other groups that it does not name.
+pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -> bool {
+    command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
+}
+
+/// Returns why a command cannot be part of the commit. The log would refuse it too, but could not name it.
+pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<String> {
+    if command.is_foreign() {
+        return None;
+    }
+    if !command.is_data() {
+        return Some(format!("a transaction across stores, classes or groups cannot contain '{}'", command.name));
+    }
+    (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))
+}
+
+/// Like [`Clients::ask_log`]. The reply has a part for each command, or [`Status::WatchFailed`].
+pub(super) fn ask_commit(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    commands: Vec<(u8, Vec<Bytes>)>,
+    watches: Vec<Watched>,
+) -> Result<Reply, Stop> {
+    if let Some(reply) = conn.pending.reply(Class::Durable) {
+        return accepted(reply);
+    }
+    conn.pending.group = FIRST;
+    clients.require_leader(conn)?;
+    if conn.tracker.is_some() {
+        for (db, args) in &commands {
+            let mut request = Vec::new();
+            encode_request(&slices(args), &mut request);
+            clients.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
+        }
+    }
+    let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
+    let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
+    let call = clients.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
+    conn.pending.is_commit = true;
+    let (by, resp3) = (conn.proven_user(), conn.protocol == Protocol::Resp3);
+    let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
+    clients.router.effects.push(Effect::Commit(call, request));
+    Err(Stop::Wait)
+}

@@ -1,0 +1,123 @@
+//! `CONFIG`. A value that is set on one member spreads to all, and lasts as long as one of them runs.
+//!
+//! Of two assignments to a parameter, the one with the higher version wins. A member passes each assignment that is
+//! new to it on over all its links, and both ends of a new link send all that they have. Nothing here is replicated
+//! state: what a durable command depends on travels in its batch.
+
+mod parameters;
+
+use std::collections::BTreeMap;
+
+use self::parameters::{PARAMETERS, Parameter};
+use super::info::reset_statistics;
+use super::{SYNTAX, keyword, text_field};
+use crate::api::clients::Clients;
+use crate::api::clients::connection::Connection;
+use crate::api::clients::progress::Stop;
+use crate::glob_match;
+use crate::memory::messages::{Assignment, Settings, ToClients, ToOwner};
+use crate::memory::router::Router;
+use crate::model::error::printable;
+
+/// The values that `CONFIG SET` has given, by the parameter's first name.
+#[derive(Debug, Default)]
+pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
+
+impl Assignments {
+    pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
+        let Some(parameter) = Parameter::find(&assignment.name) else { return };
+        let is_new = self.0.get(parameter.name()) < Some(&assignment);
+        if is_new && parameter.set(&mut router.settings, &assignment.value).is_ok() {
+            router.configure_owners();
+            spread(router, &assignment);
+            self.0.insert(parameter.name(), assignment);
+        }
+    }
+
+    pub(crate) fn spread_all(&self, router: &mut Router) {
+        self.0.values().for_each(|assignment| spread(router, assignment));
+    }
+}
+
+pub(super) fn run(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    subcommand: &str,
+    operands: &[&[u8]],
+) -> Result<(), Stop> {
+    match subcommand {
+        "get" => config_get(clients, conn, operands),
+        "set" => config_set(clients, conn, operands)?,
+        "resetstat" => reset_statistics(clients, conn)?,
+        _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
+    }
+    Ok(())
+}
+
+fn config_get(clients: &Clients, conn: &mut Connection, patterns: &[&[u8]]) {
+    let patterns: Vec<_> = patterns.iter().map(|pattern| keyword(pattern)).collect();
+    let is_wanted = |name: &&str| patterns.iter().any(|glob| glob_match(glob.as_bytes(), name.as_bytes()));
+    let mut found = Vec::new();
+    for parameter in PARAMETERS {
+        found.extend(
+            parameter.names().filter(is_wanted).map(|name| (name, parameter.get(&clients.router.settings, conn))),
+        );
+    }
+    let out = &mut conn.reply();
+    out.map(found.len());
+    found.iter().for_each(|(name, value)| text_field(out, name, value));
+}
+
+/// Like a subscription, it is confirmed once the owners that can be reached know of it.
+fn config_set(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    if conn.multi.is_some() || !conn.pending.withholds_output {
+        for (name, value) in validate(clients.router.settings.clone(), conn, operands)? {
+            let next = clients.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
+            clients.on_assignment(Assignment {
+                version: next.max(clients.router.time.unix_ms),
+                name: name.into(),
+                value,
+            });
+        }
+    }
+    if conn.multi.is_none() {
+        conn.pending.optional = true;
+        clients.await_owners(conn)?;
+    }
+    conn.reply().ok();
+    Ok(())
+}
+
+/// Tries all pairs on a copy of the settings, and returns them in their canonical form.
+fn validate(
+    mut trial: Settings,
+    conn: &Connection,
+    operands: &[&[u8]],
+) -> Result<BTreeMap<&'static str, String>, Stop> {
+    let ((pairs, []), mut valid) = (operands.as_chunks(), BTreeMap::new()) else { return Err(SYNTAX.into()) };
+    for [name, value] in pairs {
+        let (shown, value) = (printable(name), printable(value));
+        let failed =
+            |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
+        let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
+        let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?;
+        if value != parameter.get(&trial, conn) {
+            parameter.set(&mut trial, &value).map_err(|reason| failed(&reason))?;
+        }
+        if valid.insert(parameter.name(), parameter.get(&trial, conn)).is_some() {
+            return Err(failed("duplicate parameter").into());
+        }
+    }
+    Ok(valid)
+}
+
+fn spread(router: &mut Router, assignment: &Assignment) {
+    for group in router.groups() {
+        if router.shards[group].uplink.is_some() {
+            router.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
+        }
+        for node in router.shards[group].downlinks.keys().copied().collect::<Vec<_>>() {
+            router.send_to_member(group, node, ToClients::Assignment(assignment.clone()));
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The commands that the member of the connection answers, one family in each file.
+//!
+//! As in `families/`, a command is a function. It gets [`Clients`], or the part of it that it needs.
+
+mod acl;
+mod acl_log;
+mod client;
+mod cluster;
+mod commit;
+mod config;
+mod control;
+mod docs;
+mod info;
+mod introspection;
+mod multi;
+mod sentinel;
+mod session;
+mod spanning;
+
+pub(crate) use self::acl_log::{AclLog, Refusal};
+pub(crate) use self::client::answer_survey;
+pub(crate) use self::config::Assignments;
+pub(crate) use self::control::Pause;
+pub(crate) use self::info::Figures;
+pub(crate) use self::spanning::{flush_all, run_spanning};
+use super::Clients;
+use super::connection::Connection;
+use super::progress::Stop;
+use crate::memory::messages::{Kind, Mode};
+use crate::model::error::printable;
+use crate::{Command, Writer, parse_int};
+
+pub(super) fn run_here(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    command: &Command,
+    args: &[&[u8]],
+) -> Result<(), Stop> {
+    let (name, subcommand) = command.name.split_once('|').unwrap_or((command.name, ""));
+    let operands = args.get(if subcommand.is_empty() { 1 } else { 2 }..).unwrap_or_default();
+    match name {
+        "cluster" | "asking" | "readonly" | "readwrite" if conn.client.mode == Mode::Standalone => {
+            Err("ERR This instance has cluster support disabled".into())
+        }
+        _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+        _ if command.is_foreign() => commit::run_alone(clients, conn, args),
+        "acl" => acl::run(clients, conn, subcommand, operands),
+        "client" => client::run(clients, conn, subcommand, operands),
+        "cluster" => cluster::run(&clients.router, conn, subcommand, operands),
+        "command" => introspection::command(subcommand, operands, &mut conn.reply()),
+        "config" => config::run(clients, conn, subcommand, operands),
+        "latency" => clients.activity.latency(&clients.router, subcommand, operands, &mut conn.reply()),
+        "memory" => info::describe_memory(clients, conn, subcommand),
+        "monitor" => clients.monitor(conn),
+        "slowlog" => clients.activity.slowlog(&clients.router, subcommand, operands, &mut conn.reply()),
+        "info" => info::run(clients, conn, operands),
+        "role" => sentinel::role(&clients.router, conn.client.mode, &mut conn.reply()),
+        "sentinel" => sentinel::run(&clients.router, subcommand, operands, &mut conn.reply()),
+        "multi" => multi::begin(conn),
+        "exec" => multi::exec(clients, conn),
+        "discard" => multi::discard(conn),
+        "watch" => multi::watch(clients, conn, operands),
+        "subscribe" | "unsubscribe" => clients.change_subscriptions(conn, name, Kind::Channel, operands),
+        "psubscribe" | "punsubscribe" => clients.change_subscriptions(conn, name, Kind::Pattern, operands),
+        "ssubscribe" | "sunsubscribe" => clients.change_subscriptions(conn, name, Kind::Shard, operands),
+        _ => session::run(clients, conn, name, operands),
+    }
+}
+
+/// Writes one entry of a map whose value is text.
+pub(super) fn text_field(out: &mut Writer<'_>, name: &str, value: &str) {
+    out.bulk(name.as_bytes());
+    out.bulk(value.as_bytes());
+}
+
+fn integer_field(out: &mut Writer<'_>, name: &str, value: i64) {
+    out.bulk(name.as_bytes());
+    out.int(value);
+}
+
+fn integer(text: &[u8]) -> Result<i64, &'static str> {
+    parse_int(text).ok_or("ERR value is not an integer or out of range")
+}
+
+/// Normalizes an option for matching.
+pub(super) fn keyword(arg: &[u8]) -> String {
+    printable(arg).to_ascii_lowercase()
+}
+
+/// Clients choose their code paths by this number.
+const REDIS_VERSION: &str = "7.4.0";
+pub(super) const SYNTAX: &str = "ERR syntax error";

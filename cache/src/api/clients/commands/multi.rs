@@ -1,0 +1,393 @@
+//! `MULTI`, `EXEC` and `WATCH`.
+//!
+//! If the keys of a transaction belong to one class and group, its data commands run there as one batch. Otherwise, or
+//! if it has a command of another store, they go to the embedder: see `commit.rs`. What concerns the other class
+//! (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection commands
+//! run last, while the replies are put in order.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos};
+
+use super::commit::{ask_commit, crosses_groups, misfit};
+use super::run_here;
+use crate::api::clients::Clients;
+use crate::api::clients::activity::{Answered, error_at};
+use crate::api::clients::connection::{Connection, Multi};
+use crate::api::clients::progress::Stop;
+use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect};
+use crate::memory::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
+use crate::model::acl::Denial;
+use crate::model::command::slices;
+use crate::model::partition::SlotMap;
+use crate::store::txn::Watched;
+use crate::{Batch, Class, Command, Watch, encode_request, slot};
+
+/// A transaction divided by class.
+struct Plan {
+    memory: Part,
+    durable: Part,
+    /// For each queued command, its batch and its position there. `None` if it runs here or not at all.
+    sources: Vec<Option<(Class, usize)>>,
+    /// On the cluster port, the slots of all keys.
+    slots: Vec<u16>,
+    /// The groups of all keys.
+    groups: Vec<Result<GroupId, &'static str>>,
+    /// A command belongs to another store.
+    has_foreign: bool,
+}
+
+#[derive(Default)]
+struct Part {
+    commands: Vec<u8>,
+    count: usize,
+    db: u8,
+    watches: Vec<Watch>,
+    has_keys: bool,
+    writes: bool,
+    has_scripts: bool,
+    reply: Reply,
+}
+
+pub(super) fn begin(conn: &mut Connection) -> Result<(), Stop> {
+    if conn.multi.is_some() {
+        return Err("ERR MULTI calls can not be nested".into());
+    }
+    conn.multi = Some(Multi::default());
+    conn.reply().ok();
+    Ok(())
+}
+
+pub(super) fn discard(conn: &mut Connection) -> Result<(), Stop> {
+    conn.multi.take().ok_or("ERR DISCARD without MULTI")?;
+    conn.unwatch();
+    conn.reply().ok();
+    Ok(())
+}
+
+impl Connection {
+    /// Ends the transaction because `EXEC` itself was rejected, and returns the error.
+    pub(crate) fn abort_multi(&mut self, reason: &str) -> Stop {
+        self.multi = None;
+        self.unwatch();
+        discarded(reason.into())
+    }
+
+    /// Returns false if the command must run now.
+    pub(crate) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
+        let Some(multi) = &mut self.multi else { return false };
+        if matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset") {
+            return false;
+        }
+        multi.bytes += args.iter().map(|arg| arg.len() + size_of::<Bytes>()).sum::<usize>();
+        multi.commands.push((command, args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect()));
+        self.reply().simple("QUEUED");
+        true
+    }
+}
+
+pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
+    if conn.multi.is_some() {
+        return Err("ERR WATCH inside MULTI is not allowed".into());
+    }
+    let (db, class, mut keys_of) = (conn.db, conn.class(), BTreeMap::<GroupId, Vec<Bytes>>::new());
+    keys.iter()
+        .for_each(|key| keys_of.entry(clients.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key)));
+    // If slots move while a reply is on its way, the keys are divided and asked again.
+    conn.pending.generation = Some(clients.router.layout.generation());
+    let replies = clients.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
+        let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
+        if class == Class::Durable {
+            return clients.ask_log(conn, DurableRequest::Versions(db, keys));
+        }
+        let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
+        clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
+    })?;
+    for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
+        let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
+        conn.watch_epoch = conn.watch_epoch.or(epoch);
+        conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
+        let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
+        conn.watches.extend(keys.into_iter().zip(reply.versions).map(watch));
+    }
+    conn.reply().ok();
+    Ok(())
+}
+
+pub(super) fn exec(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
+    authorize_queued(clients, conn);
+    let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
+    let result = if multi.failed {
+        Err("EXECABORT Transaction discarded because of previous errors.".into())
+    } else {
+        let plan = Plan::new(&clients.router.layout.map, conn, multi);
+        run_plan(clients, conn, plan)
+    };
+    if !matches!(result, Err(Stop::Wait)) {
+        conn.multi = None;
+        conn.unwatch();
+    }
+    result
+}
+
+/// Rights may have changed since the commands were queued. As in Redis, the other commands still run.
+fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
+    // The plan must stay the same once a part of it has run.
+    let (Some(multi), Some(login), false) = (&conn.multi, &conn.login, conn.pending.has_run()) else { return };
+    let mut denied = BTreeMap::new();
+    for (index, (command, args)) in multi.commands.iter().enumerate().filter(|_| multi.rights_changed) {
+        let Err(denial) = login.check(command, &slices(args)) else { continue };
+        clients.log_denial(conn, command, denial);
+        let action = match denial {
+            Denial::Command => "execute the command or subcommand",
+            Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
+            Denial::Channel(..) => "access one of the channels used as arguments",
+        };
+        denied.insert(index, action);
+    }
+    conn.multi.get_or_insert_default().denied = denied;
+}
+
+fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
+    clients.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
+    let has_run = conn.pending.has_run();
+    let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
+    if is_commit {
+        return run_commit(clients, conn, &plan);
+    }
+    // The slots may have moved since the first part ran.
+    conn.pending.group = plan.group().unwrap_or(FIRST);
+    if !has_run && has_void_watch(&clients.router.layout.map, conn) {
+        if conn.doubts.calls.is_empty() {
+            conn.reply().null_array()
+        } else {
+            clients.close_in_doubt(conn)
+        }
+        return Ok(());
+    }
+    let (first, second) =
+        if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
+    run_part(clients, conn, first, plan.part(first)).map_err(discarded)?;
+    if plan.part(first).reply.status() == Status::WatchFailed {
+        conn.reply().null_array();
+        return Ok(());
+    }
+    finish(clients, conn, plan, second)
+}
+
+/// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
+fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
+    // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
+    if clients.router.awaits_first_owner() && !conn.pending.has_run() {
+        conn.pending.group = FIRST;
+        clients.require_leader(conn).map_err(discarded)?;
+    }
+    let (map, Some(multi)) = (&clients.router.layout.map, &conn.multi) else { return Ok(()) };
+    let (mut plan, commands) = Plan::for_commit(map, conn, multi);
+    if !conn.pending.has_run() {
+        // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
+        if !conn.doubts.calls.is_empty() {
+            clients.close_in_doubt(conn);
+            return Ok(());
+        }
+        // A guard that is left out would let the other commands run unguarded.
+        if let Some(action) = multi.denied.values().next() {
+            return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
+        }
+        // The channels of `SPUBLISH` have slots too.
+        plan.group()?;
+        if has_void_watch(map, conn) {
+            conn.reply().null_array();
+            return Ok(());
+        }
+        for (db, args) in &commands {
+            let args = slices(args);
+            let command = Command::resolve(&args)?;
+            if crosses_groups(map, command, &args) || command.is_scripting() && divided.group().is_err() {
+                return Err(CROSS_SLOT.into());
+            }
+            if let Some(reason) = misfit(command, *db, conn.classes) {
+                return Err(discarded(reason.into()));
+            }
+        }
+    }
+    plan.durable.reply = ask_commit(clients, conn, commands, conn.watches.clone()).map_err(discarded)?;
+    if plan.durable.reply.status() == Status::WatchFailed {
+        conn.reply().null_array();
+        return Ok(());
+    }
+    // The watches have held. The owner that publishes must not compare their term with its own.
+    conn.unwatch();
+    conn.pending.group = plan.group().unwrap_or(FIRST);
+    finish(clients, conn, plan, Class::Memory)
+}
+
+/// Whether a watched key has changed its class or its group. Its versions are then not comparable.
+fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
+    conn.has_void_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
+}
+
+/// Runs the part of the `second` class and the connection commands, and writes all replies.
+fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
+    let late_error = match run_part(clients, conn, second, plan.part(second)) {
+        Err(Stop::Wait) => return Err(Stop::Wait),
+        Err(Stop::Error(text)) => text,
+        Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
+    };
+    // `multi` stays set, which tells the handlers that they must not wait.
+    let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
+    conn.reply().array(commands.len());
+    for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
+        if let Some(action) = denied.get(&index) {
+            conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
+            continue;
+        }
+        let (start, args) = (conn.output.len(), &slices(args));
+        match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+            Some(Some(reply)) => conn.reply().raw(reply),
+            Some(None) => conn.reply().error(&late_error),
+            None => {
+                if let Err(Stop::Error(text)) = run_here(clients, conn, command, args) {
+                    conn.reply().error(text);
+                }
+            }
+        }
+        clients.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
+    }
+    // A `SUBSCRIBE` may have lost its right while the batch was in flight.
+    if !conn.may_keep_subscriptions() {
+        clients.close(conn, Flow::Finish);
+    }
+    Ok(())
+}
+
+fn run_part(clients: &mut Clients, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
+    if part.count > 0 || part.has_keys {
+        let (db, watches) = (conn.any_database(class).into(), mem::take(&mut part.watches));
+        let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+        part.reply = if part.has_scripts {
+            clients.ask_scripts(conn, class, batch)?
+        } else {
+            clients.ask(conn, class, batch, part.writes)?
+        };
+    }
+    Ok(())
+}
+
+impl Plan {
+    fn empty(conn: &Connection) -> Self {
+        let [memory, durable] =
+            [Class::Memory, Class::Durable].map(|class| Part { db: conn.any_database(class), ..Part::default() });
+        Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
+    }
+
+    fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
+        let mut plan = Self::empty(conn);
+        for watch in &conn.watches {
+            let part = plan.part(conn.classes.of(watch.db as u8));
+            part.watches.push(Watch { db: watch.db, key: watch.key.clone(), version: watch.version });
+            part.has_keys = true;
+            plan.groups.push(Ok(map.group_of(slot(&watch.key))));
+        }
+        let (mut db, mode) = (conn.db, conn.client.mode);
+        for (index, (command, args)) in multi.commands.iter().enumerate() {
+            plan.has_foreign |= command.is_foreign();
+            if multi.denied.contains_key(&index) {
+                plan.sources.push(None);
+                continue;
+            }
+            let args = slices(args);
+            db = selected(conn, command, &args).unwrap_or(db);
+            if mode == Mode::Cluster {
+                plan.slots.extend(command.keys(&args).map(slot));
+            }
+            plan.groups.extend(group_of_keys(map, command, &args).transpose());
+            let source = match Route::of(command, db, conn) {
+                Route::Here => None,
+                Route::To(class) => {
+                    if command.is_data() || command.is_scripting() && !command.changes_functions() {
+                        plan.part(class).select(db);
+                    }
+                    Some((class, plan.part(class).push(command, &args)))
+                }
+                Route::Both => {
+                    // The reply comes from the other class, where it can still fail after the transaction has run.
+                    let other = if conn.classes.of(db) == Class::Memory { Class::Durable } else { Class::Memory };
+                    plan.part(conn.classes.of(db)).select(db);
+                    plan.part(conn.classes.of(db)).push(command, &args);
+                    Some((other, plan.part(other).push(command, &args)))
+                }
+            };
+            plan.sources.push(source);
+        }
+        plan
+    }
+
+    /// Returns the commands for the embedder, each with its database. Its reply takes the place of the durable part's.
+    fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
+        let (mut plan, mut commands, mut db) = (Self::empty(conn), Vec::new(), conn.db);
+        for (command, stored) in &multi.commands {
+            let args = slices(stored);
+            db = selected(conn, command, &args).unwrap_or(db);
+            plan.sources.push(match Route::of(command, db, conn) {
+                Route::Here if !command.is_foreign() => None,
+                _ if command.group() == "pubsub" => {
+                    plan.groups.extend(group_of_keys(map, command, &args).transpose());
+                    Some((Class::Memory, plan.memory.push(command, &args)))
+                }
+                _ => {
+                    commands.push((db, stored.clone()));
+                    Some((Class::Durable, commands.len() - 1))
+                }
+            });
+        }
+        (plan, commands)
+    }
+
+    fn needs_commit(&self) -> bool {
+        self.has_foreign || self.memory.has_keys && self.durable.has_keys || self.group().is_err()
+    }
+
+    fn group(&self) -> Result<GroupId, &'static str> {
+        common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST))
+    }
+
+    fn part(&mut self, class: Class) -> &mut Part {
+        if class == Class::Memory { &mut self.memory } else { &mut self.durable }
+    }
+}
+
+impl Part {
+    fn select(&mut self, db: u8) {
+        self.has_keys = true;
+        if mem::replace(&mut self.db, db) != db {
+            encode_request(&[b"select", db.to_string().as_bytes()], &mut self.commands);
+            self.count += 1;
+        }
+    }
+
+    /// Returns the command's position.
+    fn push(&mut self, command: &Command, args: &[&[u8]]) -> usize {
+        encode_request(args, &mut self.commands);
+        self.writes |= has_effect(command);
+        self.has_scripts |= command.is_scripting();
+        self.count += 1;
+        self.count - 1
+    }
+}
+
+/// Returns the database if the command is a valid `SELECT`.
+fn selected(conn: &Connection, command: &Command, args: &[&[u8]]) -> Option<u8> {
+    let ("select", [_, index]) = (command.name, args) else { return None };
+    Some(conn.initial_db + conn.client.mode.database(index).ok()?)
+}
+
+fn discarded(stop: Stop) -> Stop {
+    let Stop::Error(reason) = stop else { return stop };
+    Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())
+}
+
+const RULES_CHANGED: &str = "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
+    call. This command is no longer allowed for the following reason";

@@ -1,0 +1,141 @@
+//! `HELLO`, `AUTH`, `SELECT`, `PING` and the other commands that concern only the connection.
+
+use super::client::client_name;
+use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, text_field};
+use crate::api::clients::Clients;
+use crate::api::clients::connection::{Connection, ReplyMode};
+use crate::api::clients::login::Login;
+use crate::api::clients::progress::Stop;
+use crate::memory::messages::{Flow, Mode};
+use crate::model::acl::DEFAULT_USER;
+use crate::model::error::printable;
+use crate::{Class, Protocol, parse_int};
+
+pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+    match (name, operands) {
+        ("hello", _) => hello(clients, conn, operands)?,
+        ("ping", [] | [_]) if conn.is_resp2_subscriber() => {
+            let mut out = conn.reply();
+            out.array(2);
+            out.bulk(b"pong");
+            out.bulk(operands.first().copied().unwrap_or_default());
+        }
+        ("ping", []) => conn.reply().simple("PONG"),
+        ("ping" | "echo", [message]) => conn.reply().bulk(message),
+        ("ping", _) => return Err("ERR wrong number of arguments for 'ping' command".into()),
+        ("time", _) => {
+            let mut out = conn.reply();
+            out.array(2);
+            out.bulk((clients.router.time.day_ms() / 1000).to_string().as_bytes());
+            out.bulk((clients.router.time.day_ms() % 1000 * 1000).to_string().as_bytes());
+        }
+        ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
+        // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
+        ("wait", [replicas, timeout_ms]) => {
+            integer(replicas).and(integer(timeout_ms))?;
+            conn.reply().int(0);
+        }
+        ("waitaof", [local, replicas, timeout_ms]) => {
+            let (wants_disk, is_durable) = (integer(local)? != 0, conn.class() == Class::Durable);
+            integer(replicas).and(integer(timeout_ms))?;
+            if wants_disk && !is_durable {
+                return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
+            }
+            let mut out = conn.reply();
+            out.array(2);
+            out.int(is_durable.into());
+            out.int(0);
+        }
+        // Every durable write is saved before its reply.
+        ("lastsave", _) => conn.reply().int((clients.router.time.day_ms() / 1000).cast_signed()),
+        ("module", _) => conn.reply().array(0),
+        ("reset", _) => {
+            clients.unsubscribe_all(conn);
+            clients.tracking.stop(conn);
+            conn.unwatch();
+            conn.name.clear();
+            (conn.reply_mode, conn.is_evicted_last, conn.no_touch) = (ReplyMode::On, false, false);
+            clients.activity.monitors.remove(&conn.id);
+            conn.login = Login::initial(&clients.users, &conn.client);
+            (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, conn.initial_db, false);
+            conn.reply().simple("RESET");
+        }
+        _ => {
+            change_state(clients, conn, name, operands)?;
+            conn.reply().ok();
+        }
+    }
+    Ok(())
+}
+
+fn change_state(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+    match (name, operands) {
+        ("select", [index]) => conn.db = conn.initial_db + conn.client.mode.database(index)?,
+        ("auth", [password]) => {
+            if clients.users.by_name.get(DEFAULT_USER).is_some_and(|user| !clients.users.needs_password(user)) {
+                return Err(NO_PASSWORD.into());
+            }
+            clients.log_in(conn, DEFAULT_USER.as_bytes(), password)?;
+        }
+        ("auth", [user, password]) => clients.log_in(conn, user, password)?,
+        ("quit", _) => clients.close(conn, Flow::Finish),
+        ("unwatch", _) => conn.unwatch(),
+        ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
+        // It matters only while a slot migrates.
+        ("asking", _) => {}
+        _ => return Err(SYNTAX.into()),
+    }
+    Ok(())
+}
+
+fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    let protocol = match operands.first().map(|version| parse_int(version)) {
+        None => conn.protocol,
+        Some(Some(2)) => Protocol::Resp2,
+        Some(Some(3)) => Protocol::Resp3,
+        Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
+        Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
+    };
+    let mut options = operands.get(1..).unwrap_or_default();
+    let (mut credentials, mut new_name) = (None, None);
+    while let [option, values @ ..] = options {
+        options = match (keyword(option).as_str(), values) {
+            ("auth", [user, password, rest @ ..]) => {
+                credentials = Some((user, password));
+                rest
+            }
+            ("setname", [name, rest @ ..]) => {
+                new_name = Some(client_name("Client names", name)?);
+                rest
+            }
+            _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
+        };
+    }
+    match credentials {
+        Some((user, password)) => clients.log_in(conn, user, password)?,
+        None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
+        None => {}
+    }
+    if let Some(name) = new_name {
+        conn.name = name;
+    }
+    conn.protocol = protocol;
+    let (id, mode) = (conn.id, conn.client.mode);
+    let out = &mut conn.reply();
+    out.map(7);
+    text_field(out, "server", "redis");
+    text_field(out, "version", REDIS_VERSION);
+    integer_field(out, "proto", if protocol == Protocol::Resp3 { 3 } else { 2 });
+    integer_field(out, "id", id.0.cast_signed());
+    text_field(out, "mode", if mode == Mode::Cluster { "cluster" } else { "standalone" });
+    text_field(out, "role", if clients.router.is_replica(mode) { "replica" } else { "master" });
+    out.bulk(b"modules");
+    out.array(0);
+    Ok(())
+}
+
+const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
+    HELLO AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at \
+    the same time";
+const NO_PASSWORD: &str = "ERR AUTH <password> called without any password configured for the default user. \
+    Are you sure your configuration is correct?";

@@ -1,0 +1,258 @@
+//! The state of one client connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Bytes, BytesMut};
+use triune_transport::Nanos;
+
+use super::ANONYMOUS_BYTES_MAX;
+use super::login::Login;
+use super::progress::{Doubts, PendingCommand, Progress};
+use crate::memory::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
+use crate::model::acl::DEFAULT_USER;
+use crate::store::txn::Watched;
+use crate::{Batch, Class, Classes, Command, Parser, Protocol, Writer};
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(super) id: ConnectionId,
+    pub(super) client: Client,
+    /// `None` until the client has logged in.
+    pub(super) login: Option<Login>,
+    pub(super) opened_at: Nanos,
+    /// The last sweep that found a login, or else `opened_at`.
+    pub(super) had_login_at: Nanos,
+    pub(super) active_at: Nanos,
+    /// The last sweep that found it waiting for a reply or a message, or else `opened_at`.
+    pub(super) needed_at: Nanos,
+
+    /// Starts at the first command that has no reply yet.
+    pub(super) input: BytesMut,
+    /// The size of the allocation, which `BytesMut` does not tell once it has advanced.
+    pub(super) input_capacity: usize,
+    pub(super) input_ended: bool,
+    pub(super) parser: Parser,
+    pub(super) progress: Progress,
+    pub(super) pending: PendingCommand,
+    pub(super) doubts: Doubts,
+    pub(super) output: Vec<u8>,
+    /// The size of the buffer that the embedder is writing.
+    pub(super) unsent_bytes: usize,
+    /// This connection's part of [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
+    pub(super) counted_bytes: u64,
+    pub(super) flow: Flow,
+
+    pub(super) protocol: Protocol,
+    pub(super) reply_mode: ReplyMode,
+    pub(super) db: u8,
+    /// Those by which the current command is routed.
+    pub(super) classes: Classes,
+    /// On the cluster port, clients know it as database 0.
+    pub(super) initial_db: u8,
+    pub(super) name: String,
+    pub(super) library: String,
+    pub(super) library_version: String,
+    pub(super) last_command: &'static str,
+    /// Set by `READONLY`: the cluster port forwards reads instead of redirecting them.
+    pub(super) readonly: bool,
+    /// Set by `CLIENT NO-EVICT`.
+    pub(super) is_evicted_last: bool,
+    /// Set by `CLIENT NO-TOUCH`.
+    pub(super) no_touch: bool,
+    pub(super) tracker: Option<TrackerId>,
+
+    pub(super) multi: Option<Multi>,
+    pub(super) watches: Vec<Watched>,
+    pub(super) watched_key_bytes: usize,
+    /// The term of the first memory-class watch. Versions of different terms are not comparable.
+    pub(super) watch_epoch: Option<u64>,
+    /// A watched key has changed its class since.
+    pub(super) has_void_watch: bool,
+    pub(super) subscriptions: Subscriptions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    On,
+    Off,
+    /// Neither this command nor the next gets a reply.
+    SkipNext,
+    Skip,
+}
+
+/// The commands between `MULTI` and `EXEC`.
+#[derive(Debug, Default)]
+pub(crate) struct Multi {
+    pub(super) commands: Vec<(&'static Command, Vec<Bytes>)>,
+    pub(super) bytes: usize,
+    /// A command was rejected, so `EXEC` fails.
+    pub(super) failed: bool,
+    /// The user table has changed since `MULTI`.
+    pub(super) rights_changed: bool,
+    /// The positions of the commands that are no longer allowed, with the reason.
+    pub(super) denied: BTreeMap<usize, &'static str>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Subscriptions {
+    pub(super) channels: BTreeSet<Bytes>,
+    pub(super) patterns: BTreeSet<Bytes>,
+    pub(super) shards: BTreeSet<Bytes>,
+    /// An estimate of their memory on this member.
+    pub(super) bytes: usize,
+}
+
+impl Connection {
+    pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, db: u8, now: Nanos) -> Self {
+        Self {
+            id,
+            client,
+            login,
+            opened_at: now,
+            had_login_at: now,
+            active_at: now,
+            needed_at: now,
+            input: BytesMut::new(),
+            input_capacity: 0,
+            input_ended: false,
+            parser: Parser::default(),
+            progress: Progress::Ready,
+            pending: PendingCommand::default(),
+            doubts: Doubts::default(),
+            output: Vec::new(),
+            unsent_bytes: 0,
+            counted_bytes: 0,
+            flow: Flow::Open,
+            protocol: Protocol::Resp2,
+            reply_mode: ReplyMode::On,
+            db,
+            classes: Classes::default(),
+            initial_db: db,
+            name: String::new(),
+            library: String::new(),
+            library_version: String::new(),
+            last_command: "NULL",
+            readonly: false,
+            is_evicted_last: false,
+            no_touch: false,
+            tracker: None,
+            multi: None,
+            watches: Vec::new(),
+            watched_key_bytes: 0,
+            watch_epoch: None,
+            has_void_watch: false,
+            subscriptions: Subscriptions::default(),
+        }
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.flow, Flow::Open | Flow::Resume)
+    }
+
+    /// Slows a bulk load down to the speed of the owner, the link or the log. A client that is blocked or waits for a
+    /// leader is still read, because its hang-up must be noticed.
+    pub(super) fn has_enough_input(&self) -> bool {
+        const READ_AHEAD_BYTES: usize = 1 << 20;
+        match self.progress {
+            Progress::AwaitsUsers(_) => self.input.len() > ANONYMOUS_BYTES_MAX,
+            Progress::AtOwner(_) | Progress::AwaitsLink(_) | Progress::InLog(_) if !self.pending.is_blocking() => {
+                self.input.len() > READ_AHEAD_BYTES + self.pending.pipeline.iter().sum::<usize>()
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether it expects nothing from the server.
+    pub(super) fn is_idle(&self) -> bool {
+        self.progress.is_ready() && self.subscriptions.is_empty() && self.output.is_empty() && self.unsent_bytes == 0
+    }
+
+    /// Whether it waits for another client or for the end of a pause.
+    pub(super) fn is_blocked(&self) -> bool {
+        match self.progress {
+            Progress::Paused(_) => true,
+            Progress::InLog(_) => self.pending.has_blocked(),
+            _ => self.pending.is_blocking(),
+        }
+    }
+
+    pub(super) fn port(&self) -> &str {
+        self.client.local.rsplit_once(':').map_or("0", |(_, port)| port)
+    }
+
+    pub(super) fn user(&self) -> &str {
+        self.login.as_ref().map_or(DEFAULT_USER, |login| &login.user.name)
+    }
+
+    pub(super) fn reply(&mut self) -> Writer<'_> {
+        Writer::new(&mut self.output, self.protocol)
+    }
+
+    /// RESP2 cannot tell a reply from a message, so a subscriber may use only a few commands.
+    pub(super) fn is_resp2_subscriber(&self) -> bool {
+        self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
+    }
+
+    pub(super) fn class(&self) -> Class {
+        self.classes.of(self.db)
+    }
+
+    /// The first database of the class, or 0 for a batch without keys in a class without databases.
+    pub(super) fn any_database(&self, class: Class) -> u8 {
+        self.classes.databases(class).next().unwrap_or(0)
+    }
+
+    /// A command of which a part has run keeps its plan.
+    #[inline]
+    pub(super) fn adopt_classes(&mut self, classes: Classes) {
+        if self.classes != classes && !self.pending.has_run() {
+            let has_changed = |watch: &Watched| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
+            self.has_void_watch |= self.watches.iter().any(has_changed);
+            self.classes = classes;
+        }
+    }
+
+    pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
+        let resp3 = self.protocol == Protocol::Resp3;
+        Batch {
+            db: self.db.into(),
+            resp3,
+            commands: commands.into(),
+            revision: Batch::REVISION,
+            no_touch: self.no_touch,
+            tracker: self.tracker,
+            // The second part of a command has no keys, and can no longer be routed again.
+            memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),
+            ..Batch::default()
+        }
+    }
+
+    pub(super) fn unwatch(&mut self) {
+        (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
+        (self.watch_epoch, self.has_void_watch) = (None, false);
+    }
+
+    /// Whether a durable script may have committed. An error would be a lie then.
+    pub(super) fn has_script_in_doubt(&self) -> bool {
+        self.pending.in_doubt && self.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable)
+    }
+}
+
+impl Subscriptions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.channels.is_empty() && self.patterns.is_empty() && self.shards.is_empty()
+    }
+
+    pub(super) fn of(&mut self, kind: Kind) -> &mut BTreeSet<Bytes> {
+        match kind {
+            Kind::Channel => &mut self.channels,
+            Kind::Pattern => &mut self.patterns,
+            Kind::Shard => &mut self.shards,
+        }
+    }
+
+    /// The number that a confirmation reports.
+    pub(super) fn count(&self, kind: Kind) -> usize {
+        if kind == Kind::Shard { self.shards.len() } else { self.channels.len() + self.patterns.len() }
+    }
+}

@@ -1,0 +1,360 @@
+//! Reads a connection's commands in order and decides where each one runs.
+//!
+//! Consecutive commands with the same destination are handled together: in place under one lease check, or as one
+//! batch.
+
+use std::mem;
+
+use bytes::Buf as _;
+use triune_transport::Nanos;
+
+use super::Clients;
+use super::access::{asks_users, needs_current_users};
+use super::activity::{Answered, error_at};
+use super::commands::{flush_all, run_here, run_spanning};
+use super::connection::{Connection, ReplyMode};
+use super::progress::{Blocking, Progress, Sent, Stage, Stop};
+use super::route::{Route, has_effect, locate, slot_of};
+use super::sharing::{BATCH_BYTES_MAX, Sharing};
+use crate::memory::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
+use crate::memory::router::Node;
+use crate::model::partition::SlotMap;
+use crate::model::prefetch::prefetch;
+use crate::model::waiters::lines_of;
+use crate::{Call, Class, Command, Flags, Parser, encode_request};
+
+impl Clients {
+    /// Runs commands until the input is used up, the output is full, or a command has to wait.
+    pub(super) fn dispatch(&mut self, clock: &dyn Clock, conn: &mut Connection) {
+        if !conn.is_open() {
+            return;
+        }
+        conn.flow = Flow::Open;
+        let (mut input, mut parser) = (mem::take(&mut conn.input), mem::take(&mut conn.parser));
+        // The rest of a pipeline has waited as long as its first command.
+        let overdue = conn.pending.overdue && !conn.pending.optional;
+        while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
+            // A command that has waited goes on regardless: it may be the one that withholds the output.
+            if conn.output.len() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
+                conn.flow = Flow::Resume;
+                break;
+            }
+            conn.pending.overdue |= overdue;
+            conn.pending.check_generation(self.router.layout.generation());
+            conn.adopt_classes(self.router.layout.classes());
+            parser.before_login = conn.login.is_none() && !conn.pending.has_run();
+            let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
+            if consumed == 0 && conn.progress.is_ready() {
+                consumed = self.run_next(clock, conn, &mut parser, &input);
+            }
+            if consumed == 0 {
+                conn.pending.overdue = false;
+                break;
+            }
+            input.advance(consumed);
+            self.finish_command(conn);
+        }
+        (conn.input, conn.parser) = (input, parser);
+        conn.trim_input();
+
+        // A client that has hung up still gets a reply that is on its way. It does not wait for a leader or an element.
+        let runs = !matches!(conn.progress, Progress::Ready | Progress::AwaitsLeader(_)) && !conn.pending.is_blocking();
+        if conn.input_ended && conn.flow == Flow::Open && !runs {
+            self.close(conn, Flow::Finish);
+        }
+    }
+
+    /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
+    fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+        if self.router.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
+            return 0;
+        }
+        if conn.class() != Class::Memory
+            || conn.multi.is_some()
+            || self.pause.is_some()
+            // Otherwise a `SELECT` would be refused, and the next command would run in the wrong database.
+            || self.knows_busy_script()
+            || conn.reply_mode != ReplyMode::On
+            || conn.tracker.is_some()
+            || conn.no_touch
+            || conn.is_resp2_subscriber()
+        {
+            return 0;
+        }
+        let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
+        let (mut chosen, mut prefetched) = (None, 0);
+        let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
+        while let Some(rest @ [_, ..]) = input.get(consumed..)
+            && conn.output.len() < OUTPUT_PAUSE_BYTES
+            && let Ok(Some(request)) = parser.parse(rest)
+            && let Some(command) = batchable(conn, Class::Memory, &request).filter(|command| command.is_data())
+            && let Ok(group) = locate(&self.router.layout.map, command, &request)
+            && *chosen.get_or_insert(group) == group
+            && let Some(owner) = &mut self.router.shards[group].owner
+        {
+            if consumed >= prefetched && request.consumed < rest.len() {
+                prefetched = consumed + owner.values().map_or(0, |values| prefetch(values, conn.db, rest));
+            }
+            let (is_quick, start) = (command.is_quick() && request.consumed <= quick_bytes_max, conn.output.len());
+            if !is_quick && self.activity.statistics.has_tallies() {
+                self.activity.statistics.share_time(lap(&mut self.router.time, clock));
+            }
+            if consumed == 0 {
+                conn.output.reserve(OUTPUT_BYTES_PER_INPUT_BYTE * rest.len().min(1024));
+            }
+            let call = Call { command, args: &request, db: conn.db, now_ms: self.router.time.unix_ms, in_multi: false };
+            if !owner.run_in_place(&self.router.time, call, &mut conn.reply()) {
+                break;
+            }
+            let error = error_at(&conn.output, start);
+            if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
+                self.activity.statistics.tally(command);
+            } else {
+                let duration = lap(&mut self.router.time, clock);
+                self.record(conn, Answered { command, args: &request, error, duration });
+            }
+            consumed += request.consumed;
+            writes |= command.is_write();
+            conn.last_command = command.name;
+            self.counters.commands += 1;
+        }
+        let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
+        self.activity.statistics.share_time(lap(&mut self.router.time, clock));
+        if self.router.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
+            return consumed;
+        }
+        // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
+        *parser = Parser::default();
+        conn.pending.stage = Stage::Recorded;
+        (conn.pending.pipeline, conn.pending.group) = (vec![consumed], group);
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
+        let caller = (self.router.settings.node, call);
+        self.router
+            .with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
+        0
+    }
+
+    /// Handles the first command of `input`. Returns its size, or 0 if it is incomplete or waits.
+    fn run_next(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+        let request = match parser.parse(input) {
+            Ok(Some(request)) => request,
+            Ok(None) => return 0,
+            Err(error) => {
+                conn.reply().error(error.to_string());
+                self.counters.protocol_errors += 1;
+                self.close(conn, Flow::Finish);
+                return 0;
+            }
+        };
+        let Some(name) = request.first() else { return request.consumed };
+        // A web page can make a browser send an HTTP request here, with commands in its body.
+        if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+            self.counters.protocol_errors += 1;
+            self.close(conn, Flow::Abort);
+            return 0;
+        }
+        let start = conn.output.len();
+        conn.pending.input_bytes = input.len();
+        match self.run_command(conn, &request, input.split_at(request.consumed)) {
+            Ok(()) => {}
+            Err(Stop::Wait) => return 0,
+            Err(Stop::Error(_)) if conn.has_script_in_doubt() => {
+                self.close_in_doubt(conn);
+                return 0;
+            }
+            Err(Stop::Error(text)) => conn.reply().error(text),
+        }
+        let began = conn.pending.started_at.filter(|_| !conn.pending.is_blocking()).unwrap_or(self.router.time.now);
+        // Only a read of a near copy is quick and ends here.
+        if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
+            self.router.time = clock.read();
+        }
+        self.record_reply(conn, &request, start, self.router.time.now.since(began));
+        conn.obey_reply_mode(start);
+        self.counters.commands += 1;
+        request.consumed
+    }
+
+    /// `input` holds the command's own bytes and the bytes after it.
+    fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
+        conn.pending.group = FIRST;
+        let command = self.admit(conn, args).inspect_err(|stop| {
+            if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
+                multi.failed = true;
+            }
+        })?;
+        if conn.queue_in_multi(command, args) {
+            conn.pending.stage = Stage::Recorded;
+            return Ok(());
+        }
+        conn.pending.stage = Stage::Admitted(command);
+        if let Some(reply) = conn.pending.blocking.as_mut().and_then(|blocking| blocking.unblocked.take()) {
+            conn.output.extend_from_slice(&reply);
+            return Ok(());
+        }
+        self.obey_pause(conn, command)?;
+        let class = match Route::of(command, conn.db, conn) {
+            Route::Here => return run_here(self, conn, command, args),
+            Route::Both => return flush_all(self, conn, args),
+            Route::To(class) => class,
+        };
+        let group = match locate(&self.router.layout.map, command, args) {
+            Err(_) if command.spans_slots() => return run_spanning(self, conn, command, args),
+            result => self.scripting_group(command).unwrap_or(result?),
+        };
+        conn.pending.group = group;
+        if class == Class::Memory && self.copies.read(&mut self.router, conn, command, args) {
+            self.counters.near_hits += 1;
+            return Ok(());
+        }
+        let mut pipeline = Pipeline::default();
+        pipeline.push(command, args, input.0);
+        if command.may_block(args) {
+            conn.pending.blocking.get_or_insert_default();
+        }
+        self.require_leader(conn)?;
+        if let Some(Blocking { rewritten, .. }) = &conn.pending.blocking {
+            if !rewritten.is_empty() {
+                pipeline.commands.clone_from(rewritten);
+            }
+            if class == Class::Durable {
+                self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
+            }
+        } else if !conn.pending.travels_alone
+            && conn.reply_mode == ReplyMode::On
+            && (conn.client.mode == Mode::Standalone || self.router.shards[group].owner.is_some())
+        {
+            pipeline.extend(&self.router.layout.map, conn, class, input.1);
+        }
+        (conn.pending.pipeline, conn.pending.slow_commands) = (pipeline.sizes, pipeline.slow_commands);
+        if pipeline.has_scripts {
+            return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
+        }
+        let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
+        conn.pending.may_share = class == Class::Durable
+            && !(pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking())
+            && !(writes && pipeline.reads_fields)
+            && conn.tracker.is_none()
+            && pipeline.commands.len() <= BATCH_BYTES_MAX
+            && (!writes || self.router.shards[group].leader == Some(self.router.settings.node));
+        self.ask(conn, class, conn.batch(pipeline.commands), writes).map(drop)
+    }
+
+    /// Makes the checks whose failure also fails an open `MULTI`.
+    fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
+        if matches!(args, [name, _, ..] if name.eq_ignore_ascii_case(b"exec")) {
+            return Err(conn.abort_multi("wrong number of arguments for 'exec' command"));
+        }
+        let command = Command::resolve(args)?;
+        let name = command.name;
+        conn.last_command = name;
+        if self.users.is_outdated && needs_current_users(conn, command, args) {
+            self.require_leader(conn)?;
+        }
+        if let Some(error) = self.authorize(conn, command, args).err().or_else(|| self.busy_error(conn, command)) {
+            return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
+        }
+        if conn.multi.is_some() && (command.flags.contains(Flags::NO_MULTI) || asks_users(command, args)) {
+            return Err("ERR Command not allowed inside a transaction".into());
+        }
+        if command.is_data() && self.activity.monitors.contains(&conn.id) {
+            return Err("ERR Replica can't interact with the keyspace".into());
+        }
+        if conn.is_resp2_subscriber() && !name.ends_with("subscribe") && !matches!(name, "ping" | "quit" | "reset") {
+            let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
+            return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
+        }
+        if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
+            let slot = slot_of(command, args)?;
+            self.redirect(conn, slot, command.is_write())?;
+        }
+        Ok(command)
+    }
+
+    /// Answers `MOVED` if another member serves the slot. Without a leader the command is held first.
+    pub(super) fn redirect(&mut self, conn: &mut Connection, slot: Option<u16>, writes: bool) -> Result<(), Stop> {
+        let Some(slot) = slot.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
+        conn.pending.group = self.router.layout.map.group_of(slot);
+        self.require_leader(conn)?;
+        // Members learn of a new owner at different times, and would send the client back and forth. And only this
+        // member can find out whether its earlier attempt has run.
+        let must_forward = self.router.layout.is_changing_owner(slot) || !conn.doubts.calls.is_empty();
+        match self.router.remote_owner(conn.pending.group).filter(|_| !must_forward) {
+            Some(Node { host, port, .. }) if writes || !conn.readonly => {
+                Err(format!("MOVED {slot} {host}:{port}").into())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Commands that travel in one batch.
+#[derive(Default)]
+struct Pipeline {
+    commands: Vec<u8>,
+    /// Each command's size in the connection's input.
+    sizes: Vec<usize>,
+    slow_commands: usize,
+    writes: bool,
+    reads_fields: bool,
+    needs_own_request: bool,
+    /// Then it has nothing else.
+    has_scripts: bool,
+}
+
+impl Pipeline {
+    fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
+        // The log has no inline commands.
+        if input.starts_with(b"*") {
+            self.commands.extend_from_slice(input);
+        } else {
+            encode_request(args, &mut self.commands);
+        }
+        self.sizes.push(input.len());
+        self.slow_commands += usize::from(!command.is_quick());
+        self.writes |= has_effect(command);
+        self.reads_fields |= !Sharing::admits_beside_writes(command);
+        self.needs_own_request |= !Sharing::admits(command);
+        self.has_scripts = command.is_scripting();
+    }
+
+    fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8]) {
+        let mut parser = Parser::default();
+        let mut rest = input.get(..BATCH_BYTES_MAX.saturating_sub(self.commands.len())).unwrap_or(input);
+        while self.sizes.len() < BATCH_COMMANDS_MAX
+            && let Ok(Some(request)) = parser.parse(rest)
+            && let Some(command) = batchable(conn, class, &request)
+            && locate(map, command, &request) == Ok(conn.pending.group)
+            && command.is_scripting() == self.has_scripts
+            && (conn.pending.group == FIRST || !command.changes_functions())
+        {
+            let own;
+            (own, rest) = rest.split_at(request.consumed);
+            self.push(command, &request, own);
+        }
+    }
+}
+
+/// Returns the command if it is valid and allowed, goes to `class` and never blocks.
+fn batchable(conn: &Connection, class: Class, args: &[&[u8]]) -> Option<&'static Command> {
+    args.first()?;
+    Command::resolve(args).ok().filter(|command| {
+        Route::of(command, conn.db, conn) == Route::To(class)
+            && !command.may_block(args)
+            && conn.may_run(command, args)
+            && (conn.client.mode == Mode::Standalone || slot_of(command, args).is_ok())
+    })
+}
+
+/// Reads the clock, and returns the time since the previous reading.
+fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
+    let before = time.now;
+    *time = clock.read();
+    time.now.since(before)
+}
+
+/// A string command with a longer request or reply is timed by itself.
+const QUICK_BYTES_MAX: usize = 16 << 10;
+/// A guess that spares a new output buffer most of its growth.
+const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;
+const BATCH_COMMANDS_MAX: usize = 128;

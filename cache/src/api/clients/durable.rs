@@ -1,0 +1,142 @@
+//! The client's side of the durable class: results from the log, and blocking commands.
+//!
+//! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
+//! oldest waiter of a line is signalled, and it signals the next when it leaves, so a push costs few log entries
+//! however many clients wait.
+
+use std::mem;
+
+use bytes::Bytes;
+
+use super::Clients;
+use super::connection::Connection;
+use super::progress::{Progress, Stop};
+use crate::memory::messages::{Action, Changes, ConnectionId, DurableRequest, DurableResult, Reply, Status};
+use crate::model::waiters::{Key, Line};
+use crate::{Batch, ChangedKeys, Class, Command, End, Error, Protocol, Replies};
+
+impl Clients {
+    /// Runs a batch at the owner or through the log.
+    pub(super) fn ask(
+        &mut self,
+        conn: &mut Connection,
+        class: Class,
+        batch: Batch,
+        writes: bool,
+    ) -> Result<Reply, Stop> {
+        let (stream_node_entries, has_blocked) =
+            (self.router.settings.tuning.stream_node_entries, conn.pending.has_blocked());
+        let batch = Batch { stream_node_entries, has_blocked, ..batch };
+        match (class, writes) {
+            (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
+            (Class::Memory, true) => self.ask_owner(conn, Action::Write, batch),
+            (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
+            (Class::Durable, true) => self.ask_log(
+                conn,
+                DurableRequest::Write(Batch { bytes_max: self.router.durable_bytes_max(conn.pending.group), ..batch }),
+            ),
+        }
+    }
+
+    pub(crate) fn on_durable_result(&mut self, request: u64, result: DurableResult) {
+        let results = self.sharing.split(&mut self.router, (request, result), |call| self.calls.contains_key(&call));
+        results.into_iter().for_each(|(call, result)| self.complete_durable_call(call, result));
+    }
+
+    fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
+        self.with_caller(call, |clients, conn| {
+            let reply = match result {
+                DurableResult::Replies(Replies { bytes, ends, end }) => match end {
+                    End::Complete => {
+                        let ends = ends.into_iter().map(|end| end as u64).collect();
+                        Reply { bytes: bytes.into(), ends, ..Reply::default() }
+                    }
+                    End::Blocked { timeout_ms } => {
+                        conn.pending.rewrite(&bytes);
+                        return clients.await_element(conn, timeout_ms);
+                    }
+                    End::Moved => Reply::with_status(Status::Moved),
+                    End::WatchFailed => Reply::with_status(Status::WatchFailed),
+                    End::TooMuchWork => Reply::refused(Error::TOO_MUCH_WORK),
+                    End::OutOfMemory => Reply::refused(Error::OOM),
+                },
+                DurableResult::Versions(versions) => Reply { versions, ..Reply::default() },
+                DurableResult::Stats(stats) => Reply::with_usage(&stats),
+                DurableResult::Refused(error) => Reply::refused(error),
+                DurableResult::Step(_) => unreachable!("connections take no steps"),
+                DurableResult::Unknown => return clients.close_in_doubt(conn),
+            };
+            clients.complete_call(conn, reply);
+        });
+    }
+
+    pub(crate) fn on_durable_changes(&mut self, mut keys: ChangedKeys) {
+        self.on_durable_notices(mem::take(&mut keys.notices));
+        self.tracking.on_durable_changes(keys);
+    }
+
+    pub(crate) fn on_durable_installed(&mut self) {
+        self.tracking.on_changes(Changes { all: true, ..Changes::default() });
+        self.on_durable_ready(None);
+    }
+
+    pub(crate) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
+        let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
+        self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
+    }
+
+    /// In Redis, a blocked pop is served before the next command. A read must go through the log to stay behind it.
+    pub(super) fn would_overtake_waiter(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        let waiters = &self.durable_waiters;
+        let keys = command.keys(args).take_while(|_| !waiters.is_empty());
+        keys.flat_map(|key| waiters.lines(&(db, Bytes::copy_from_slice(key))))
+            .filter_map(|line| self.connections.get(&waiters.first(&line)?)?.as_ref())
+            .any(|first| first.pending.has_blocked() && matches!(first.progress, Progress::InLog(sent) if sent.writes))
+    }
+
+    fn signal_first(&mut self, lines: Vec<Line>) {
+        self.signal(lines.iter().filter_map(|line| self.durable_waiters.first(line)).collect());
+    }
+
+    fn signal(&mut self, waiters: Vec<ConnectionId>) {
+        for id in waiters {
+            self.with_connection(id, |clients, conn| {
+                if matches!(conn.progress, Progress::AwaitsElement(_)) {
+                    clients.retry_call(conn);
+                } else {
+                    // The attempt in flight may precede the push in the log.
+                    conn.pending.signal();
+                }
+            });
+        }
+    }
+
+    pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId) {
+        let lines = self.durable_waiters.remove(id);
+        self.signal_first(lines);
+    }
+
+    pub(super) fn expire_durable_waiters(&mut self) {
+        while let Some(id) = self.durable_waiters.pop_due(self.router.time.now) {
+            self.with_connection(id, |clients, conn| {
+                // An attempt in flight may still pop an element. If it does not, it sets the deadline again.
+                if matches!(conn.progress, Progress::AwaitsElement(_)) {
+                    clients.durable_waiters.remove(id);
+                    clients.complete_call(conn, Reply::timed_out(conn.protocol == Protocol::Resp3));
+                }
+            });
+        }
+    }
+
+    fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
+        let blocking = conn.pending.blocking.get_or_insert_default();
+        blocking.has_blocked = true;
+        if mem::take(&mut blocking.signalled) {
+            return self.retry_call(conn);
+        }
+        self.end_call(conn);
+        self.start_call(conn, Progress::AwaitsElement);
+        self.durable_waiters.set_timeout(conn.id, conn.pending.started_at.unwrap_or(self.router.time.now), timeout_ms);
+        self.router.needs_flush = true;
+    }
+}

@@ -1,0 +1,60 @@
+//! The user that a connection acts as.
+
+use std::sync::Arc;
+
+use crate::memory::messages::Client;
+use crate::model::acl::{DEFAULT_USER, Denial, PackedRules, User, Users};
+use crate::{Command, Flags};
+
+/// A user as one connection has it.
+#[derive(Clone, Debug)]
+pub(crate) struct Login {
+    pub(super) user: Arc<User>,
+    /// The client has shown a password or a certificate.
+    pub(super) proven: bool,
+    /// No command needs a check, except those that manage users.
+    pub(super) unrestricted: bool,
+    may_manage_users: bool,
+}
+
+impl Login {
+    pub(super) fn new(users: &Users, user: &Arc<User>, proven: bool) -> Self {
+        let unrestricted = user.is_root || user.rules.get().allows_everything();
+        Self { user: Arc::clone(user), proven, unrestricted, may_manage_users: user.is_root || !users.login_required }
+    }
+
+    /// The login of a client that has not sent `AUTH`.
+    pub(super) fn initial(users: &Users, client: &Client) -> Option<Self> {
+        let user = if users.login_required {
+            users.by_name.get(client.user.as_ref()?)
+        } else {
+            users.by_name.get(DEFAULT_USER).filter(|user| !users.needs_password(user))
+        };
+        user.filter(|user| user.enabled).map(|user| Self::new(users, user, users.login_required))
+    }
+
+    #[inline]
+    pub(super) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
+        // Users are shared with the other stores. `+@all` must not be enough to set the password of `root`.
+        if command.flags.contains(Flags::ADMIN) && command.name.starts_with("acl|") && !self.may_manage_users {
+            return Err(Denial::Command);
+        }
+        if self.unrestricted { Ok(()) } else { self.user.rules.get().check(command, args) }
+    }
+
+    pub(super) fn may_know_key(&self, key: &[u8]) -> bool {
+        self.unrestricted || self.user.rules.get().covers_key(key)
+    }
+
+    /// `None` if no command of a script needs a check.
+    pub(super) fn packed_rules(&self) -> Option<PackedRules> {
+        (!self.unrestricted).then(|| self.user.rules.get().pack())
+    }
+
+    /// Returns `None` if the login is no longer valid in the new table.
+    pub(super) fn renewed(&self, users: &Users) -> Option<Self> {
+        let user = users.by_name.get(&self.user.name)?;
+        let proven = self.proven && user.enabled && user.generation == self.user.generation;
+        (proven || !users.login_required).then(|| Self::new(users, user, proven))
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps the values of the memory class and all buffers within `maxmemory`.
+//!
+//! ```text
+//! 0                                      3/4        15/16     maxmemory
+//! ├── values ─────────────────────────────┼───────────┼───────────┤
+//!     buffers may use what is free here     evicted     reserved
+//!                                         for buffers  for buffers
+//! ```
+//!
+//! 1. A buffer never makes a write fail. If nothing can be evicted, connections are closed instead.
+//! 2. The connection that holds the most is closed first. An idle one holds nothing.
+//! 3. What waits in a link belongs to no connection, so large jobs and replies wait until the link has room.
+
+use bytes::BytesMut;
+
+use super::Clients;
+use super::connection::Connection;
+use super::progress::Progress;
+use crate::Parser;
+use crate::memory::messages::{CLIENT_BYTES_MIN, Flow, MemoryUsage, RESERVED_PART};
+use crate::memory::owner::Owner;
+use crate::memory::router::EVICTED_PART;
+use crate::store::txn::Watched;
+
+impl Clients {
+    #[inline]
+    pub(crate) fn memory_usage(&self) -> MemoryUsage {
+        let values = self.router.owners().map(Owner::used_bytes).sum();
+        MemoryUsage { values, clients: self.client_bytes, links: self.router.link_bytes }
+    }
+
+    /// Follows everything that can take memory. No connection may be borrowed. Returns whether the limit was exceeded.
+    #[inline]
+    pub(crate) fn limit_memory(&mut self) -> bool {
+        let is_exceeded =
+            self.router.settings.maxmemory != 0 && self.memory_usage().total() > self.router.settings.maxmemory;
+        if is_exceeded {
+            self.free_memory();
+        }
+        is_exceeded
+    }
+
+    /// What the connections may hold together.
+    fn room_for_clients(&self, can_evict: bool) -> u64 {
+        let (limit, MemoryUsage { values, links, .. }) = (self.router.settings.maxmemory, self.memory_usage());
+        let kept = if can_evict { values.min(limit - limit / EVICTED_PART) } else { values };
+        limit.saturating_sub(kept + links).max(limit / RESERVED_PART).max(CLIENT_BYTES_MIN)
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        // Closing comes first, so that nothing is evicted for a connection that is too large anyway.
+        self.close_largest(self.room_for_clients(self.router.settings.policy.evicts()));
+        if self.memory_usage().total() > self.router.settings.maxmemory
+            && !self.router.evict_for_buffers(self.client_bytes)
+        {
+            self.close_largest(self.room_for_clients(false));
+        }
+    }
+
+    /// O(connections) for each one that it closes.
+    fn close_largest(&mut self, bytes_max: u64) {
+        while self.client_bytes > bytes_max {
+            let holders = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
+            let Some(largest) = holders.max_by_key(|conn| (!conn.is_evicted_last, conn.blame())) else { return };
+            self.counters.evicted_clients += 1;
+            self.with_connection(largest.id, |clients, conn| {
+                clients.close(conn, Flow::Abort);
+                conn.release();
+            });
+        }
+    }
+}
+
+impl Connection {
+    /// Brings this connection's part of `total` up to date.
+    #[inline]
+    pub(super) fn recount(&mut self, total: &mut u64) {
+        let bytes = self.held_bytes() as u64;
+        *total = *total - self.counted_bytes + bytes;
+        self.counted_bytes = bytes;
+    }
+
+    /// A running command is about to free its request. Without this discount, a publisher would be closed before the
+    /// subscribers that its message has filled.
+    fn blame(&self) -> u64 {
+        let is_running = !self.progress.is_ready() && !self.is_blocked();
+        if is_running { self.counted_bytes / 8 } else { self.counted_bytes }
+    }
+
+    /// O(1). It counts what is allocated, not what is filled.
+    #[inline]
+    pub(super) fn held_bytes(&self) -> usize {
+        let input = self.input_capacity + self.parser.held_bytes();
+        let copy = if let Progress::AtOwner(sent) | Progress::InLog(sent) = self.progress { sent.bytes } else { 0 };
+        let queued = self.multi.as_ref().map_or(0, |multi| multi.bytes + multi.commands.len() * QUEUED_COMMAND_BYTES);
+        let watches = self.watched_key_bytes + self.watches.capacity() * size_of::<Watched>();
+        let output = self.output.capacity() + self.pending.messages.capacity() + self.unsent_bytes;
+        input + copy + output + queued + watches + self.subscriptions.bytes
+    }
+
+    /// Gives back the part of the input buffer that the commands have left.
+    pub(super) fn trim_input(&mut self) {
+        if self.input.is_empty() {
+            (self.input, self.input_capacity, self.parser) = (BytesMut::new(), 0, Parser::default());
+        } else if self.input.len() < self.input_capacity / 4 {
+            self.input = BytesMut::from(&*self.input);
+            self.input_capacity = self.input.capacity();
+        }
+    }
+
+    /// Frees everything. The embedder drops its own buffer when it sees [`Flow::Abort`].
+    fn release(&mut self) {
+        self.input.clear();
+        self.trim_input();
+        self.unwatch();
+        (self.output, self.unsent_bytes, self.multi) = (Vec::new(), 0, None);
+    }
+}
+
+/// A place in the queue, which doubles as it grows, and the rounding of small allocations.
+const QUEUED_COMMAND_BYTES: usize = 96;

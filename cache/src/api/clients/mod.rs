@@ -1,0 +1,337 @@
+//! The Redis protocol: one member's connections, and the commands on their way through it.
+//!
+//! ```text
+//!                    ┌─ connection and server commands: answered here (`commands/`)
+//! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
+//!                    │                └─ job ─ link ─▶ the owner on another member
+//!                    ├─ durable class ─ `sharing` ─ Effect::Durable ─▶ the log
+//!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
+//! ```
+//!
+//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
+//! owner loses nothing but the values. Read `progress`, `dispatch` and `calls` first.
+
+mod access;
+mod activity;
+mod calls;
+mod commands;
+mod connection;
+mod dispatch;
+mod durable;
+mod login;
+mod memory;
+mod near;
+mod progress;
+mod pubsub;
+mod route;
+mod scripts;
+mod sharing;
+mod tracking;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+
+use triune_transport::{GroupId, Nanos};
+
+use self::activity::Activity;
+use self::commands::{AclLog, Assignments, Figures, Pause, answer_survey};
+use self::connection::{Connection, Subscriptions};
+use self::login::Login;
+use self::near::Copies;
+use self::progress::Progress;
+use self::scripts::KnownScripts;
+use self::sharing::Sharing;
+use self::tracking::Tracking;
+use crate::memory::messages::{
+    Assignment, Capacities, Client, Clock, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
+};
+use crate::memory::owner::{Effect, Owner};
+use crate::memory::router::Router;
+use crate::model::acl::Users;
+use crate::model::waiters::Waiters;
+
+/// All connections of one member.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    /// It is held here, so that a command reaches a local owner with a plain call.
+    pub(crate) router: Router,
+    pub(crate) counters: Counters,
+    pub(crate) rejected_connections: u64,
+
+    /// An entry is `None` while [`Self::with_connection`] has borrowed it.
+    connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
+    /// See [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
+    client_bytes: u64,
+    runnable: VecDeque<ConnectionId>,
+    calls: BTreeMap<u64, ConnectionId>,
+    sharing: Sharing,
+    durable_waiters: Waiters<ConnectionId>,
+    pause: Option<Pause>,
+
+    subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
+    /// The last tick at which no subscriber could miss a message.
+    contact_at: Nanos,
+    /// The last owner's address, for `+switch-master`.
+    announced_master: Option<String>,
+    copies: Copies,
+    tracking: Tracking,
+    scripts: KnownScripts,
+
+    users: Users,
+    /// When to look for connections without a login.
+    next_sweep: Nanos,
+    acl_log: AclLog,
+    assignments: Assignments,
+    activity: Activity,
+    figures: Figures,
+}
+
+impl Clients {
+    pub(crate) fn new(router: Router) -> Self {
+        let now = router.time.now;
+        Self {
+            router,
+            counters: Counters::default(),
+            rejected_connections: 0,
+            connections: BTreeMap::new(),
+            client_bytes: 0,
+            runnable: VecDeque::new(),
+            calls: BTreeMap::new(),
+            sharing: Sharing::default(),
+            durable_waiters: Waiters::default(),
+            pause: None,
+            subscribers: BTreeMap::new(),
+            contact_at: now,
+            announced_master: None,
+            copies: Copies::default(),
+            tracking: Tracking::default(),
+            scripts: KnownScripts::default(),
+            users: Users::default().with_default(),
+            next_sweep: now,
+            acl_log: AclLog::default(),
+            assignments: Assignments::default(),
+            activity: Activity::default(),
+            figures: Figures::new(now),
+        }
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        Counters { command_micros: self.activity.statistics.micros(), ..self.counters }
+    }
+
+    pub(crate) fn connect(&mut self, client: Client) -> ConnectionId {
+        self.counters.connections += 1;
+        let id = ConnectionId(self.router.client_id_base() + self.counters.connections);
+        let login = Login::initial(&self.users, &client);
+        let db = if client.mode == Mode::Cluster { self.router.settings.cluster_database } else { 0 };
+        self.connections.insert(id, Some(Box::new(Connection::new(id, client, login, db, self.router.time.now))));
+        id
+    }
+
+    pub(crate) fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
+        self.counters.input_bytes += bytes.len() as u64;
+        self.with_connection(id, |clients, conn| {
+            // A pipeline may follow `AUTH`. Reading pauses while the password is checked.
+            let is_anonymous = conn.login.is_none() && conn.progress.is_ready();
+            let bytes_max = if is_anonymous { ANONYMOUS_BYTES_MAX } else { INPUT_BYTES_MAX };
+            if conn.input.len() + conn.multi.as_ref().map_or(0, |multi| multi.bytes) > bytes_max {
+                clients.counters.overflows += 1;
+                clients.close(conn, Flow::Abort);
+            } else if conn.is_open() {
+                conn.active_at = clients.router.time.now;
+                conn.input.extend_from_slice(bytes);
+                conn.input_capacity = conn.input_capacity.max(conn.input.capacity());
+                clients.dispatch(clock, conn);
+            }
+        });
+    }
+
+    pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
+        let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
+        let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
+        if conn.flow != Flow::Abort && (!buffer.is_empty() || conn.pending.withholds_output) {
+            return open;
+        }
+        *buffer = mem::take(&mut conn.output);
+        self.counters.output_bytes += buffer.len() as u64;
+        conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() };
+        conn.recount(&mut self.client_bytes);
+        if conn.flow == Flow::Open { open } else { conn.flow }
+    }
+
+    pub(crate) fn output_sent(&mut self, id: ConnectionId) {
+        if let Some(Some(conn)) = self.connections.get_mut(&id) {
+            conn.unsent_bytes = 0;
+            conn.recount(&mut self.client_bytes);
+        }
+    }
+
+    pub(crate) fn has_login(&self, id: ConnectionId) -> bool {
+        matches!(self.connections.get(&id), Some(Some(conn)) if conn.login.is_some())
+    }
+
+    pub(crate) fn disconnect(&mut self, id: ConnectionId) {
+        self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort));
+        self.client_bytes -= self.connections.remove(&id).flatten().map_or(0, |conn| conn.counted_bytes);
+    }
+
+    /// Dispatches the connections whose calls have ended. Returns whether there were any.
+    #[inline]
+    pub(crate) fn resume(&mut self, clock: &dyn Clock) -> bool {
+        let has_work = !self.runnable.is_empty();
+        while let Some(id) = self.runnable.pop_front() {
+            self.with_connection(id, |clients, conn| clients.dispatch(clock, conn));
+            self.router.effects.push(Effect::Wake(id));
+            self.limit_memory();
+        }
+        has_work
+    }
+
+    /// Takes a message from the group's owner, whether that is local or not.
+    pub(crate) fn on_message(&mut self, group: GroupId, message: ToClients) {
+        if let ToClients::Reply(reply) = &message {
+            self.router.infer_release(reply.layout_version);
+        }
+        match message {
+            ToClients::Reply(reply) => self.with_caller(reply.call, |clients, conn| {
+                if conn.pending.group == group {
+                    clients.complete_call(conn, reply);
+                }
+            }),
+            ToClients::Scripts(notice) => self.on_script_notice(group, notice),
+            ToClients::Publication(publication) => self.deliver(&publication),
+            ToClients::Assignment(assignment) => self.on_assignment(assignment),
+            ToClients::Loan(loan) => self.copies.insert(loan, self.router.settings.drift_ppm),
+            ToClients::Recall(recall) => {
+                self.copies.remove(&recall.key);
+                self.router.send_to_owner(group, ToOwner::Returned(recall));
+            }
+            ToClients::Changes(changes) => self.tracking.on_changes(changes),
+            ToClients::Synced(revision) => self.router.on_synced(group, revision),
+            ToClients::Survey(survey) => {
+                let answer = answer_survey(self, &survey);
+                self.router.send_to_owner(group, ToOwner::Answer(answer));
+            }
+        }
+    }
+
+    pub(crate) fn on_assignment(&mut self, assignment: Assignment) {
+        self.assignments.adopt(&mut self.router, assignment);
+    }
+
+    /// Follows the opening of a link.
+    pub(crate) fn spread_assignments(&mut self) {
+        self.assignments.spread_all(&mut self.router);
+    }
+
+    /// Tells a new owner, or one behind a new link, what this member's clients need from it.
+    pub(crate) fn register_with_owner(&mut self, group: GroupId) {
+        self.register_subscriptions(group);
+        self.register_trackers(group);
+        self.router.request_sync(group);
+    }
+
+    /// Whether a client waits for anything that an owner sends.
+    pub(crate) fn is_listening(&self) -> bool {
+        !self.calls.is_empty() || !self.subscribers.is_empty() || self.has_trackers()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Nanos {
+        self.durable_waiters.next_deadline().min(self.sharing.next_deadline())
+    }
+
+    pub(crate) fn send_shared(&mut self) {
+        self.sharing.send_due(&mut self.router);
+    }
+
+    /// Ends the waits whose time has passed.
+    pub(crate) fn wake(&mut self) {
+        self.send_shared();
+        self.expire_durable_waiters();
+        if self.pause.is_some_and(|pause| pause.until <= self.router.time.now) {
+            self.end_pause();
+        }
+        self.scripts.expire_notices(self.router.time.now);
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.copies.tick(self.router.time.now);
+        self.figures.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
+        self.tick_trackers();
+        self.announce_master();
+        self.for_each_call(Self::check_deadline);
+    }
+
+    pub(crate) fn capacities_used(&self) -> Capacities {
+        Capacities {
+            script_bytes: self.scripts.sources.bytes(),
+            tracking_bytes: self.tracking.table_bytes(),
+            fill_bytes: self.router.owners().map(Owner::fill_bytes).max().unwrap_or(0),
+        }
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        assert!(self.runnable.is_empty(), "a connection could run, but nothing will dispatch it");
+        let (mut bytes, mut calls, mut subscribers) = (0, BTreeMap::new(), BTreeMap::<_, BTreeSet<_>>::new());
+        for (id, conn) in &self.connections {
+            let conn = conn.as_deref().expect("no connection is borrowed between steps");
+            assert_eq!(conn.counted_bytes, conn.held_bytes() as u64, "the buffers of {id:?} are miscounted");
+            bytes += conn.counted_bytes;
+            calls.extend(conn.progress.call().map(|call| (call, *id)));
+            if let Progress::AwaitsElement(_) = conn.progress {
+                assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no line");
+            }
+            let Subscriptions { channels, patterns, shards, .. } = &conn.subscriptions;
+            for (kind, names) in [(Kind::Channel, channels), (Kind::Pattern, patterns), (Kind::Shard, shards)] {
+                names.iter().for_each(|name| _ = subscribers.entry((kind, name.clone())).or_default().insert(*id));
+            }
+        }
+        assert_eq!(self.client_bytes, bytes, "the memory of the connections is miscounted");
+        assert_eq!(self.calls, calls, "the table of calls differs from the connections");
+        assert_eq!(self.subscribers, subscribers, "the table of subscribers differs from the connections");
+        let connection = |id| self.connections.get(&id)?.as_deref();
+        self.durable_waiters.check_invariants();
+        for id in self.durable_waiters.all() {
+            assert!(
+                connection(id).is_some_and(|conn| conn.pending.is_blocking()),
+                "{id:?} blocks a line that it has left"
+            );
+        }
+        self.tracking.check_invariants(|id| connection(id)?.tracker);
+    }
+
+    /// Stops all work for the connection.
+    fn close(&mut self, conn: &mut Connection, flow: Flow) {
+        self.abandon_call(conn);
+        self.finish_command(conn);
+        self.unsubscribe_all(conn);
+        self.activity.monitors.remove(&conn.id);
+        if let Some(tracker) = conn.tracker.take() {
+            self.tracking.park(tracker, self.router.time.now);
+        }
+        conn.flow = flow;
+        self.router.effects.push(Effect::Wake(conn.id));
+    }
+
+    fn with_connection(&mut self, id: ConnectionId, work: impl FnOnce(&mut Self, &mut Connection)) {
+        let Some(mut conn) = self.connections.get_mut(&id).and_then(Option::take) else { return };
+        work(self, &mut conn);
+        conn.recount(&mut self.client_bytes);
+        self.connections.insert(id, Some(conn));
+    }
+
+    /// All connections except the one that is running a command.
+    fn other_connections(&self) -> impl Iterator<Item = &Connection> {
+        self.connections.values().filter_map(Option::as_deref).filter(|conn| conn.is_open())
+    }
+}
+
+/// Redis' default `client-query-buffer-limit`. Commands queued by `MULTI` count too.
+const INPUT_BYTES_MAX: usize = 1 << 30;
+/// The unprocessed input of a client that has not logged in.
+const ANONYMOUS_BYTES_MAX: usize = 192 << 10;
+
+/// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
+const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
+/// What Sentinel clients call the master's name.
+const SENTINEL_SERVICE: &str = "triune";

@@ -1,0 +1,152 @@
+//! Near copies: a member answers frequent reads of a memory-class key without asking its owner.
+//!
+//! ```text
+//! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
+//!                               ▼    Loan                  Recall             Returned
+//! owner  ───────────────────────┴─────┴──── a write arrives ──┴───── held ───────┴─▶ the write runs
+//! ```
+//! A copy is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), so short that nobody
+//! needs to detect a failure: if a member does not answer a recall, the owner waits until the copy has expired.
+//!
+//! 1. The borrower counts a copy's life from before it asked, and the owner from after it was asked. A copy therefore
+//!    ends at the borrower first. It also ends before its key expires.
+//! 2. While a changed key may still have a copy, the owner sends no reply and runs no command. Most writes avoid this
+//!    pause, because they name their keys and wait for the recall beforehand. Evictions, flushes and scripts do not.
+//! 3. An owner lends only under its lease, and the next owner waits for one copy's life before it serves.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+use super::connection::Connection;
+use crate::memory::messages::{Loan, REQUEST_BYTES_MAX, ToOwner, lendable_key};
+use crate::memory::router::Router;
+use crate::model::hash::Hasher;
+use crate::{Batch, Command, Protocol, encode_request};
+
+/// The copies that this member holds.
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
+    /// Recalled and replaced copies count until the next tick.
+    bytes: usize,
+    /// For each bucket, the hash of its most frequent request in this tick and its lead over the others.
+    heat: Vec<(u64, u8)>,
+    /// Scratch space for the encoded request.
+    request: Vec<u8>,
+}
+
+#[derive(Debug)]
+struct NearCopy {
+    read: Batch,
+    reply: Vec<u8>,
+    until: Nanos,
+    /// From this time on, reads count towards a new loan.
+    renew_at: Nanos,
+}
+
+impl Copies {
+    /// Answers a memory-class command from a copy, if there is one. Borrows a copy if the request is frequent.
+    pub(super) fn read(
+        &mut self,
+        router: &mut Router,
+        conn: &mut Connection,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> bool {
+        let (group, now) = (conn.pending.group, router.time.now);
+        // A tracking client has its own copy, and the owner must see its read. A loan counts as a use.
+        let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
+        let Some(key) = lendable_key(command, args).filter(|_| is_useful && router.settings.copy_life > Nanos::ZERO)
+        else {
+            return false;
+        };
+        self.request.clear();
+        encode_request(args, &mut self.request);
+        let wanted = (u32::from(conn.db), conn.protocol == Protocol::Resp3, &*self.request);
+        let fits =
+            |NearCopy { read, until, .. }: &&NearCopy| now < *until && (read.db, read.resp3, &*read.commands) == wanted;
+        let copy = self.by_key.get(key).into_iter().flatten().find(fits);
+        let renew_at = copy.inspect(|copy| conn.reply().raw(&copy.reply)).map(|copy| copy.renew_at);
+        if renew_at.is_none_or(|at| at <= now) && self.becomes_hot(Hasher(router.settings.seed)) {
+            let read = conn.batch(self.request.clone());
+            // One renewal is enough, however many reads arrive before its answer.
+            let renewed = self.by_key.get_mut(key).into_iter().flatten().filter(|copy| copy.read == read);
+            renewed.for_each(|copy| copy.renew_at = Nanos::MAX);
+            if router.reachable_leader(group).is_some() {
+                router.send_to_owner(group, ToOwner::Borrow(Loan { read, asked_at_ns: now.0, ..Loan::default() }));
+            }
+        }
+        renew_at.is_some()
+    }
+
+    pub(super) fn insert(&mut self, loan: Loan, drift_ppm: u32) {
+        let Loan { mut read, asked_at_ns, key, reply, life_ns } = loan;
+        if self.bytes >= COPIES_BYTES_MAX {
+            return;
+        }
+        // One clock may be slow while the other is fast.
+        let life_ns = life_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
+        let [renew_at, until] = [life_ns / 2, life_ns].map(|ns| Nanos(asked_at_ns.saturating_add(ns)));
+        // Copied, so that the request does not keep the link's buffer alive.
+        read.commands = Bytes::copy_from_slice(&read.commands);
+        let copies = self.by_key.entry(key).or_default();
+        copies.retain(|copy| copy.read != read);
+        if copies.len() < COPIES_PER_KEY_MAX {
+            self.bytes += reply.len() + COPY_BYTES;
+            copies.push(NearCopy { read, reply, until, renew_at });
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &[u8]) {
+        self.by_key.remove(key);
+    }
+
+    pub(super) fn tick(&mut self, now: Nanos) {
+        self.heat.clear();
+        self.by_key.retain(|_, copies| {
+            copies.retain(|copy| now < copy.until);
+            !copies.is_empty()
+        });
+        self.bytes = self.by_key.values().flatten().map(|copy| copy.reply.len() + COPY_BYTES).sum();
+    }
+
+    /// Counts the current request by Boyer and Moore's majority vote. Returns true once for every [`HOT_READS`].
+    fn becomes_hot(&mut self, hasher: Hasher) -> bool {
+        let hash = hasher.long(&self.request);
+        self.heat.resize(HEAT_BUCKETS, (0, 0));
+        let (leader, lead) = self.heat.get_mut(hash as usize % HEAT_BUCKETS).expect("the table has this size");
+        if *leader != hash && *lead > 0 {
+            *lead -= 1;
+            return false;
+        }
+        (*leader, *lead) = (hash, (*lead + 1) % HOT_READS);
+        *lead == 0
+    }
+}
+
+/// Covers the key and the request.
+const COPY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
+const COPIES_BYTES_MAX: usize = 16 << 20;
+const COPIES_PER_KEY_MAX: usize = 32;
+const HOT_READS: u8 = 8;
+const HEAT_BUCKETS: usize = 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_take_bounded_memory_and_allow_for_clock_drift() {
+        let mut copies = Copies::default();
+        for key in 0..=u8::MAX {
+            let reply = vec![0; COPIES_BYTES_MAX / 4];
+            copies.insert(Loan { key: vec![key], reply, life_ns: 50_000_000, ..Loan::default() }, 100_000);
+        }
+        copies.tick(Nanos::from_millis(39));
+        assert_eq!(copies.by_key.len(), 4);
+        copies.tick(Nanos::from_millis(40));
+        assert_eq!((copies.by_key.len(), copies.bytes), (0, 0));
+    }
+}

@@ -1,0 +1,178 @@
+//! The `SUBSCRIBE` family and the delivery of messages to this member's connections.
+//!
+//! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
+//! confirmation therefore reaches the subscriber.
+
+use std::mem;
+
+use bytes::Bytes;
+use triune_transport::GroupId;
+
+use super::connection::Connection;
+use super::progress::{Progress, Stop};
+use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
+use crate::Writer;
+use crate::memory::messages::{
+    ConnectionId, FIRST, Flow, Interest, Kind, Publication, ToOwner, Topic, matching, publications,
+};
+use crate::memory::owner::Effect;
+use crate::memory::router::{CLOSE_AFTER, Node};
+use crate::model::keyspace;
+
+impl Clients {
+    pub(super) fn change_subscriptions(
+        &mut self,
+        conn: &mut Connection,
+        command: &str,
+        kind: Kind,
+        names: &[&[u8]],
+    ) -> Result<(), Stop> {
+        if !conn.pending.withholds_output {
+            let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
+            if names.is_empty() {
+                names.extend(conn.subscriptions.of(kind).iter().cloned());
+            }
+            if names.is_empty() {
+                confirm(conn, command, kind, None);
+            }
+            for name in names {
+                self.set_subscription(conn, (kind, name.clone()), !command.ends_with("unsubscribe"));
+                confirm(conn, command, kind, Some(&name));
+            }
+        }
+        if conn.multi.is_some() {
+            return Ok(());
+        }
+        self.await_owners(conn)
+    }
+
+    pub(super) fn unsubscribe_all(&mut self, conn: &mut Connection) {
+        for kind in [Kind::Channel, Kind::Pattern, Kind::Shard] {
+            for name in mem::take(conn.subscriptions.of(kind)) {
+                self.set_subscription(conn, (kind, name), false);
+            }
+        }
+    }
+
+    /// Tells a new owner about all subscriptions on this member.
+    pub(super) fn register_subscriptions(&mut self, group: GroupId) {
+        for topic in self.subscribers.keys().cloned().collect::<Vec<_>>() {
+            self.register(group, topic);
+        }
+    }
+
+    pub(super) fn deliver(&mut self, publication: &Publication) {
+        let topics = matching(&self.subscribers, publication);
+        let audience: Vec<_> =
+            topics.map(|(topic, ids)| (topic.clone(), Vec::from_iter(ids.iter().copied()))).collect();
+        for (topic, ids) in audience {
+            for id in ids {
+                self.push_to(id, |conn| write_message(conn, &topic, publication));
+            }
+        }
+    }
+
+    /// Writes a message that answers no request. One message can go to all connections, so each copy is checked against
+    /// the memory limit.
+    pub(super) fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
+        self.with_connection(id, |clients, conn| {
+            if !conn.is_open() {
+                return;
+            }
+            if conn.output.len() + conn.pending.messages.len() > SUBSCRIBER_BYTES_MAX {
+                clients.counters.overflows += 1;
+                return clients.close(conn, Flow::Abort);
+            }
+            clients.router.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
+            write(conn);
+        });
+        self.limit_memory();
+    }
+
+    /// Every member applies the log, so each gives the events of the durable class to its own subscribers.
+    pub(super) fn on_durable_notices(&mut self, notices: Vec<keyspace::Notice>) {
+        if !self.subscribers.is_empty() {
+            publications(notices, self.router.settings.keyspace_events)
+                .for_each(|publication| self.deliver(&publication));
+        }
+    }
+
+    /// Tells this member's subscribers of `+switch-master` about a new owner.
+    pub(super) fn announce_master(&mut self) {
+        let Some(Node { host, port, .. }) = self.router.reachable_leader(FIRST).and(self.router.sentinel_master())
+        else {
+            return;
+        };
+        let new = format!("{host} {port}");
+        if let Some(old) = self.announced_master.replace(new.clone()).filter(|old| *old != new) {
+            let payload = format!("{SENTINEL_SERVICE} {old} {new}").into();
+            self.deliver(&Publication { sharded: false, channel: "+switch-master".into(), payload });
+        }
+    }
+
+    /// The other members may have a new owner, which knows nothing of this member's subscribers.
+    pub(crate) fn check_contact(&mut self) {
+        if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
+            self.close_subscribers();
+        }
+        let first = &self.router.shards[FIRST];
+        if self.subscribers.is_empty() || first.owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
+            self.contact_at = self.router.time.now;
+        } else if let Some(uplink) = first.uplink.as_ref().filter(|uplink| uplink.connected) {
+            self.contact_at = self.contact_at.max(uplink.link.heard_at);
+        }
+    }
+
+    pub(super) fn close_subscribers(&mut self) {
+        for id in self.subscribers.values().flatten().copied().collect::<Vec<_>>() {
+            self.with_connection(id, |clients, conn| clients.close(conn, Flow::Finish));
+        }
+    }
+
+    fn set_subscription(&mut self, conn: &mut Connection, topic: Topic, subscribed: bool) {
+        let (names, ids) = (conn.subscriptions.of(topic.0), self.subscribers.entry(topic.clone()).or_default());
+        let bytes = topic.1.len() + SUBSCRIPTION_BYTES;
+        if subscribed {
+            names.insert(topic.1.clone());
+            conn.subscriptions.bytes += if ids.insert(conn.id) { bytes } else { 0 };
+        } else {
+            names.remove(&topic.1);
+            conn.subscriptions.bytes -= if ids.remove(&conn.id) { bytes } else { 0 };
+        }
+        if ids.is_empty() {
+            self.subscribers.remove(&topic);
+        }
+        self.router.groups().for_each(|group| self.register(group, topic.clone()));
+    }
+
+    fn register(&mut self, group: GroupId, topic: Topic) {
+        let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
+        self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
+    }
+}
+
+fn confirm(conn: &mut Connection, command: &str, kind: Kind, name: Option<&[u8]>) {
+    let count = conn.subscriptions.count(kind);
+    let mut out = conn.reply();
+    out.push(3);
+    out.bulk(command.as_bytes());
+    out.optional(name);
+    out.count(count);
+}
+
+fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { channel, payload, .. }: &Publication) {
+    let parts: &[&[u8]] = match kind {
+        Kind::Channel => &[b"message", channel, payload],
+        Kind::Shard => &[b"smessage", channel, payload],
+        Kind::Pattern => &[b"pmessage", name, channel, payload],
+    };
+    // The owner sends a message before the reply to its `PUBLISH`. Redis gives a client its own reply first.
+    let is_writing = matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && !conn.pending.is_blocking();
+    let must_wait = is_writing || !conn.pending.messages.is_empty();
+    let mut out = Writer::new(if must_wait { &mut conn.pending.messages } else { &mut conn.output }, conn.protocol);
+    out.push(parts.len());
+    parts.iter().for_each(|part| out.bulk(part));
+}
+
+/// The nodes of the trees that list a subscription at the connection, its member and the owner.
+const SUBSCRIPTION_BYTES: usize = 640;

@@ -1,0 +1,219 @@
+//! The client's side of scripts.
+//!
+//! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
+//! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::Continue;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos};
+
+use super::Clients;
+use super::calls::accepted;
+use super::commands::run_here;
+use super::connection::{Connection, Multi};
+use super::progress::{Attempts, Progress, Sent, Stop};
+use super::route::Route;
+use crate::memory::messages::{
+    Action, Client, ConnectionId, Context, FIRST, Job, Mode, Notice, Reply, Report, SUSPECT_AFTER, Status, ToOwner,
+    for_each_command, named_scripts,
+};
+use crate::memory::owner::Question;
+use crate::model::script::{SOURCE_BYTES_MAX, Sources, sha1};
+use crate::{Batch, Class, Command, Flags, Parser};
+
+#[derive(Debug, Default)]
+pub(crate) struct KnownScripts {
+    pub(super) sources: Sources,
+    /// The groups with a busy script, each with its error and the time of the last notice.
+    busy: BTreeMap<GroupId, (String, Nanos)>,
+}
+
+impl Clients {
+    pub(crate) fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
+        let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
+        let command = Command::resolve(&args).expect("the round has resolved it");
+        let mut conn =
+            Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
+        // Inside a transaction no handler waits.
+        conn.adopt_classes(self.router.layout.classes());
+        (conn.protocol, conn.multi) = (protocol, Some(Multi::default()));
+        if Route::of(command, 0, &conn) != Route::Here {
+            self.router.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
+        } else if let Err(Stop::Error(text)) = run_here(self, &mut conn, command, &args) {
+            conn.reply().error(text);
+        }
+        conn.output
+    }
+
+    /// Like [`Self::ask`], for a batch with scripts.
+    pub(super) fn ask_scripts(&mut self, conn: &mut Connection, class: Class, batch: Batch) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(class) {
+            return accepted(reply);
+        }
+        let (group, is_in_doubt) = (conn.pending.group, conn.has_script_in_doubt());
+        // A busy script would only block the next owner too. Receipts do not move with their slots.
+        if conn
+            .pending
+            .script
+            .as_ref()
+            .is_some_and(|script| script.was_busy || is_in_doubt && (script.group, script.class) != (group, class))
+        {
+            self.close_in_doubt(conn);
+            return Err(Stop::Wait);
+        }
+        self.require_leader(conn)?;
+        self.require_room_in_link(conn, &batch)?;
+        self.tracking.begin_call(&batch);
+        let is_paused = self.pause.is_some() && !conn.pending.has_run();
+        let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, true, Some(&batch))));
+        let first = Attempts {
+            class,
+            group,
+            serial: call,
+            began_ms: self.router.time.unix_ms,
+            sends_sources: false,
+            was_busy: false,
+            may_write: false,
+        };
+        let attempts = conn.pending.script.get_or_insert(Box::new(first));
+        (attempts.group, attempts.class) = (group, class);
+        let context = Context {
+            rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
+            is_cluster: conn.client.mode == Mode::Cluster,
+            has_sources: attempts.sends_sources,
+            sources: self.scripts.exchange_sources(
+                &batch,
+                attempts.sends_sources,
+                self.router.settings.capacities.script_bytes,
+            ),
+            receipt_key: [self.router.settings.node.0, self.router.settings.seed, conn.id.0]
+                .map(u64::to_be_bytes)
+                .concat()
+                .into(),
+            serial: attempts.serial,
+            in_doubt_since_ms: is_in_doubt.then_some(attempts.began_ms),
+            is_monitored: !self.activity.monitors.is_empty(),
+            is_paused,
+            is_durable: class == Class::Durable,
+            ..Context::default()
+        };
+        let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
+        // Durable scripts have receipts instead.
+        let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
+        let (batch, context) = (Batch { bytes_max, ..batch }, Some(Box::new(context)));
+        let job = Job {
+            call,
+            action: Action::Write.into(),
+            batch,
+            watch_epoch: conn.watch_epoch,
+            context,
+            earlier_calls,
+            layout_version: self.router.layout.version,
+            ..Job::default()
+        };
+        self.counters.forwarded += u64::from(self.router.shards[group].owner.is_none());
+        self.router.send_to_owner(group, ToOwner::Job(job));
+        Err(Stop::Wait)
+    }
+
+    /// Returns true if the reply is not for the client, and has been dealt with.
+    pub(super) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
+        let is_in_doubt = conn.has_script_in_doubt();
+        let Some(attempts) = &mut conn.pending.script else { return false };
+        // A receipt can cover more of a pipeline than the client may still run.
+        let is_too_long = (1..reply.ends.len()).contains(&conn.pending.pipeline.len());
+        match reply.status() {
+            Status::NeedsSources => attempts.sends_sources = true,
+            Status::Paused => attempts.may_write = true,
+            Status::InDoubt => (conn.pending.in_doubt, conn.pending.overdue) = (true, false),
+            status if status == Status::Unknown || is_too_long || is_in_doubt && status == Status::Refused => {
+                self.close_in_doubt(conn);
+                return true;
+            }
+            _ => {
+                conn.pending.reports.extend(reply.report.as_deref().cloned());
+                return false;
+            }
+        }
+        self.retry_call(conn);
+        true
+    }
+
+    pub(super) fn knows_busy_script(&self) -> bool {
+        !self.scripts.busy.is_empty()
+    }
+
+    /// Returns the error for a command that must not run while a script is busy.
+    pub(super) fn busy_error(&self, conn: &Connection, command: &Command) -> Option<String> {
+        let (error, _) = self.scripts.busy.values().next()?;
+        let has_begun = conn.pending.has_run() || conn.pending.in_doubt || conn.pending.is_blocking();
+        (!has_begun && !command.flags.contains(Flags::ALLOW_BUSY)).then(|| error.clone())
+    }
+
+    /// The group for a command that manages scripts or functions, if it matters.
+    pub(super) fn scripting_group(&self, command: &Command) -> Option<GroupId> {
+        let busy = self.scripts.busy.keys().next().filter(|_| command.flags.contains(Flags::ALLOW_BUSY));
+        busy.copied().or(command.changes_functions().then_some(FIRST))
+    }
+
+    pub(super) fn on_script_notice(&mut self, group: GroupId, notice: Notice) {
+        self.scripts.busy.remove(&group);
+        self.scripts.busy.extend(notice.busy.map(|error| (group, (error, self.router.time.now))));
+        if notice.node == self.router.settings.node.0 {
+            self.with_caller(notice.call, |_, conn| {
+                conn.pending.script.iter_mut().for_each(|script| script.was_busy = true)
+            });
+        }
+        if notice.flushed {
+            self.scripts.sources = Sources::default();
+            for other in self.router.groups().filter(|other| *other != group) {
+                self.router.with_owner(other, |owner, _| owner.flush_scripts());
+            }
+        }
+        for source in notice.loaded {
+            self.scripts.sources.insert(&sha1(&source), &source, self.router.settings.capacities.script_bytes);
+        }
+    }
+
+    /// Follows the record of the command that ran the scripts.
+    pub(super) fn record_scripts(&mut self, conn: &Connection, report: Report) {
+        for tally in &report.tallies {
+            self.activity.statistics.add_calls(Command::find_row(&tally.name), tally);
+        }
+        report.denied.into_iter().for_each(|denied| self.log_denied(conn, denied, "lua"));
+        let (mut parser, mut rest) = (Parser::default(), &*report.monitored);
+        while let Some(&db) = rest.split_off_first()
+            && let Ok(Some(args)) = parser.parse(rest)
+            && let Ok(command) = Command::lookup(&args)
+        {
+            self.show_to_monitors((db, "lua"), command, &args);
+            rest = rest.split_at(args.consumed).1;
+        }
+    }
+}
+
+impl KnownScripts {
+    /// The notice of a busy script is repeated at every tick, so an old one comes from an owner that is gone.
+    pub(super) fn expire_notices(&mut self, now: Nanos) {
+        self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
+    }
+
+    /// Remembers the sources in the batch. If `wanted`, returns those that the batch names.
+    fn exchange_sources(&mut self, batch: &Batch, wanted: bool, bytes_max: usize) -> Vec<Bytes> {
+        let mut named = BTreeMap::new();
+        for_each_command::<()>(batch, |command, args| {
+            if let ("eval" | "eval_ro", [_, source, ..]) = (command.name, args)
+                && source.len() <= SOURCE_BYTES_MAX
+            {
+                self.sources.insert(&sha1(source), source, bytes_max);
+            }
+            for sha in named_scripts(command.name, args).iter().map(|sha| Sources::name(sha)) {
+                named.extend(self.sources.get(&sha).filter(|_| wanted).map(|source| (sha, source)));
+            }
+            Continue(())
+        });
+        named.into_values().collect()
+    }
+}

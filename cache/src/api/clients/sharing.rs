@@ -1,0 +1,197 @@
+//! Joins the durable pipelines of different connections into one request, because most of its cost is fixed.
+//!
+//! ```text
+//! part ─▶ line ── nothing is in flight, the line is full, or it has lingered ──▶ one request ─▶ replies, split by counts
+//!                                                                                 └─ a part without a reply ─▶ sent alone
+//! ```
+//! This is group commit. A single client never waits, and many clients wait while the request before theirs is synced.
+//!
+//! 1. The parts of a request differ only in their commands, so no command can tell that it is shared.
+//! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
+//! 3. A write of a client that has hung up is not sent again after an election, and so neither are the writes that share
+//!    its entry. Only a leader shares writes, so that this cannot follow from the crash of another member.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos};
+
+use crate::memory::messages::{DurableRequest, DurableResult};
+use crate::memory::owner::Effect;
+use crate::memory::router::Router;
+use crate::model::error::LOADING;
+use crate::{Batch, Command, End, Flags, Replies};
+
+#[derive(Debug, Default)]
+pub(super) struct Sharing {
+    /// Oldest first.
+    waiting: Vec<Line>,
+    /// By the number of the request. A part that is alone uses its own.
+    sent: BTreeMap<u64, Line>,
+}
+
+/// One connection's pipeline.
+#[derive(Debug)]
+pub(super) struct Part {
+    pub(super) call: u64,
+    pub(super) commands: Bytes,
+    pub(super) count: usize,
+}
+
+/// What the parts of a request have in common.
+#[derive(Debug, PartialEq)]
+pub(super) struct Kind {
+    pub(super) group: GroupId,
+    pub(super) writes: bool,
+    /// It has no commands.
+    pub(super) batch: Batch,
+}
+
+#[derive(Debug)]
+struct Line {
+    kind: Kind,
+    parts: Vec<Part>,
+    bytes: usize,
+    due: Nanos,
+}
+
+impl Sharing {
+    /// A read that may be long would delay the others. A long write delays everybody anyway.
+    pub(super) fn admits(command: &Command) -> bool {
+        command.is_write() || command.is_quick() || command.flags.contains(Flags::FAST)
+    }
+
+    /// No estimate knows the size of these replies. In an entry, they could use up the room for the others' replies.
+    pub(super) fn admits_beside_writes(command: &Command) -> bool {
+        !matches!(command.name, "hget" | "hmget")
+    }
+
+    pub(super) fn push(&mut self, router: &mut Router, kind: Kind, part: Part) {
+        let (now, bytes) = (router.time.now, part.commands.len());
+        match self.waiting.iter_mut().rfind(|line| line.kind == kind) {
+            Some(line) if line.bytes + bytes <= BATCH_BYTES_MAX => {
+                line.bytes += bytes;
+                line.parts.push(part);
+            }
+            full => {
+                full.into_iter().for_each(|line| line.due = now);
+                self.waiting.push(Line { kind, parts: vec![part], bytes, due: now.after(LINGER) });
+                router.needs_flush = true;
+            }
+        }
+    }
+
+    pub(super) fn send_due(&mut self, router: &mut Router) {
+        let mut at = 0;
+        while let Some(Line { kind, due, .. }) = self.waiting.get(at) {
+            let is_ahead = |sent: &Line| (sent.kind.group, sent.kind.writes) == (kind.group, kind.writes);
+            if *due > router.time.now && self.sent.values().any(is_ahead) {
+                at += 1;
+            } else {
+                let line = self.waiting.remove(at);
+                self.send(router, line);
+            }
+        }
+    }
+
+    /// Precedes a write that is not shared, so that the log has the writes in the order of their arrival.
+    pub(super) fn send_writes(&mut self, router: &mut Router, group: GroupId) {
+        let lines = self.waiting.extract_if(.., |line| line.kind.writes && line.kind.group == group);
+        lines.collect::<Vec<_>>().into_iter().for_each(|line| self.send(router, line));
+    }
+
+    pub(super) fn next_deadline(&self) -> Nanos {
+        self.waiting.iter().map(|line| line.due).min().unwrap_or(Nanos::MAX)
+    }
+
+    /// The calls that wait for this request.
+    pub(super) fn calls_in(&self, request: u64) -> impl Iterator<Item = u64> {
+        let parts = self.sent.get(&request).map(|line| line.parts.iter().map(|part| part.call));
+        parts.is_none().then_some(request).into_iter().chain(parts.into_iter().flatten())
+    }
+
+    pub(super) fn has_sent(&self, request: u64) -> bool {
+        self.sent.contains_key(&request)
+    }
+
+    /// Forgets a call, unless it is on its way together with others.
+    pub(super) fn cancel(&mut self, call: u64) {
+        self.sent.remove(&call);
+        self.waiting.retain_mut(|line| {
+            line.parts.retain(|part| part.call != call);
+            !line.parts.is_empty()
+        });
+    }
+
+    /// Returns the result of each call that has one now. The others are sent alone if their connection `is_waiting`.
+    pub(super) fn split(
+        &mut self,
+        router: &mut Router,
+        (request, result): (u64, DurableResult),
+        is_waiting: impl Fn(u64) -> bool,
+    ) -> Vec<(u64, DurableResult)> {
+        router.needs_flush |= !self.waiting.is_empty();
+        let Some(Line { kind, parts, .. }) = self.sent.remove(&request).filter(|line| line.parts.len() > 1) else {
+            return vec![(request, result)];
+        };
+        let (mut results, mut first) = (Vec::with_capacity(parts.len()), 0);
+        for part in parts {
+            let own = match &result {
+                DurableResult::Replies(replies) => replies_of(replies, first, part.count).map(DurableResult::Replies),
+                // The others have waited for a leader as long as they may.
+                DurableResult::Refused(error) => (error == LOADING).then(|| DurableResult::Refused(error.clone())),
+                _ => Some(DurableResult::Unknown),
+            };
+            first += part.count;
+            match own {
+                Some(own) => results.push((part.call, own)),
+                None if is_waiting(part.call) => router.effects.push(kind.request(part.call, part.commands, false)),
+                None => {}
+            }
+        }
+        results
+    }
+
+    fn send(&mut self, router: &mut Router, line: Line) {
+        let (number, commands) = match &*line.parts {
+            [part] => (part.call, part.commands.clone()),
+            parts => {
+                (router.next_number(), parts.iter().map(|part| &*part.commands).collect::<Vec<_>>().concat().into())
+            }
+        };
+        router.effects.push(line.kind.request(number, commands, line.parts.len() > 1));
+        self.sent.insert(number, line);
+    }
+}
+
+impl Kind {
+    /// Takes the commands out of `batch`.
+    pub(super) fn of(group: GroupId, writes: bool, mut batch: Batch) -> (Self, Bytes) {
+        let commands = mem::take(&mut batch.commands);
+        (Self { group, writes, batch }, commands)
+    }
+
+    fn request(&self, number: u64, commands: Bytes, is_shared: bool) -> Effect {
+        let batch = Batch { commands, ..self.batch.clone() };
+        let request = match (self.writes, is_shared) {
+            (true, _) => DurableRequest::Write(batch),
+            (false, true) => DurableRequest::TryRead(batch),
+            (false, false) => DurableRequest::Read(batch),
+        };
+        Effect::Durable(number, self.group, request)
+    }
+}
+
+/// The replies to `count` commands from the `first`, or `None` if the batch has ended before them.
+fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
+    let (before, own) = all.ends.split_at_checked(first)?;
+    let (start, own) = (before.last().copied().unwrap_or(0), own.get(..count).unwrap_or(own));
+    let bytes = all.bytes.get(start..*own.last()?)?.to_vec();
+    Some(Replies { bytes, ends: own.iter().map(|end| end - start).collect(), end: End::Complete })
+}
+
+/// A larger command travels alone.
+pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
+/// The longest wait for the request ahead. It matters if a round takes longer, as between distant members.
+const LINGER: Nanos = Nanos::from_millis(2);

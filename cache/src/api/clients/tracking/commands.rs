@@ -1,0 +1,211 @@
+//! `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
+
+use bytes::Bytes;
+
+use super::{Invalidation, Tracker, Tracking};
+use crate::api::clients::Clients;
+use crate::api::clients::connection::Connection;
+use crate::api::clients::progress::Stop;
+use crate::memory::messages::ConnectionId;
+use crate::model::families::args::keyword;
+use crate::model::hash::Hasher;
+use crate::{Error, parse_int};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Options {
+    pub(super) redirect: Option<ConnectionId>,
+    pub(super) broadcast: bool,
+    pub(super) opt_in: bool,
+    pub(super) opt_out: bool,
+    pub(super) no_loop: bool,
+    /// Sorted once tracking is on.
+    pub(super) prefixes: Vec<Bytes>,
+}
+
+pub(crate) fn set_tracking(
+    clients: &mut Clients,
+    conn: &mut Connection,
+    switch: &[u8],
+    options: &[&[u8]],
+) -> Result<(), Stop> {
+    if !conn.pending.withholds_output {
+        let options = parse_tracking_options(clients, options)?;
+        match &*keyword(switch) {
+            b"on" => start_tracking(clients, conn, options)?,
+            b"off" => clients.tracking.stop(conn),
+            _ => return Err(Error::SYNTAX.into()),
+        }
+        conn.reply().ok();
+    }
+    if conn.multi.is_some() || !clients.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
+        return Ok(());
+    }
+    // A client in broadcast mode may read through any member next, so the owners must report changes by then.
+    // Without an owner, the client drops its cache when the next one is known.
+    clients.await_owners(conn)
+}
+
+fn parse_tracking_options(clients: &Clients, mut args: &[&[u8]]) -> Result<Options, Stop> {
+    let mut options = Options::default();
+    while let Some(option) = args.split_off_first() {
+        let mut value = || args.split_off_first().ok_or(Error::SYNTAX);
+        match &*keyword(option) {
+            b"bcast" => options.broadcast = true,
+            b"optin" => options.opt_in = true,
+            b"optout" => options.opt_out = true,
+            b"noloop" => options.no_loop = true,
+            b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
+            b"redirect" => {
+                let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
+                if options.redirect.replace(id).is_some() {
+                    return Err("ERR A client can only redirect to a single other client".into());
+                }
+                clients.connections.get(&id).ok_or("ERR The client ID you want redirect to does not exist")?;
+            }
+            _ => return Err(Error::SYNTAX.into()),
+        }
+    }
+    Ok(options)
+}
+
+fn start_tracking(clients: &mut Clients, conn: &mut Connection, mut options: Options) -> Result<(), Stop> {
+    let before = clients.tracking.tracker(conn).map(|tracker| &tracker.options);
+    options.check_mode(before.unwrap_or(&options))?;
+    options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
+    let number = clients.router.next_number();
+    let id = *conn.tracker.get_or_insert(Hasher(clients.router.settings.seed).long(&number.to_le_bytes()));
+    for prefix in &options.prefixes {
+        clients.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
+    }
+    let tracker = clients.tracking.trackers.entry(id).or_default();
+    (tracker.conn, tracker.options, tracker.is_redirect_broken) = (Some(conn.id), options, false);
+    clients.follow_changes();
+    clients.tracking.invalidate_multi(conn);
+    Ok(())
+}
+
+impl Tracking {
+    pub(crate) fn stop(&mut self, conn: &mut Connection) {
+        if let Some(id) = conn.tracker.take() {
+            self.remove(id);
+        }
+    }
+
+    pub(crate) fn set_caching(&mut self, conn: &mut Connection, answer: &[u8]) -> Result<(), Stop> {
+        let tracker = self.of(conn).ok_or(
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
+        )?;
+        let (is_valid, answer, mode) = match &*keyword(answer) {
+            b"yes" => (tracker.options.opt_in, "YES", "OPTIN"),
+            b"no" => (tracker.options.opt_out, "NO", "OPTOUT"),
+            _ => return Err(Error::SYNTAX.into()),
+        };
+        if !is_valid {
+            return Err(
+                format!("ERR CLIENT CACHING {answer} is only valid when tracking is enabled in {mode} mode.").into()
+            );
+        }
+        tracker.caching = true;
+        if tracker.options.opt_in {
+            self.invalidate_multi(conn);
+        }
+        conn.reply().ok();
+        Ok(())
+    }
+
+    /// The id of the connection that gets the invalidations: 0 for this one, and -1 if tracking is off.
+    pub(crate) fn redirection(&self, conn: &Connection) -> i64 {
+        self.tracker(conn).map_or(-1, |tracker| tracker.options.redirect.map_or(0, |id| id.0.cast_signed()))
+    }
+
+    /// The letters for `CLIENT LIST`.
+    pub(crate) fn flags(&self, conn: &Connection) -> &'static str {
+        match self.tracker(conn).map(|tracker| (tracker.is_redirect_broken, tracker.options.broadcast)) {
+            None => "",
+            Some((false, false)) => "t",
+            Some((false, true)) => "tB",
+            Some((true, false)) => "tR",
+            Some((true, true)) => "tRB",
+        }
+    }
+
+    pub(crate) fn describe(&self, conn: &mut Connection) {
+        let (off, redirection) = (Tracker::default(), self.redirection(conn));
+        let Tracker { options, caching, is_redirect_broken, .. } = self.tracker(conn).unwrap_or(&off);
+        let mut flags = vec![
+            (if conn.tracker.is_some() { "on" } else { "off" }, true),
+            ("bcast", options.broadcast),
+            ("optin", options.opt_in),
+            ("caching-yes", options.opt_in && *caching),
+            ("optout", options.opt_out),
+            ("caching-no", options.opt_out && *caching),
+            ("noloop", options.no_loop),
+            ("broken_redirect", *is_redirect_broken),
+        ];
+        flags.retain(|(_, is_set)| *is_set);
+        let mut out = conn.reply();
+        out.map(3);
+        out.bulk(b"flags");
+        out.set(flags.len());
+        flags.iter().for_each(|(name, _)| out.bulk(name.as_bytes()));
+        out.bulk(b"redirect");
+        out.int(redirection);
+        out.bulk(b"prefixes");
+        out.bulks(&options.prefixes);
+    }
+
+    /// Inside `MULTI`, connection commands run after the reads, too late to track them.
+    fn invalidate_multi(&mut self, conn: &Connection) {
+        self.outbox.extend(conn.tracker.filter(|_| conn.multi.is_some()).map(|id| (id, Invalidation::All)));
+    }
+
+    fn tracker(&self, conn: &Connection) -> Option<&Tracker> {
+        self.trackers.get(&conn.tracker?)
+    }
+}
+
+impl Options {
+    fn check_mode(&self, before: &Self) -> Result<(), String> {
+        const ADVICE: &str =
+            "before disabling tracking for this client, and then re-enabling it with a different mode.";
+        Err(if !self.broadcast && !self.prefixes.is_empty() {
+            "ERR PREFIX option requires BCAST mode to be enabled".into()
+        } else if self.broadcast != before.broadcast {
+            format!("ERR You can't switch BCAST mode on/off {ADVICE}")
+        } else if self.broadcast && (self.opt_in || self.opt_out) {
+            "ERR OPTIN and OPTOUT are not compatible with BCAST".into()
+        } else if self.opt_in && self.opt_out {
+            "ERR You can't specify both OPTIN mode and OPTOUT mode".into()
+        } else if self.opt_in && before.opt_out || self.opt_out && before.opt_in {
+            format!("ERR You can't switch OPTIN/OPTOUT mode {ADVICE}")
+        } else {
+            return Ok(());
+        })
+    }
+
+    fn add_prefixes(&mut self, existing: &[Bytes]) -> Result<(), String> {
+        if self.prefixes.iter().chain(existing).map(|prefix| prefix.len() + 64).sum::<usize>() > PREFIXES_BYTES_MAX {
+            return Err("ERR too many tracking prefixes, or they are too long".into());
+        }
+        let mut rest = &*self.prefixes;
+        while let Some(prefix) = rest.split_off_first() {
+            for (others, which) in [(existing, "an existing"), (rest, "another provided")] {
+                if let Some(other) = others.iter().find(|other| other.starts_with(prefix) || prefix.starts_with(other))
+                {
+                    let [prefix, other] = [prefix, other].map(|prefix| String::from_utf8_lossy(prefix));
+                    let rule = "Prefixes for a single client must not overlap.";
+                    return Err(format!("ERR Prefix '{prefix}' overlaps with {which} prefix '{other}'. {rule}"));
+                }
+            }
+        }
+        if self.broadcast && self.prefixes.is_empty() {
+            self.prefixes.push(Bytes::new());
+        }
+        self.prefixes.extend_from_slice(existing);
+        self.prefixes.sort();
+        self.prefixes.dedup();
+        Ok(())
+    }
+}
+
+const PREFIXES_BYTES_MAX: usize = 64 << 10;

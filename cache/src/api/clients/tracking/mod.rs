@@ -1,0 +1,336 @@
+//! Client-side caching: the member of a connection tells it when keys that it has read change.
+//!
+//! ```text
+//! each owner ── Changes, over the link ──┐
+//!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
+//! this member's durable replicas ────────┘
+//! ```
+//! A member that has trackers follows the names of all changed keys. Owners and the log know nothing about clients.
+//!
+//! 1. A key enters the table before its read is sent, so no later change is missed.
+//! 2. An invalidation that arrives during a read is delivered after the reply. Otherwise the client would drop
+//!    nothing, and then store the old value.
+//! 3. The changes have no gaps. If some may be lost, the clients are told to drop all keys.
+
+mod commands;
+mod resume;
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos};
+
+use self::commands::Options;
+pub(crate) use self::commands::set_tracking;
+use self::resume::History;
+pub(crate) use self::resume::resume_tracking;
+use self::table::Table;
+use super::Clients;
+use super::connection::Connection;
+use crate::memory::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
+use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
+
+#[derive(Debug, Default)]
+pub(crate) struct Tracking {
+    trackers: BTreeMap<TrackerId, Tracker>,
+    table: Table,
+    prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
+    /// Trackers without a connection, and since when.
+    parked: VecDeque<(Nanos, TrackerId)>,
+    /// Delivered at the end of the step, when no reply is half written.
+    outbox: Vec<(TrackerId, Invalidation)>,
+    /// What the owners were last told.
+    is_following: bool,
+    /// The last tick at which every owner was in contact. `None` once the clients have been told of the silence.
+    contact_at: Option<Nanos>,
+}
+
+#[derive(Debug, Default)]
+struct Tracker {
+    conn: Option<ConnectionId>,
+    options: Options,
+    /// `CLIENT CACHING` applies to the next command.
+    caching: bool,
+    is_redirect_broken: bool,
+    has_read: bool,
+    has_read_memory_class: bool,
+    in_flight: Option<InFlight>,
+    /// Set if the client has asked to be resumable.
+    history: Option<History>,
+}
+
+/// A command that waits for its reply.
+#[derive(Debug, Default)]
+struct InFlight {
+    reads: bool,
+    deferred: Vec<Invalidation>,
+    deferred_bytes: usize,
+    /// How many of `deferred` were there at the last tick, and how many have been sent ahead.
+    aged: usize,
+    sent: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Invalidation {
+    Keys(Vec<Bytes>),
+    All,
+}
+
+impl Invalidation {
+    fn bytes(&self) -> usize {
+        let Self::Keys(keys) = self else { return size_of::<Self>() };
+        size_of::<Self>() + keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum::<usize>()
+    }
+}
+
+impl Tracking {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.trackers.is_empty()
+    }
+
+    /// Clients, keys, items and prefixes, for `INFO`.
+    pub(super) fn counts(&self) -> [usize; 4] {
+        [self.trackers.len() - self.parked.len(), self.table.readers.len(), self.table.items, self.prefixes.len()]
+    }
+
+    pub(super) const fn table_bytes(&self) -> usize {
+        self.table.bytes()
+    }
+
+    /// Registers the reads of a batch that is about to be sent.
+    pub(super) fn begin_call(&mut self, batch: &Batch) {
+        let Some((id, tracker)) = batch.tracker.and_then(|id| Some((id, self.trackers.get_mut(&id)?))) else { return };
+        let Options { broadcast, opt_in, opt_out, .. } = tracker.options;
+        let (in_flight, mut caching) = (tracker.in_flight.get_or_insert_default(), tracker.caching);
+        for_each_command(batch, |command, args| {
+            if may_read(command) && if caching { !opt_out } else { !opt_in } {
+                in_flight.reads = true;
+                command.keys(args).filter(|_| !broadcast).for_each(|key| self.table.insert(key, id));
+            }
+            caching &= batch.multi;
+            ControlFlow::<()>::Continue(())
+        });
+        tracker.has_read |= in_flight.reads;
+        tracker.has_read_memory_class |= in_flight.reads && batch.classes().of(batch.db as u8) == Class::Memory;
+    }
+
+    /// The connection's command has its reply.
+    pub(super) fn end_command(&mut self, conn: &Connection) {
+        let Some((id, tracker)) = conn.tracker.zip(self.of(conn)) else { return };
+        tracker.caching &= conn.multi.is_some() || conn.last_command.starts_with("client");
+        let deferred = tracker.in_flight.take().unwrap_or_default().deferred;
+        self.outbox.extend(deferred.into_iter().map(|invalidation| (id, invalidation)));
+    }
+
+    pub(crate) fn on_durable_changes(&mut self, keys: ChangedKeys) {
+        let mut list = Vec::new();
+        keys.into_changes().for_each(|(key, by)| Changes::append(&mut list, key, by));
+        list.into_iter().for_each(|changes| self.on_changes(changes));
+    }
+
+    pub(super) fn on_changes(&mut self, Changes { keys, all, by }: Changes) {
+        if all {
+            self.table = Table::default();
+            return self.invalidate_all(by, |_| true);
+        }
+        keys.iter().for_each(|key| self.invalidate_key(key, by));
+        let mut broadcasts = Vec::new();
+        for (prefix, ids) in &self.prefixes {
+            let matches: BTreeSet<_> = keys.iter().filter(|key| key.starts_with(prefix)).collect();
+            // Copied, so that a history does not keep the link's buffer alive.
+            let matches: Vec<_> = matches.into_iter().map(|key| Bytes::copy_from_slice(key)).collect();
+            let ids = ids.iter().take_while(|_| !matches.is_empty()).filter(|id| !self.ignores(**id, by));
+            broadcasts.extend(ids.map(|id| (*id, Invalidation::Keys(matches.clone()))));
+        }
+        broadcasts.into_iter().for_each(|(id, invalidation)| self.send(id, invalidation, by));
+    }
+
+    /// `tracker_of` returns the tracker that a connection names.
+    pub(crate) fn check_invariants(&self, tracker_of: impl Fn(ConnectionId) -> Option<TrackerId>) {
+        for (id, tracker) in &self.trackers {
+            match tracker.conn {
+                Some(conn) => assert_eq!(tracker_of(conn), Some(*id), "a tracker has outlived its connection"),
+                None => assert!(self.parked.iter().any(|(_, parked)| parked == id), "a tracker will never expire"),
+            }
+        }
+        assert!(self.prefixes.values().flatten().all(|id| self.trackers.contains_key(id)), "a prefix has no tracker");
+    }
+
+    fn of(&mut self, conn: &Connection) -> Option<&mut Tracker> {
+        self.trackers.get_mut(&conn.tracker?)
+    }
+
+    fn remove(&mut self, id: TrackerId) {
+        for prefix in self.trackers.remove(&id).unwrap_or_default().options.prefixes {
+            if self.prefixes.get_mut(&prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+                self.prefixes.remove(&prefix);
+            }
+        }
+        if self.trackers.is_empty() {
+            (self.table, self.outbox) = Default::default();
+        }
+    }
+
+    fn ignores(&self, id: TrackerId, by: Option<TrackerId>) -> bool {
+        by == Some(id) && self.trackers.get(&id).is_some_and(|tracker| tracker.options.no_loop)
+    }
+
+    fn invalidate_key(&mut self, key: &[u8], by: Option<TrackerId>) {
+        let Some((key, readers)) = self.table.remove(key) else { return };
+        for id in readers {
+            if self.ignores(id, by) {
+                // The entry may stand for a read that follows the write in the same batch.
+                self.table.insert(&key, id);
+            } else {
+                self.send(id, Invalidation::Keys(vec![key.clone()]), by);
+            }
+        }
+    }
+
+    fn invalidate_all(&mut self, by: Option<TrackerId>, is_affected: fn(&Tracker) -> bool) {
+        let ids: Vec<_> =
+            self.trackers.iter().filter_map(|(id, tracker)| is_affected(tracker).then_some(*id)).collect();
+        ids.into_iter().for_each(|id| self.send(id, Invalidation::All, by));
+    }
+
+    fn send(&mut self, id: TrackerId, invalidation: Invalidation, by: Option<TrackerId>) {
+        let Some(tracker) = self.trackers.get_mut(&id) else { return };
+        // As in Redis, a client gets the reply to its own write first.
+        let Some(in_flight) = tracker.in_flight.as_mut().filter(|in_flight| in_flight.reads || by == Some(id)) else {
+            return self.outbox.push((id, invalidation));
+        };
+        in_flight.deferred_bytes += invalidation.bytes();
+        in_flight.deferred.push(invalidation);
+        if in_flight.deferred_bytes > DEFERRED_BYTES_MAX {
+            *in_flight = InFlight { reads: true, deferred: vec![Invalidation::All], aged: 1, ..InFlight::default() };
+        }
+    }
+
+    /// A read can be held or blocked for long. Its client then gets the invalidations now, and again after the reply.
+    fn send_overdue(&mut self) {
+        for (id, tracker) in &mut self.trackers {
+            let Some(InFlight { deferred, aged, sent, .. }) = &mut tracker.in_flight else { continue };
+            self.outbox.extend(deferred.iter().take(*aged).skip(*sent).map(|invalidation| (*id, invalidation.clone())));
+            (*sent, *aged) = (*aged, deferred.len());
+        }
+    }
+}
+
+impl Clients {
+    /// Whether a client needs the changes of durable keys. It is true before that client's first read is requested.
+    pub(crate) fn has_trackers(&self) -> bool {
+        !self.tracking.is_empty()
+    }
+
+    /// This member has a new link to the group's owner, or has become the owner. Changes may have been lost.
+    pub(super) fn register_trackers(&mut self, group: GroupId) {
+        if self.tracking.is_following {
+            self.router.send_to_owner(group, ToOwner::Follow(true));
+            self.tracking.invalidate_all(None, |tracker| tracker.has_read_memory_class || tracker.options.broadcast);
+        }
+    }
+
+    pub(super) fn tick_trackers(&mut self) {
+        let now = self.router.time.now;
+        self.tracking.expire_parked(now);
+        self.tracking.send_overdue();
+        self.follow_changes();
+        let has_contact = self.tracking.is_empty() || self.router.groups().all(|group| self.router.has_contact(group));
+        let is_new_gap = if has_contact {
+            // Meanwhile, clients may have read through other members.
+            self.tracking.contact_at.replace(now).is_none()
+        } else {
+            self.tracking.contact_at.take_if(|at| now.since(*at) >= SILENCE_MAX).is_some()
+        };
+        if is_new_gap {
+            self.tracking.invalidate_all(None, |_| true);
+        }
+    }
+
+    pub(crate) fn deliver_invalidations(&mut self) {
+        while let Some(key) = self.tracking.table.victim(
+            self.router.settings.tracking_table_max_keys as usize,
+            self.router.settings.capacities.tracking_bytes,
+        ) {
+            self.tracking.invalidate_key(&key, None);
+        }
+        for (id, invalidation) in mem::take(&mut self.tracking.outbox) {
+            self.deliver_invalidation(id, invalidation);
+        }
+    }
+
+    /// Tells the owners whether this member needs their changes, if that is news.
+    fn follow_changes(&mut self) {
+        let is_needed = self.has_trackers();
+        if mem::replace(&mut self.tracking.is_following, is_needed) != is_needed {
+            self.tracking.contact_at = Some(self.router.time.now);
+            self.router.groups().for_each(|group| self.router.send_to_owner(group, ToOwner::Follow(is_needed)));
+        }
+    }
+
+    fn deliver_invalidation(&mut self, id: TrackerId, mut invalidation: Invalidation) {
+        let Some(tracker) = self.tracking.trackers.get_mut(&id) else { return };
+        let open = |id| self.connections.get(&id)?.as_deref().filter(|conn| conn.is_open());
+        let source = tracker.conn.and_then(open);
+        if let (Invalidation::Keys(keys), Some(conn), true) = (&mut invalidation, source, tracker.options.broadcast) {
+            keys.retain(|key| may_see(conn, key));
+            if keys.is_empty() {
+                return;
+            }
+        }
+        if let Some(history) = &mut tracker.history {
+            history.push(invalidation.clone());
+        }
+        let (Some(source), redirect) = (source.map(|conn| conn.id), tracker.options.redirect) else { return };
+        self.counters.invalidations += 1;
+        if let Some(target) = redirect.filter(|target| open(*target).is_none()) {
+            tracker.is_redirect_broken = true;
+            self.push_to(source, |conn| write_broken_redirect(conn, target));
+        } else {
+            self.push_to(redirect.unwrap_or(source), |conn| {
+                write_invalidation(conn, &invalidation, redirect.is_some())
+            });
+        }
+    }
+}
+
+/// What a script will read is unknown, so its declared keys count as read.
+fn may_read(command: &Command) -> bool {
+    command.flags.contains(Flags::READONLY) || command.group() == "scripting"
+}
+
+/// Unlike in Redis, a broadcast does not reveal the names of keys that the user has no right to.
+fn may_see(conn: &Connection, key: &[u8]) -> bool {
+    conn.login.as_ref().is_some_and(|login| login.may_know_key(key))
+}
+
+fn write_invalidation(conn: &mut Connection, invalidation: &Invalidation, is_redirected: bool) {
+    let head: &[&[u8]] = match conn.protocol {
+        Protocol::Resp3 => &[b"invalidate"],
+        Protocol::Resp2 if is_redirected && conn.is_resp2_subscriber() => &[b"message", b"__redis__:invalidate"],
+        Protocol::Resp2 => return,
+    };
+    let mut out = Writer::new(&mut conn.output, conn.protocol);
+    out.push(head.len() + 1);
+    head.iter().for_each(|part| out.bulk(part));
+    match invalidation {
+        Invalidation::Keys(keys) => out.bulks(keys),
+        Invalidation::All => out.null(),
+    }
+}
+
+fn write_broken_redirect(conn: &mut Connection, target: ConnectionId) {
+    if conn.protocol == Protocol::Resp3 {
+        let mut out = Writer::new(&mut conn.output, conn.protocol);
+        out.push(2);
+        out.bulk(b"tracking-redir-broken");
+        out.int(target.0.cast_signed());
+    }
+}
+
+const DEFERRED_BYTES_MAX: usize = 256 << 10;
+/// Longer than an election, which does not interrupt the changes of durable keys.
+const SILENCE_MAX: Nanos = Nanos::from_secs(2);

@@ -1,0 +1,121 @@
+//! `CLIENT RESUME`: a tracking client that reconnects learns what it has missed, and keeps the rest of its cache.
+//!
+//! The tracker outlives its connection and records its latest invalidations. Whenever that is not enough, such as at
+//! another member or after a long absence, the client is told to drop its cache.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+use super::{Invalidation, Tracking, may_see};
+use crate::api::clients::Clients;
+use crate::api::clients::connection::Connection;
+use crate::api::clients::progress::Stop;
+use crate::memory::messages::{Flow, TrackerId};
+use crate::model::hash::Hasher;
+use crate::parse_int;
+
+/// The latest invalidations since a ticket was issued.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// Works once. Otherwise the client's count could refer to another connection.
+    ticket: String,
+    user: String,
+    forgotten: usize,
+    recent: VecDeque<Invalidation>,
+    bytes: usize,
+}
+
+impl History {
+    pub(super) fn push(&mut self, invalidation: Invalidation) {
+        self.bytes += invalidation.bytes();
+        self.recent.push_back(invalidation);
+        while let Some(oldest) = self.recent.pop_front_if(|_| self.bytes > HISTORY_BYTES_MAX) {
+            self.bytes -= oldest.bytes();
+            self.forgotten += 1;
+        }
+    }
+
+    /// The keys of all invalidations but the first `received`, or `None` if any key may have changed.
+    fn keys_after(&self, received: usize) -> Option<BTreeSet<Bytes>> {
+        let skipped = received.checked_sub(self.forgotten).filter(|skipped| *skipped <= self.recent.len())?;
+        let mut missed = BTreeSet::new();
+        for invalidation in self.recent.range(skipped..) {
+            let Invalidation::Keys(keys) = invalidation else { return None };
+            missed.extend(keys.iter().cloned());
+        }
+        Some(missed)
+    }
+}
+
+impl Tracking {
+    /// The tracker's connection has closed.
+    pub(crate) fn park(&mut self, id: TrackerId, now: Nanos) {
+        let Some(tracker) = self.trackers.get_mut(&id).filter(|tracker| tracker.history.is_some()) else {
+            return self.remove(id);
+        };
+        tracker.conn = None;
+        self.parked.push_back((now, id));
+        self.expire_parked(now);
+    }
+
+    pub(super) fn expire_parked(&mut self, now: Nanos) {
+        while let Some(&(since, id)) = self.parked.front()
+            && (self.parked.len() > PARKED_MAX || now.since(since) >= PARKED_TIME_MAX)
+        {
+            self.parked.pop_front();
+            self.remove(id);
+        }
+    }
+}
+
+/// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
+pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    conn.tracker.ok_or("ERR CLIENT RESUME can be called only when the client is in tracking mode")?;
+    let missed = match operands {
+        [] => None,
+        [ticket, received] => {
+            let received = parse_int(received).and_then(|count| usize::try_from(count).ok());
+            take_over(clients, conn, ticket, received.ok_or(crate::Error::NOT_INTEGER)?)
+        }
+        _ => return Err(crate::Error::SYNTAX.into()),
+    };
+    let number = clients.router.next_number();
+    let secret = Hasher(clients.router.settings.seed).long(&number.to_le_bytes());
+    let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
+    let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
+    let mut out = conn.reply();
+    out.array(2);
+    out.bulk(ticket.as_bytes());
+    out.or_null(missed, |out, keys| out.bulks(keys));
+    if let Some(tracker) = clients.tracking.of(conn) {
+        tracker.history = Some(History { ticket, user: conn.user().to_owned(), ..History::default() });
+    }
+    Ok(())
+}
+
+/// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed.
+fn take_over(clients: &mut Clients, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
+    let ticket = str::from_utf8(ticket).ok()?;
+    let (old_id, new_id) = (TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?, conn.tracker?);
+    let (old, new) = (clients.tracking.trackers.get(&old_id)?, clients.tracking.trackers.get(&new_id)?);
+    let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
+    if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
+        return None;
+    }
+    let (missed, options) = (history.keys_after(received)?, new.options.clone());
+    // The client may have noticed the end of its old connection before the server has.
+    if let Some(old_conn) = old.conn {
+        clients.with_connection(old_conn, |clients, conn| clients.close(conn, Flow::Abort));
+    }
+    let tracker = clients.tracking.trackers.get_mut(&old_id)?;
+    (tracker.conn, tracker.options, conn.tracker) = (Some(conn.id), options, Some(old_id));
+    clients.tracking.parked.retain(|(_, id)| *id != old_id);
+    clients.tracking.remove(new_id);
+    Some(missed)
+}
+
+const HISTORY_BYTES_MAX: usize = 256 << 10;
+const PARKED_MAX: usize = 1024;
+const PARKED_TIME_MAX: Nanos = Nanos::from_secs(60);

@@ -1,0 +1,71 @@
+//! The settings of the cache and its ports.
+
+use triune_member::settings::{Invalid, Parsed, shared, size};
+
+use crate::model::bindings::Bindings;
+use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::keyspace::{EventClasses, Policy};
+
+triune_member::settings! {
+    /// The section `cache` of a configuration file. By default every database is durable.
+    pub struct Settings: Default {
+        /// The database that Redis Cluster clients use
+        cluster_database: u8 = database,
+            shared("redis.cluster_database", "redis-cluster-database", "0").named("DATABASE");
+        /// Cache databases that are kept only in the leader's memory and lost when it fails, such as 8-15, or none; all
+        /// others are durable. In an existing cluster it changes only empty databases [default: none in a new cluster,
+        /// otherwise unchanged; dev: 8-15]
+        memory_databases: Option<Classes> = |text| (!text.is_empty()).then(|| text.parse()).transpose(),
+            shared("cache.memory_databases", "cache-memory-databases", "").named("DATABASES");
+        /// Memory limit for the durable databases, and separately for the others: a size, or a share of the machine's
+        /// or container's memory; 0 means no limit
+        maxmemory: MemoryLimit = memory_limit, shared("cache.maxmemory", "maxmemory", "25%").named("SIZE|PERCENT");
+        /// What happens at --maxmemory: noeviction rejects writes; allkeys-lru and Redis's other policies evict keys
+        /// from the memory databases
+        maxmemory_policy: Policy = policy,
+            shared("cache.maxmemory_policy", "maxmemory-policy", "noeviction").named("POLICY");
+        /// Like --maxmemory-policy, for the durable databases. Any policy but noeviction can delete jobs and locks
+        durable_policy: Policy = policy,
+            shared("cache.durable_policy", "cache-durable-policy", "noeviction").named("POLICY");
+        /// Keyspace notifications to publish, in Redis's letters, such as Ex or KEA; equal on all members
+        notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
+            shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");
+        /// Read-through: with 8/user:=/users/, the key user:7 in memory database 8 shows the key /users/7 of the
+        /// key-value store; must be equal on all members
+        bind: Bindings = str::parse, shared("cache.bind", "cache-bind", "").named("DB/CACHE=KEY,...");
+    }
+    check = check_bindings;
+}
+
+/// How much memory each class may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemoryLimit {
+    /// 0 means no limit.
+    Bytes(u64),
+    /// From 1 to 100, of the physical memory or the limit of the process's control group.
+    Percent(u8),
+}
+
+fn check_bindings(Settings { bind, memory_databases, .. }: &Settings) -> Result<(), Invalid> {
+    let is_named = |db| memory_databases.is_some_and(|classes| classes.of(db) == Class::Memory);
+    let invalid = Invalid { path: "cache.bind", expected: "only databases that --cache-memory-databases names" };
+    if bind.databases().all(is_named) { Ok(()) } else { Err(invalid) }
+}
+
+fn database(text: &str) -> Parsed<u8> {
+    text.parse().ok().filter(|db| *db < DATABASES).ok_or("a database from 0 to 15")
+}
+
+fn memory_limit(text: &str) -> Parsed<MemoryLimit> {
+    match (text.strip_suffix('%').map(str::parse), size(text)) {
+        (Some(Ok(percent @ 1..=100)), _) => Ok(MemoryLimit::Percent(percent)),
+        (_, Ok(bytes)) => Ok(MemoryLimit::Bytes(bytes)),
+        _ => Err("a size such as 512MiB or 2GiB, or a share of memory from 1% to 100%"),
+    }
+}
+
+fn policy(text: &str) -> Parsed<Policy> {
+    const EXPECTED: &str = "noeviction, allkeys-lru, allkeys-lfu, allkeys-random, volatile-lru, volatile-lfu, \
+                            volatile-random, volatile-ttl";
+    text.parse().or(Err(EXPECTED))
+}

@@ -1,0 +1,145 @@
+//! Translates between a [`Server`](crate::server::Server) and the member that it runs on.
+//!
+//! It has no thread and no clock, so the service and the simulator share it.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+
+use triune_member::api::{Call, Output, Refusal, Reply, Request};
+use triune_member::store as stores;
+use triune_member::system::MemberRecord;
+use triune_transport::{Channel, GroupId, NodeId, ServiceId};
+
+use crate::api::server::{DurableRequest, DurableResult, Input, Member, TxnId};
+use crate::model::error::LOADING;
+use crate::model::partition::StepResult;
+use crate::store::txn::Txn;
+use crate::store::{self as cache, CacheReply, CacheStore, Op, Query};
+
+/// Marks the frames between two servers.
+pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Forward };
+
+/// The numbers of the two addresses in the member table.
+pub(crate) const STANDALONE_ADDRESS: u32 = 2;
+pub(crate) const CLUSTER_ADDRESS: u32 = 3;
+
+/// Returns what the server must learn of a member's output, and the output itself if others need it too.
+///
+/// [`Output::Lease`] is no input. It must show in the server's clock at once.
+pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
+    match output {
+        Output::HandOver { group, epoch, candidates } => (Some(Input::HandOver(group, epoch, candidates)), None),
+        Output::Store { group, event, .. } if event.get::<CacheStore>().is_some() => {
+            (event.take::<CacheStore>().map(|event| of_event(group, event)), None)
+        }
+        Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
+        Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
+        _ => (None, Some(output)),
+    }
+}
+
+/// Returns what the member must be told for [`Effect::Prepared`](crate::server::Effect::Prepared).
+pub fn prepared(id: TxnId, txn: Txn) -> Request {
+    Request::Store {
+        group: id.group(),
+        input: stores::Input::new::<CacheStore>(cache::Input::Prepared(id, Box::new(txn))),
+    }
+}
+
+/// A request of the durable class on its way through the member.
+#[derive(Debug)]
+pub struct DurableCall {
+    group: GroupId,
+    writes: bool,
+    may_use_log: bool,
+}
+
+impl DurableCall {
+    /// Also returns the first call to make. `now_ms` is the log's time, or a guess unless it `is_known`.
+    pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
+        let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
+        let may_use_log = !matches!(request, DurableRequest::TryRead(_));
+        let read = Call::read::<CacheStore>;
+        let call = match request {
+            DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
+            // Only the log can tell which keys have expired.
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) if !is_known => Call::write(Op::Batch(batch)),
+            DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => read(Query::Batch { batch, now_ms }, true),
+            DurableRequest::Peek(batch) => read(Query::Batch { batch, now_ms }, false),
+            DurableRequest::Versions(db, keys) => read(Query::Versions { db, keys }, true),
+            DurableRequest::Step(step) => Call::write(Op::Step(step)),
+            DurableRequest::CatchUp => read(Query::Ownership, true),
+            DurableRequest::Stats => read(Query::Stats, false),
+        };
+        (Self { group, writes, may_use_log }, call.in_group(group))
+    }
+
+    /// Takes the result of the last call. Returns the request's result, or another call to make.
+    ///
+    /// # Panics
+    /// If `result` answers another call.
+    pub fn answered(&self, result: Result<Reply, Refusal>) -> ControlFlow<DurableResult, Call> {
+        Break(match result.map(Reply::answer) {
+            Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),
+            Ok(Some(CacheReply::NeedsLog(batch))) => {
+                return Continue(Call::write(Op::Batch(batch)).in_group(self.group));
+            }
+            Ok(Some(CacheReply::Replies(replies))) => DurableResult::Replies(replies),
+            Ok(Some(CacheReply::Versions(versions))) => DurableResult::Versions(versions),
+            Ok(Some(CacheReply::Stats(stats))) => DurableResult::Stats(stats),
+            Ok(Some(CacheReply::Step(result))) => DurableResult::Step(result),
+            Ok(Some(CacheReply::Ownership(_))) => DurableResult::Step(StepResult::Done),
+            Ok(other) => unreachable!("the cache answered {other:?}"),
+            Err(refusal) => error_text(&refusal, self.writes).map_or(DurableResult::Unknown, DurableResult::Refused),
+        })
+    }
+}
+
+fn of_event(group: GroupId, event: cache::Event) -> Input {
+    match event {
+        cache::Event::Changed(keys) => Input::DurableChanges(keys),
+        cache::Event::Ready(keys) => Input::DurableReady(keys),
+        cache::Event::Installed => Input::DurableInstalled,
+        cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
+        cache::Event::Begin(epoch) => Input::Begin(group, epoch),
+        cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
+        cache::Event::Fence(epoch, id, txn) => Input::Fence(epoch, id, txn),
+        cache::Event::Released => Input::DurableReleased(group),
+        cache::Event::Conclude(id, held) => Input::Conclude(id, held),
+    }
+}
+
+fn member(record: &MemberRecord) -> Member {
+    let address = |number| {
+        let (host, port) = record.addrs.as_ref()?.get(number)?.rsplit_once(':')?;
+        Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
+    };
+    let (cluster_addr, standalone_addr) = (address(CLUSTER_ADDRESS), address(STANDALONE_ADDRESS));
+    Member { node: NodeId(record.disk), cluster_addr, standalone_addr }
+}
+
+/// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
+/// Returns `None` if a write may have taken effect.
+pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
+    use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
+    Some(match refusal {
+        TimedOut | Unknown | Stopped if writes => return None,
+        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
+        Busy => "TRYAGAIN too many requests are waiting for the log".into(),
+        NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
+        Corrupt => "MISCONF durable databases are unavailable while the CORRUPT alarm is active".into(),
+        other => format!("ERR {other}"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_an_error_only_for_a_read() {
+        for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Stopped] {
+            assert!(error_text(&refusal, true).is_none());
+            assert!(error_text(&refusal, false).is_some());
+        }
+    }
+}

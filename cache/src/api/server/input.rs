@@ -1,0 +1,75 @@
+//! The events that a [`Server`](crate::server::Server) takes from its embedder.
+
+use bytes::Bytes;
+use triune_transport::{GroupId, NodeId};
+
+use crate::ChangedKeys;
+use crate::memory::messages::{ConnectionId, DurableResult, Member, SourceEvent, TxnId, UserResult};
+use crate::memory::owner::{Round, ScriptHost};
+use crate::model::acl::Users;
+use crate::model::partition::Ownership;
+use crate::store::txn::Txn;
+
+/// Everything that happens to a server, apart from bytes that clients send.
+#[derive(Debug)]
+pub enum Input {
+    /// The group's leader, as far as this member knows, and the term.
+    Leader(GroupId, Option<NodeId>, u64),
+    /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
+    Begin(GroupId, u64),
+    /// This member's replica of the group has changed or was loaded. It must keep its order with `Begin` and
+    /// `Conclude`.
+    Ownership(GroupId, Box<Ownership>),
+    /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
+    /// first, and answer with [`Effect::HandedOver`](crate::server::Effect::HandedOver) unless the term ends.
+    HandOver(GroupId, u64, Vec<NodeId>),
+    /// This member shuts down, so it accepts no further handover.
+    Stopping,
+    /// The complete member list has changed.
+    Members(Vec<Member>),
+    /// Another member's [`Effect::Send`](crate::server::Effect::Send) has arrived.
+    Frame(NodeId, Bytes),
+    /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
+    PeerDown(NodeId),
+    /// Fence the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::server::Effect::Prepared).
+    Prepare(TxnId, Txn),
+    /// Precedes `Begin` of this term, for each transaction that has voted earlier and still holds memory-class keys.
+    Fence(u64, TxnId, Txn),
+    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    Conclude(TxnId, Option<bool>),
+    /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
+    /// [`Effect::Commit`](crate::server::Effect::Commit) with this number.
+    Durable(u64, DurableResult),
+    /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
+    DurableReady(Option<Vec<(u8, Bytes)>>),
+    /// A transaction has released durable keys in this group, for which requests may wait.
+    DurableReleased(GroupId),
+    /// A snapshot has replaced the durable keys of a group, so any of them may have changed.
+    DurableInstalled,
+    /// This member has applied changes of durable keys. They should precede the result of the request that made them.
+    DurableChanges(ChangedKeys),
+    /// Keeps the bound keys up to date.
+    Source(SourceEvent),
+    /// A write to the source waits for an [`Effect::Synced`](crate::server::Effect::Synced) of this revision or a later
+    /// one.
+    Sync(u64),
+    /// The result of [`Round::run`].
+    Scripts(Box<Round>),
+    /// The user table has changed. It must precede the result of the request that changed it.
+    Users(Users),
+    /// The result of the [`Effect::User`](crate::server::Effect::User) with this number.
+    User(u64, UserResult),
+    /// The client has closed its side. Commands that it sent before still run, unless they have to wait.
+    EndOfInput(ConnectionId),
+    /// The connection is gone.
+    Closed(ConnectionId),
+    /// The deadline has passed, or the lease has changed.
+    Wake,
+}
+
+impl Round {
+    /// Runs the scripts, which may take any time. They stop when the server is dropped. Pass the result to the server.
+    pub fn run(self: Box<Self>, host: &mut dyn ScriptHost) -> Input {
+        Input::Scripts(self.run_tasks(host))
+    }
+}

@@ -1,0 +1,304 @@
+//! One member's Redis server as a pure state machine: bytes and events in, bytes and effects out.
+//!
+//! ```text
+//! Server ─┬─ Clients ── Router ─┬─ Owner    a group that this member leads
+//!         │              ▲      └─ Link     a group that another member leads
+//!         └─ Transfers ──┘
+//! ```
+//!
+//! | object | folder | state |
+//! |---|---|---|
+//! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
+//! | `Router` | `memory/router/` | leaders, slots and links |
+//! | `Owner` | `memory/owner/` | one group's values of the memory class, fences and rounds of scripts, for one term |
+//! | `Transfers` | `memory/transfer/` | values on their way from one owner to another |
+//!
+//! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
+//! and carries the owners' messages back to the clients.
+
+mod input;
+mod routing;
+
+use bytes::Bytes;
+use triune_transport::Nanos;
+
+pub use self::input::Input;
+use crate::api::clients::Clients;
+use crate::memory::messages::TICK;
+pub use crate::memory::messages::{
+    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow,
+    Lease, Load, Member, MemoryUsage, Mode, ProcessUsage, Reading, Settings, SourceEvent, SourceValue, Tuning, TxnId,
+    UserRequest, UserResult,
+};
+use crate::memory::owner::Owner;
+pub use crate::memory::owner::{Effect, Question, Round, ScriptHost};
+use crate::memory::router::Router;
+use crate::memory::transfer::Transfers;
+use crate::{EventClasses, Stats};
+
+/// All Redis connections of one member and, while the member leads, the values of the memory class.
+///
+/// The embedder passes on bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
+/// events with [`step`](Self::step). Whenever [`has_effects`](Self::has_effects) is true, it calls
+/// [`take_effects`](Self::take_effects) and reads [`next_deadline`](Self::next_deadline) again.
+#[derive(Debug)]
+pub struct Server {
+    clients: Clients,
+    transfers: Transfers,
+    next_tick: Nanos,
+}
+
+impl Server {
+    /// Creates a server that knows no leader yet. It needs no login until [`Input::Users`] says so.
+    pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
+        let (time, transfers) = (clock.read(), Transfers::new(settings.groups));
+        Self { clients: Clients::new(Router::new(settings, time)), transfers, next_tick: time.now }
+    }
+
+    /// Adds a connection. It exists until [`Input::Closed`].
+    pub fn connect(&mut self, client: Client) -> ConnectionId {
+        self.clients.connect(client)
+    }
+
+    /// Runs the commands that `bytes` complete. Call [`take_output`](Self::take_output) afterwards.
+    pub fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
+        self.clients.router.time = clock.read();
+        self.clients.receive(clock, id, bytes);
+        self.settle(clock);
+    }
+
+    /// Moves the connection's output into `buffer` if that is empty, and returns what to do next.
+    ///
+    /// The buffer counts against `maxmemory` until the next call, or until [`output_sent`](Self::output_sent).
+    pub fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
+        self.clients.take_output(id, buffer)
+    }
+
+    /// The embedder has written and freed the buffer from [`take_output`](Self::take_output).
+    pub fn output_sent(&mut self, id: ConnectionId) {
+        self.clients.output_sent(id);
+    }
+
+    /// Whether the client has logged in, or needs no login.
+    pub fn has_login(&self, id: ConnectionId) -> bool {
+        self.clients.has_login(id)
+    }
+
+    /// Handles one event.
+    pub fn step(&mut self, clock: &dyn Clock, input: Input) {
+        let router = &mut self.clients.router;
+        router.time = clock.read();
+        match input {
+            Input::Leader(group, ..)
+            | Input::Begin(group, _)
+            | Input::Ownership(group, _)
+            | Input::DurableReleased(group)
+                if !router.shards.has(group) => {}
+            Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
+            Input::Begin(group, epoch) if epoch == router.shards[group].epoch => router.with_owner(group, Owner::begin),
+            Input::Begin(..) => {}
+            Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
+            Input::HandOver(group, epoch, candidates) => {
+                self.transfers.begin_handover(router, group, epoch, candidates)
+            }
+            Input::Stopping => self.transfers.begin_stop(),
+            Input::Members(members) => router.members = members,
+            Input::Frame(from, frame) => self.on_frame(from, frame),
+            Input::PeerDown(node) => router.groups().for_each(|group| self.on_peer_down(group, node)),
+            Input::Prepare(id, _) | Input::Fence(_, id, _) | Input::Conclude(id, _)
+                if !router.shards.has(id.group()) => {}
+            Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
+            Input::Fence(epoch, id, txn) if epoch == router.shards[id.group()].epoch => {
+                router.with_owner(id.group(), |owner, _| owner.restore_fence(id, txn))
+            }
+            Input::Fence(..) => {}
+            Input::Conclude(id, held) => router.with_owner(id.group(), |owner, time| owner.conclude(time, id, held)),
+            Input::DurableReleased(group) => self.on_released(group),
+            Input::Durable(call, result) => self.on_durable_result(call, result),
+            Input::DurableReady(keys) => self.clients.on_durable_ready(keys),
+            Input::DurableInstalled => self.clients.on_durable_installed(),
+            Input::DurableChanges(keys) => self.clients.on_durable_changes(keys),
+            Input::Source(event) => router.for_each_owner(|owner, time| owner.on_source(time, &event)),
+            Input::Sync(revision) => router.sync(revision),
+            Input::Scripts(round) => self.on_round(*round),
+            Input::Users(users) => self.clients.set_users(users),
+            Input::User(call, result) => self.clients.on_user_result(call, result),
+            Input::EndOfInput(id) => self.clients.on_end_of_input(id),
+            Input::Closed(id) => self.clients.disconnect(id),
+            Input::Wake => self.on_wake(),
+        }
+        self.transfers.advance(&mut self.clients.router);
+        self.settle(clock);
+    }
+
+    /// Returns whether [`take_effects`](Self::take_effects) is due. Commands that run in place cause no effects.
+    pub fn has_effects(&self) -> bool {
+        self.clients.router.needs_flush || !self.clients.router.effects.is_empty()
+    }
+
+    /// Appends the pending effects to `out`. Messages for the same member share a frame, and durable commands share a
+    /// request, so call it once for many steps.
+    pub fn take_effects(&mut self, out: &mut Vec<Effect>) {
+        self.clients.send_shared();
+        let router = &mut self.clients.router;
+        router.needs_flush = false;
+        router.groups().for_each(|group| router.flush_links(group));
+        out.append(&mut router.effects);
+    }
+
+    /// Returns when to step with [`Input::Wake`].
+    pub fn next_deadline(&self) -> Nanos {
+        let owner = self.clients.router.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
+        self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.clients.next_deadline())
+    }
+
+    /// Returns the connections that wait for this [`Effect::Durable`], [`Effect::Commit`] or [`Effect::User`].
+    ///
+    /// Once one of them has closed, a write must not be proposed again. With several, no [`Effect::Cancel`] says so.
+    pub fn callers_of(&self, call: u64) -> impl Iterator<Item = ConnectionId> {
+        self.clients.callers_of(call)
+    }
+
+    /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's rights.
+    pub fn answer(&mut self, question: Question) -> Vec<u8> {
+        self.clients.answer(question)
+    }
+
+    /// While this is false, the embedder may drop [`Input::DurableChanges`].
+    pub fn wants_durable_changes(&self) -> bool {
+        self.clients.has_trackers() || self.clients.router.settings.keyspace_events != EventClasses::default()
+    }
+
+    /// Returns the totals since the start.
+    pub fn counters(&self) -> Counters {
+        Counters { memory_losses: self.transfers.memory_losses, ..self.clients.counters() }
+    }
+
+    /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.
+    pub fn set_rejected_connections(&mut self, total: u64) {
+        self.clients.rejected_connections = total;
+    }
+
+    /// Returns how much of [`Settings::capacities`] is in use.
+    pub fn capacities_used(&self) -> Capacities {
+        self.clients.capacities_used()
+    }
+
+    /// Returns the figures of the memory class in the groups that this member leads, if any.
+    pub fn stats(&self) -> Option<Stats> {
+        self.clients.router.owners().map(Owner::stats).reduce(Stats::plus)
+    }
+
+    /// Returns the current figures.
+    #[inline]
+    pub fn memory_usage(&self) -> MemoryUsage {
+        self.clients.memory_usage()
+    }
+
+    /// Returns the current `maxmemory`, or 0 for no limit.
+    pub fn maxmemory(&self) -> u64 {
+        self.clients.router.settings.maxmemory
+    }
+
+    /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
+    ///
+    /// Its course depends on addresses, so it changes nothing else. [`step`](Self::step) does a slice only between two
+    /// rounds of scripts, when the embedder has no chance to.
+    pub fn defragment(&mut self) -> bool {
+        self.clients.router.defragment()
+    }
+
+    /// Tells a member that is stopping what it still has to wait for.
+    pub fn departure(&self) -> Departure {
+        self.transfers.departure(&self.clients.router)
+    }
+
+    /// Starts no further scripts, and kills those that are slow and have not written. Returns whether
+    /// [`Self::save`] would find all values. If not, go on with the events and call it again.
+    pub fn prepare_save(&mut self) -> bool {
+        self.clients.router.for_each_owner(Owner::end_scripts);
+        !self.clients.router.owners().any(Owner::has_lent_values)
+    }
+
+    /// Ends all terms and passes the values to `write`, as records for [`Self::load`]. O(keys).
+    ///
+    /// The values that a script is using are left out: see [`Self::prepare_save`].
+    ///
+    /// # Errors
+    /// The first error of `write`.
+    pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        for group in self.clients.router.groups() {
+            self.set_leader(group, None, 0);
+            self.transfers.save(&self.clients.router, group, &mut write)?;
+        }
+        Ok(())
+    }
+
+    /// Takes the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
+    /// values are used only if all its records arrive.
+    pub fn load(&mut self, record: Bytes) -> bool {
+        self.transfers.load(&self.clients.router, record)
+    }
+
+    /// Checks the memory accounting, calls, waiters, fences and ownership against each other. It is meant for tests,
+    /// after [`step`](Self::step) or [`receive`](Self::receive). O(keys + connections).
+    ///
+    /// # Panics
+    /// If an invariant is broken, which is a bug in this crate.
+    pub fn check_invariants(&self) {
+        self.clients.check_invariants();
+        self.clients.router.check_invariants();
+        self.transfers.check_invariants(&self.clients.router);
+    }
+
+    fn on_wake(&mut self) {
+        let now = self.clients.router.time.now;
+        self.clients.router.for_each_owner(Owner::wake);
+        self.transfers.wake(now);
+        self.clients.wake();
+        self.watch_rounds();
+        if now >= self.next_tick {
+            self.next_tick = now.after(TICK);
+            self.clients.check_contact();
+            let (is_listening, router) = (self.clients.is_listening(), &mut self.clients.router);
+            router.for_each_owner(|owner, _| owner.allow_keep_awake());
+            router.groups().for_each(|group| router.tick_links(group, is_listening));
+            self.clients.tick();
+        }
+        self.clients.close_unused();
+    }
+
+    /// Lets the owners and the connections take turns until both have to wait.
+    fn settle(&mut self, clock: &dyn Clock) {
+        loop {
+            self.run_owners(clock);
+            if self.clients.limit_memory() {
+                // Evictions cause notifications and invalidations.
+                self.run_owners(clock);
+            }
+            if !self.clients.resume(clock) {
+                return;
+            }
+        }
+    }
+
+    fn run_owners(&mut self, clock: &dyn Clock) {
+        for group in self.clients.router.groups() {
+            while let Some(owner) = &mut self.clients.router.shards[group].owner
+                && let messages = owner.run(clock, &mut self.clients.router.effects)
+                && !messages.is_empty()
+            {
+                // This member takes its replies at once, so its jobs that have waited for that run in the next turn.
+                owner.set_backlog(self.clients.router.settings.node, 0);
+                messages.into_iter().for_each(|(node, message)| self.send_to_clients(group, node, message));
+                self.clients.limit_memory();
+            }
+        }
+        if self.clients.has_trackers() {
+            self.clients.deliver_invalidations();
+        }
+        if self.clients.router.needs_flush {
+            self.clients.router.measure_links();
+        }
+    }
+}

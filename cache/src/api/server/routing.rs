@@ -1,0 +1,241 @@
+//! Follows each group's leader and slots, and passes frames and results to the object that waits for them.
+
+use std::mem;
+
+use bytes::Bytes;
+use prost::Message as _;
+use tracing::debug;
+use triune_transport::{GroupId, NodeId};
+
+use super::Server;
+use crate::memory::messages::{Action, DurableResult, FIRST, Job, Notice, ToClients, ToOwner};
+use crate::memory::owner::{Effect, Owner, Round};
+use crate::memory::router::{Frame, Router};
+use crate::model::partition::Ownership;
+
+impl Server {
+    pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
+        let (me, shard) = (self.clients.router.settings.node, &mut self.clients.router.shards[group]);
+        let followed = shard.owner.as_ref().map(|_| me).or(shard.uplink.as_ref().map(|uplink| uplink.node));
+        shard.leader = leader;
+        match leader {
+            // A follower that loses contact keeps its link, because the same owner may come back with the replies.
+            None if shard.owner.is_none() => return,
+            None => self.end_term(group, "this member no longer leads"),
+            Some(_) if (leader, epoch) == (followed, shard.epoch) => {}
+            Some(node) => {
+                let lost = shard.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
+                let is_cold = shard.epoch == 0;
+                self.end_term(group, "a new term has begun");
+                self.clients.router.shards[group].epoch = epoch;
+                debug!(
+                    node = me.0,
+                    group = group.0,
+                    epoch,
+                    owner = node.0,
+                    previous = followed.map(|node| node.0),
+                    was_unreachable = lost.is_some(),
+                    "the cache has a new owner, because the group has elected a leader"
+                );
+                if node == me {
+                    self.become_owner(group, lost, is_cold);
+                } else {
+                    self.open_uplink(group, node);
+                }
+            }
+        }
+        self.clients.retry_unsent_calls();
+    }
+
+    pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
+        let (router, layout) = (&mut self.clients.router, &ownership.layout);
+        let has_new_layout = router.shards[group].ownership.layout.version != layout.version;
+        // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
+        if layout.version > router.layout.version {
+            debug!(
+                node = router.settings.node.0, group = group.0, version = layout.version, phase = ?layout.phase(),
+                moving = ?layout.moving, "routing by a newer slot layout, because the group has applied it"
+            );
+            router.layout.clone_from(layout);
+        }
+        router.shards[group].ownership = ownership;
+        router.slot_updates += 1;
+        self.transfers.plan_move(&router.shards[FIRST].ownership);
+        self.clients.retry_unsent_calls();
+        if has_new_layout {
+            self.clients.router.share_memory();
+            // A blocked command must follow its slot to the new group.
+            self.clients.on_durable_ready(None);
+        }
+    }
+
+    /// The requests that have met a held key wait like those that have met a moving slot.
+    pub(super) fn on_released(&mut self, group: GroupId) {
+        self.clients.router.slot_updates += 1;
+        self.clients.router.with_owner(group, Owner::wake);
+        self.clients.retry_unsent_calls();
+    }
+
+    /// Delivers a message of the group's local owner to this member's clients or to another member's.
+    pub(super) fn send_to_clients(&mut self, group: GroupId, node: NodeId, message: ToClients) {
+        if node == self.clients.router.settings.node {
+            self.clients.router.needs_flush = true;
+            self.clients.on_message(group, message);
+        } else {
+            self.clients.router.send_to_member(group, node, message);
+        }
+    }
+
+    pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
+        let (Ok(frame), router) = (Frame::decode(frame), &mut self.clients.router) else { return };
+        // A receipt names its stream, and no term.
+        if let Some(receipt) = &frame.receipt {
+            return self.transfers.on_receipt(router.time.now, receipt);
+        }
+        let group = GroupId(frame.group);
+        if !router.shards.has(group) || frame.epoch != router.shards[group].epoch {
+            return;
+        }
+        router.needs_flush = true;
+        if let Some(message) = &frame.chunk {
+            self.transfers.on_chunk(router, group, from, message);
+        } else if router.shards[group].owner.is_some() {
+            self.on_frame_from_member(group, from, &frame);
+        } else {
+            self.on_frame_from_owner(group, from, &frame);
+        }
+    }
+
+    pub(super) fn on_peer_down(&mut self, group: GroupId, node: NodeId) {
+        let router = &mut self.clients.router;
+        if let Some(uplink) = router.shards[group].uplink.as_mut().filter(|uplink| uplink.node == node) {
+            uplink.connected = false;
+        }
+        self.transfers.on_successor_down(group, node);
+        // An element popped for a dead member would be lost. A living member sends its jobs again.
+        router.with_owner(group, |owner, _| owner.cancel_member(node));
+    }
+
+    /// Owners, connections and transfers take their numbers from one sequence.
+    pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+        let router = &self.clients.router;
+        let commits =
+            |group: &GroupId| router.shards[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
+        if let Some(group) = router.groups().find(commits) {
+            self.clients.router.with_owner(group, |owner, time| owner.end_commit(time, result));
+        } else if self.clients.has_made(call) {
+            self.clients.on_durable_result(call, result);
+        } else {
+            self.transfers.on_result(&mut self.clients.router, call, result);
+        }
+    }
+
+    pub(super) fn on_round(&mut self, round: Round) {
+        let router = &mut self.clients.router;
+        let (group, call) = (round.group, router.next_number());
+        let Some(owner) = router.shards[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
+        let (notice, commit) = owner.end_round(&router.time, round, call);
+        // The keyspace may have missed a `CONFIG SET`.
+        router.configure_owners();
+        // The next round may take the keyspace in this step, so under steady load this is the only chance.
+        self.clients.limit_memory();
+        self.defragment();
+        self.clients.router.effects.extend(commit.map(|request| Effect::Durable(call, group, request)));
+        self.announce_scripts(group, notice);
+    }
+
+    pub(super) fn watch_rounds(&mut self) {
+        for group in self.clients.router.groups() {
+            let Router { shards, time, .. } = &mut self.clients.router;
+            let notice = shards[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
+            self.announce_scripts(group, notice);
+        }
+    }
+
+    fn announce_scripts(&mut self, group: GroupId, notice: Option<Notice>) {
+        let (Some(notice), router) = (notice, &self.clients.router) else { return };
+        let links = router.shards[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
+        for node in links.map(|(node, _)| *node).chain([router.settings.node]).collect::<Vec<_>>() {
+            self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
+        }
+    }
+
+    fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
+        let router = &mut self.clients.router;
+        let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
+        let owner = Owner::new(&router.settings, group, router.shards[group].epoch, router.time.now, others.collect());
+        router.shards[group].owner = Some(owner);
+        router.configure_owners();
+        self.transfers.begin_succession(router, group, lost, is_cold);
+        self.clients.register_with_owner(group);
+    }
+
+    fn end_term(&mut self, group: GroupId, reason: &str) {
+        // The values are retained first, while the owner and its links still show which replies may be lost.
+        self.transfers.end_succession(&mut self.clients.router, group);
+        for (node, message) in
+            self.clients.router.shards[group].owner.take().map(|owner| owner.end(reason)).unwrap_or_default()
+        {
+            self.send_to_clients(group, node, message);
+        }
+        self.clients.router.drop_links(group);
+        self.clients.router.share_memory();
+        self.clients.retry_jobs(group);
+    }
+
+    fn open_uplink(&mut self, group: GroupId, node: NodeId) {
+        self.clients.router.open_uplink(group, node);
+        self.clients.spread_assignments();
+        self.clients.register_with_owner(group);
+        // It tells the owner that the registration is complete, and its reply shows that the owner is reachable.
+        let barrier = Job { action: Action::Barrier.into(), ..Job::default() };
+        self.clients.router.send_to_owner(group, ToOwner::Job(barrier));
+    }
+
+    fn on_frame_from_member(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+        let Some((envelopes, is_new)) = self.clients.router.receive_from_member(group, from, frame) else { return };
+        for message in envelopes.into_iter().filter_map(|envelope| envelope.to_owner) {
+            match message {
+                ToOwner::Assignment(assignment) => self.clients.on_assignment(assignment),
+                message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),
+            }
+        }
+        if is_new {
+            self.clients.spread_assignments();
+        }
+        self.clients.router.pace_owner(group);
+    }
+
+    fn on_frame_from_owner(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
+        let router = &mut self.clients.router;
+        let was_full = router.is_uplink_full(group);
+        let Some(uplink) =
+            router.shards[group].uplink.as_mut().filter(|up| (up.node, up.link.id) == (from, frame.link))
+        else {
+            return;
+        };
+        // The owner still has its values, so the term goes on with a new link.
+        if frame.closed {
+            debug!(
+                node = router.settings.node.0,
+                group = group.0,
+                "reconnecting, because the cache owner has closed the link"
+            );
+            self.clients.on_link_closed(group);
+            self.open_uplink(group, from);
+            return self.clients.retry_jobs(group);
+        }
+        let was_connected = mem::replace(&mut uplink.connected, true);
+        for message in
+            uplink.link.receive(router.time.now, frame).into_iter().filter_map(|envelope| envelope.to_clients)
+        {
+            self.clients.on_message(group, message);
+        }
+        if !was_connected || was_full && !self.clients.router.is_uplink_full(group) {
+            self.clients.retry_unsent_calls();
+        }
+    }
+}
+
+/// A member that is this far behind gets no notices. None of them is needed for correctness.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;

@@ -1,0 +1,72 @@
+//! Hands a transaction across stores or groups to the program that has those stores.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use triune_member::users::Principal;
+
+use super::users::principal;
+use crate::api::server::{CommitRequest, DurableResult};
+use crate::store::txn::Watched;
+use crate::{End, Replies};
+
+/// Commits what the cache cannot commit alone. See [`CacheService::set_commits`](super::CacheService::set_commits).
+#[async_trait]
+pub trait Commits: fmt::Debug + Send + Sync {
+    /// Runs all commands in one commit, and returns a RESP reply for each. `None` means that a guard or a watch has
+    /// failed, and that nothing has changed.
+    ///
+    /// # Cancel safety
+    /// The future is dropped if the client hangs up. The transaction must still take effect whole or not at all.
+    async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError>;
+}
+
+/// The body of a `MULTI`, or a single `KV.*`, `MQ.*`, `TXN.*` or `SOURCE.WAIT`.
+#[derive(Clone, Debug, Default)]
+pub struct Exec {
+    /// The client's user, if it has shown a password or a certificate.
+    pub principal: Option<Principal>,
+    /// Whether the replies must use RESP3. Write them with [`Writer`](crate::Writer).
+    pub resp3: bool,
+    /// For [`Txn::watches`](crate::txn::Txn::watches).
+    pub watches: Vec<Watched>,
+    /// For [`Txn::tracker`](crate::txn::Txn::tracker).
+    pub tracker: Option<u64>,
+    /// Each with the database that is selected for it. The list is empty if the transaction only has watches.
+    pub commands: Vec<(u8, Vec<Bytes>)>,
+}
+
+/// Why an [`Exec`] has no replies.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExecError {
+    /// Nothing has changed. The client gets this text, which begins with an error code such as `ERR` or `NOPERM`.
+    #[error("{0}")]
+    Refused(String),
+    /// The transaction may have taken effect. An error would be a lie, so the connection is closed.
+    #[error("the outcome of the transaction is unknown")]
+    Unknown,
+}
+
+pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
+    let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
+    let CommitRequest { by, resp3, watches, tracker, commands } = request;
+    let principal = by.is_some().then(|| principal(by));
+    match commits.exec(Exec { principal, resp3, watches, tracker, commands }).await {
+        Ok(Some(parts)) => {
+            let mut replies = Replies::default();
+            for part in parts {
+                replies.bytes.extend_from_slice(&part);
+                replies.ends.push(replies.bytes.len());
+            }
+            DurableResult::Replies(replies)
+        }
+        Ok(None) => DurableResult::Replies(Replies { end: End::WatchFailed, ..Replies::default() }),
+        Err(ExecError::Refused(error)) => DurableResult::Refused(error),
+        Err(ExecError::Unknown) => DurableResult::Unknown,
+    }
+}
+
+const ONLY_CACHE: &str = "ERR this server cannot commit across stores, classes or groups; that needs a binary with \
+    the key-value store, the cache and the queue";

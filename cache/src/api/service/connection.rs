@@ -1,0 +1,252 @@
+//! Moves bytes between one client's stream and the server. The stream need not be TCP.
+//!
+//! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
+//! clients are read before any is answered. Reading goes on while a command is held, so that a hang-up is noticed.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{Notify, watch};
+use triune_listener::{Client, Place, User};
+use triune_member::{Presence, Topology};
+use triune_transport::Nanos;
+use triune_transport::tcp::starts_tls;
+
+use super::handle::Shared;
+use super::users::UserFeed;
+use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Mode, Server, Settings};
+
+/// What the tasks of the service's thread share.
+pub(super) struct Redis {
+    pub(super) server: RefCell<Server>,
+    /// Wakes the event loop.
+    pub(super) has_effects: Notify,
+    clock: Arc<Shared>,
+    users: RefCell<UserFeed>,
+    wakers: RefCell<HashMap<ConnectionId, (Waker, Presence)>>,
+    /// When the thread last ran. The server's tick wakes it several times a second.
+    ran_at: Cell<Option<Nanos>>,
+    /// Until then, connections and input may be left over from a stall.
+    backlog_until: Cell<Nanos>,
+    topology: watch::Receiver<Topology>,
+    /// One for all connections, so that an idle connection needs little memory.
+    read_buffer: RefCell<Vec<u8>>,
+}
+
+impl Redis {
+    pub(super) fn new(
+        settings: Settings,
+        clock: Arc<Shared>,
+        users: UserFeed,
+        topology: watch::Receiver<Topology>,
+    ) -> Self {
+        Self {
+            server: RefCell::new(Server::new(settings, &*clock)),
+            has_effects: Notify::new(),
+            clock,
+            users: RefCell::new(users),
+            wakers: RefCell::default(),
+            ran_at: Cell::new(None),
+            backlog_until: Cell::new(Nanos::ZERO),
+            topology,
+            read_buffer: RefCell::new(vec![0; READ_BYTES]),
+        }
+    }
+
+    pub(super) fn wake(&self, id: ConnectionId) {
+        self.wakers.borrow().get(&id).into_iter().for_each(|(waker, _)| waker.wake_by_ref());
+    }
+
+    pub(super) fn presence_of(&self, call: u64) -> Presence {
+        let (server, wakers) = (self.server.borrow(), self.wakers.borrow());
+        Presence::of_all(server.callers_of(call).filter_map(|id| wakers.get(&id)).map(|(_, presence)| presence))
+    }
+
+    /// Drops the clients that hung up while the thread did not run, and with them their commands. Returns whether a
+    /// stall has just ended: a hang-up behind unread input, or in the listener's queue, shows only a moment later.
+    ///
+    /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
+    /// likely from a client that has timed out, and has since written newer values through another member, if there is one.
+    pub(super) fn notice_stall(&self) -> bool {
+        let now = (self.clock.now)();
+        if self.ran_at.replace(Some(now)).is_none_or(|at| now.since(at) < STALL_MIN) {
+            return now < self.backlog_until.get();
+        }
+        if self.topology.borrow().members.len() < 2 {
+            return false;
+        }
+        tracing::warn!("the Redis port stood still for a second or more; dropping the commands of closed connections");
+        self.backlog_until.set(now.after(BACKLOG_TIME));
+        for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, presence))| presence.has_hung_up()) {
+            self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
+        }
+        true
+    }
+
+    pub(super) fn clients(&self) -> usize {
+        self.wakers.borrow().len()
+    }
+
+    /// Borrows the server. A change of users that this member has acknowledged applies to whatever it does next.
+    pub(super) fn current_server(&self) -> RefMut<'_, Server> {
+        let mut server = self.server.borrow_mut();
+        if let Some(users) = self.users.borrow_mut().poll() {
+            server.step(&*self.clock, Input::Users(users));
+            self.has_effects.notify_one();
+        }
+        server
+    }
+
+    fn drive(&self, work: impl FnOnce(&mut Server, &dyn Clock)) {
+        let mut server = self.current_server();
+        work(&mut server, &*self.clock);
+        if server.has_effects() {
+            self.has_effects.notify_one();
+        }
+    }
+}
+
+/// Serves the client until either side closes the connection.
+pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stream: S, client: &Client, mode: Mode) {
+    let user = match &client.user {
+        User::Anonymous => None,
+        User::Certificate(name) => Some(name.to_string()),
+    };
+    let (remote, local) = (client.remote.to_string(), client.local.to_string());
+    let id = redis.current_server().connect(server::Client { mode, user, remote, local });
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    redis.wakers.borrow_mut().insert(id, (waker, Presence::current()));
+
+    let mut connection = Connection {
+        redis,
+        id,
+        place: &client.place,
+        stream,
+        output: Vec::new(),
+        written: 0,
+        input_began: false,
+        input_ended: false,
+    };
+    if let Err(error) = poll_fn(|cx| connection.poll(cx)).await {
+        tracing::debug!(addr = %client.remote, %error, "Redis connection failed");
+    }
+}
+
+struct Connection<'a, S> {
+    redis: &'a Redis,
+    id: ConnectionId,
+    place: &'a Place,
+    stream: S,
+    output: Vec<u8>,
+    written: usize,
+    input_began: bool,
+    input_ended: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.redis.notice_stall() && Presence::current().has_hung_up() {
+            return Poll::Ready(Ok(()));
+        }
+        let had_backlog = !self.output.is_empty();
+        let flow = self.redis.server.borrow_mut().take_output(self.id, &mut self.output);
+        if flow == Flow::Abort {
+            return Poll::Ready(Ok(()));
+        }
+        let flushed = self.poll_write(cx)?.is_ready();
+        match flow {
+            Flow::Finish if flushed => return Pin::new(&mut self.stream).poll_shutdown(cx),
+            Flow::Resume => self.redis.drive(|server, clock| server.receive(clock, self.id, &[])),
+            _ => {}
+        }
+        let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
+        if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
+            self.place.log_in();
+        }
+        if has_read || flushed && (had_backlog || flow == Flow::Resume) {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, rest))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.written += count,
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        self.written = 0;
+        if std::mem::take(&mut self.output).capacity() > 0 {
+            self.redis.server.borrow_mut().output_sent(self.id);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut buffer = self.redis.read_buffer.borrow_mut();
+        let mut buffer = ReadBuf::new(&mut buffer);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+        // Otherwise both sides would wait: the client for the handshake, and the server for the end of a command.
+        if !std::mem::replace(&mut self.input_began, true) && starts_tls(buffer.filled()) {
+            return Poll::Ready(Err(io::Error::other("the client uses TLS, but this port does not")));
+        }
+        self.input_ended = buffer.filled().is_empty();
+        self.redis.drive(|server, clock| match buffer.filled() {
+            [] => server.step(clock, Input::EndOfInput(self.id)),
+            bytes => server.receive(clock, self.id, bytes),
+        });
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// The task is also dropped when its connection is replaced.
+impl<S> Drop for Connection<'_, S> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.redis.wakers.borrow_mut().remove(&self.id);
+            self.redis.drive(|server, clock| server.step(clock, Input::Closed(self.id)));
+        }
+    }
+}
+
+const READ_BYTES: usize = 64 << 10;
+/// The shortest default election timeout. Few clients give up sooner.
+const STALL_MIN: Nanos = Nanos::from_secs(1);
+const BACKLOG_TIME: Nanos = Nanos::from_millis(500);
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+    use crate::api::service::CacheService;
+
+    #[tokio::test]
+    async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
+        let (clock, bridge) =
+            (CacheService::new(|| Nanos::ZERO, Arc::default()).1.shared, Arc::<triune_member::Bridge>::default());
+        let redis = Redis::new(
+            Settings::default(),
+            clock,
+            UserFeed::new(triune_listener::login::Logins::new(Arc::clone(&bridge), Default::default())),
+            bridge.topology(),
+        );
+        let addr = ([127, 0, 0, 1], 1).into();
+        let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
+        let ((mut near, far), mut replies) = (duplex(100), String::new());
+        tokio::join!(serve(&redis, far, &client, Mode::Standalone), async {
+            near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();
+            near.shutdown().await.unwrap();
+            near.read_to_string(&mut replies).await.unwrap();
+        });
+        assert!(replies == "+PONG\r\n".repeat(30_000));
+    }
+}

@@ -1,0 +1,22 @@
+//! Sends durable-class requests to the member.
+
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+use triune_member::Bridge;
+use triune_transport::GroupId;
+
+use crate::api::hosting::DurableCall;
+use crate::api::server::{DurableRequest, DurableResult};
+
+pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest) -> DurableResult {
+    let is_known = bridge.clock.known().is_some();
+    let (durable, mut call) = DurableCall::new(group, request, bridge.clock.now().log_ms, is_known);
+    loop {
+        let result = bridge.call(call, None, false).await;
+        call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.refusal)) {
+            Continue(next) => next,
+            Break(result) => return result,
+        };
+    }
+}

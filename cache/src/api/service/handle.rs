@@ -1,0 +1,289 @@
+//! How other threads reach the Redis service. Only the asynchronous methods wait for the service's thread.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::ConstCounter;
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{mpsc, oneshot, watch};
+use triune_listener::metrics::{Collector, Page};
+use triune_listener::{Acceptor, Client, ConnectionLimit};
+use triune_member::Observer;
+use triune_member::api::{Header, Output, Status};
+use triune_member::clock::SharedClock;
+use triune_member::host::Totals;
+use triune_storage::Disk;
+use triune_transport::{GroupId, Nanos, NodeId, Service};
+
+use super::commits::Commits;
+use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Mode, Reading, SourceEvent};
+use crate::model::partition::GROUPS_MAX;
+use crate::{Stats, hosting};
+
+/// The way to one member's cache thread. A clone is cheap.
+#[derive(Clone, Debug)]
+pub struct CacheService {
+    /// Bounded by its sources: the windows of the links and the member's limit on waiting proposals.
+    messages: mpsc::UnboundedSender<Message>,
+    shared: Arc<Shared>,
+}
+
+/// The receiving end of a [`CacheService`].
+pub(crate) struct Inbox {
+    pub(super) messages: mpsc::UnboundedReceiver<Message>,
+    pub(super) shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
+    leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
+    pub(super) figures: Mutex<Figures>,
+    /// Without tracking clients and notifications, a durable write does not wake the service's thread.
+    pub(super) wants_durable_changes: AtomicBool,
+    pub(super) txn_bytes_max: AtomicU64,
+    pub(super) synced_revision: watch::Sender<u64>,
+    pub(super) now: fn() -> Nanos,
+    cluster: Arc<SharedClock>,
+}
+
+pub(super) enum Message {
+    Input(Input),
+    Listen(Port),
+    Connect(DuplexStream, Client),
+    Commits(Arc<dyn Commits>),
+    Departure(oneshot::Sender<Departure>),
+    Load(Arc<dyn Disk>, oneshot::Sender<()>),
+    Save(Arc<dyn Disk>),
+    Stop,
+}
+
+/// A bound port for the service to serve.
+pub(crate) struct Port {
+    pub(crate) acceptor: Acceptor,
+    /// All ports have the same one.
+    pub(crate) limit: ConnectionLimit,
+    pub(crate) mode: Mode,
+    /// Closes the port. Open connections are served until the service stops.
+    pub(crate) closing: watch::Receiver<bool>,
+}
+
+/// The service's metrics, refreshed ten times a second.
+#[derive(Clone, Debug, Default, serde::Serialize)]
+pub struct Figures {
+    pub(crate) counters: Counters,
+    pub(crate) clients: usize,
+    pub(crate) used: Capacities,
+    /// `None` unless this member is an owner.
+    pub(crate) memory: Option<Stats>,
+}
+
+impl Figures {
+    fn export(&self, page: &mut Page) {
+        let Self { counters, clients, memory, .. } = self;
+        page.gauge("triune_redis_clients", "Open Redis connections", *clients);
+        page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
+        page.counter("triune_redis_commands", "Redis commands answered", counters.commands);
+        let seconds = counters.command_micros as f64 / 1e6;
+        page.counter("triune_redis_command_seconds", "Time to answer them, without blocking", seconds);
+        page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
+        page.counter("triune_redis_near_hits", "Reads answered from a near copy", counters.near_hits);
+        page.counter("triune_redis_invalidations", "Messages for tracking clients", counters.invalidations);
+        page.counter(
+            "triune_redis_unavailable",
+            "Commands refused because no owner served in time",
+            counters.unavailable,
+        );
+        page.counter("triune_redis_denied", "Failed logins and commands that their user may not run", counters.denied);
+        let closed = [
+            ("unknown_outcome", counters.unknown_outcomes),
+            ("protocol_error", counters.protocol_errors),
+            ("buffer_full", counters.overflows),
+            ("maxmemory", counters.evicted_clients),
+        ];
+        let closed = closed.map(|(reason, count)| ([("reason", reason)], ConstCounter::new(count)));
+        page.family("triune_redis_closed", "Redis connections closed by the server", closed);
+
+        page.counter(
+            "triune_cache_memory_losses",
+            "Times that this member became an owner without the keys of the memory databases",
+            counters.memory_losses,
+        );
+        page.gauge(
+            "triune_cache_is_owner",
+            "Whether this member holds the memory databases",
+            u64::from(memory.is_some()),
+        );
+        let Some(stats) = memory else { return };
+        page.gauge("triune_cache_used_bytes", "Bytes used by the memory databases", stats.used_bytes);
+        page.gauge(
+            "triune_cache_keys",
+            "Keys in the memory databases",
+            stats.databases.iter().map(|db| db.keys).sum::<u64>(),
+        );
+        page.counter("triune_cache_hits", "Reads in this term that found their key", stats.hits);
+        page.counter("triune_cache_misses", "Reads in this term that did not find their key", stats.misses);
+        page.counter("triune_cache_expired", "Keys expired in this term", stats.expired);
+        page.counter("triune_cache_evicted", "Keys evicted in this term", stats.evicted);
+    }
+}
+
+impl CacheService {
+    /// `now` must be the clock that drives the member, because the lease is measured by it.
+    pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
+        let shared = Arc::new(Shared {
+            leases: Mutex::default(),
+            figures: Mutex::default(),
+            wants_durable_changes: AtomicBool::new(false),
+            txn_bytes_max: AtomicU64::new(0),
+            synced_revision: watch::Sender::new(0),
+            now,
+            cluster,
+        });
+        let (sender, messages) = mpsc::unbounded_channel();
+        (Self { messages: sender, shared: Arc::clone(&shared) }, Inbox { messages, shared })
+    }
+
+    pub(crate) fn listen(&self, port: Port) {
+        self.send(Message::Listen(port));
+    }
+
+    /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s user.
+    pub fn connect(&self, client: Client) -> DuplexStream {
+        let (near, far) = duplex(16 << 10);
+        self.send(Message::Connect(far, client));
+        near
+    }
+
+    /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
+    ///
+    /// The service drops `commits` when it ends, so that may hold a clone of `self`.
+    pub fn set_commits(&self, commits: Arc<dyn Commits>) {
+        self.send(Message::Commits(commits));
+    }
+
+    /// Returns the last figures.
+    pub fn figures(&self) -> Figures {
+        self.shared.figures.lock().clone()
+    }
+
+    /// The limit for transactions across stores: the current `maxmemory`, or 0.
+    pub fn txn_bytes_max(&self) -> u64 {
+        self.shared.txn_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are answered.
+    pub fn source_event(&self, event: SourceEvent) {
+        self.input(Input::Source(event));
+    }
+
+    /// Waits until no member can return a value that the source had before `revision`. Returns false if the cache ends.
+    pub async fn sync(&self, revision: u64) -> bool {
+        let mut synced = self.shared.synced_revision.subscribe();
+        self.input(Input::Sync(revision));
+        tokio::select! {
+            reached = synced.wait_for(|synced| *synced >= revision) => reached.is_ok(),
+            () = self.stopped() => false,
+        }
+    }
+
+    /// Reads the values that [`Self::save`] wrote. It must finish before the member starts.
+    pub(crate) async fn load(&self, disk: Arc<dyn Disk>) {
+        let (done, loaded) = oneshot::channel();
+        self.send(Message::Load(disk, done));
+        let _stopped = loaded.await;
+    }
+
+    /// Writes the memory class to a file and stops the service. It waits a few seconds for a running script.
+    pub(crate) fn save(&self, disk: Arc<dyn Disk>) {
+        self.send(Message::Save(disk));
+    }
+
+    pub(crate) async fn departure(&self) -> Departure {
+        let (sender, departure) = oneshot::channel();
+        self.send(Message::Departure(sender));
+        departure.await.unwrap_or_default()
+    }
+
+    pub(crate) fn stop(&self) {
+        self.send(Message::Stop);
+    }
+
+    /// Completes when the service has ended, for whatever reason.
+    pub(crate) async fn stopped(&self) {
+        self.messages.closed().await;
+    }
+
+    fn set_lease(&self, group: GroupId, lease: Option<Lease>) {
+        let before =
+            self.shared.leases.lock().get_mut(group.0 as usize).and_then(|known| std::mem::replace(known, lease));
+        // Commands can only be waiting if there was a gap.
+        if before.is_none_or(|before| before.until <= (self.shared.now)()) {
+            self.input(Input::Wake);
+        }
+    }
+
+    pub(super) fn input(&self, input: Input) {
+        self.send(Message::Input(input));
+    }
+
+    fn send(&self, message: Message) {
+        let _stopped = self.messages.send(message);
+    }
+}
+
+impl Clock for Shared {
+    fn read(&self) -> Reading {
+        // A member that does not know the cluster's time must not own keys.
+        let (time, leases) = match self.cluster.known() {
+            Some(time) => (time, *self.leases.lock()),
+            None => (self.cluster.now(), Default::default()),
+        };
+        let now = (self.now)();
+        Reading { leases, now, unix_ms: time.log_ms, day_offset_ms: time.day_offset_ms }
+    }
+}
+
+impl Observer for CacheService {
+    fn observe(&self, output: Output) -> Option<Output> {
+        if let Output::Lease { group, epoch, until } = output {
+            self.set_lease(group, until.map(|until| Lease { epoch, until }));
+            return None;
+        }
+        let (input, rest) = hosting::input_of(output);
+        match input {
+            Some(Input::DurableChanges(_)) if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
+            input => input.into_iter().for_each(|input| self.input(input)),
+        }
+        rest
+    }
+}
+
+impl Service for CacheService {
+    fn receive(&self, from: NodeId, body: Bytes) {
+        self.input(Input::Frame(from, body));
+    }
+
+    fn peer_down(&self, peer: NodeId) {
+        self.input(Input::PeerDown(peer));
+    }
+}
+
+#[async_trait::async_trait]
+impl Collector for CacheService {
+    async fn collect(&self, page: &mut Page, member: Option<(&Header, &Status)>) {
+        self.figures().export(page);
+        let Some(crate::store::Report { holds, votes }) = member.map(|(_, status)| status.reports.get()) else {
+            return;
+        };
+        page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", holds);
+        page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
+    }
+
+    fn requests(&self) -> Option<(&'static str, Totals)> {
+        let Counters { commands, command_micros, .. } = self.shared.figures.lock().counters;
+        Some(("cache", Totals { count: commands, micros: command_micros }))
+    }
+}

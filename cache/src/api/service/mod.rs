@@ -1,0 +1,219 @@
+//! The Redis service: one thread that owns the cache's [`Server`](crate::server::Server) and its sockets.
+//!
+//! ```text
+//! clients ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
+//!                                                └─▶ Bridge (durable class, transactions), peer transport
+//! ```
+//!
+//! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
+//! because any member can become the owner.
+
+mod commits;
+mod connection;
+mod durable;
+mod event_loop;
+mod handle;
+mod machine;
+mod saved;
+mod scripts;
+mod users;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::{fmt, io, thread};
+
+use anyhow::{Context as _, ensure};
+use async_trait::async_trait;
+use futures_util::future::BoxFuture;
+use tokio::runtime::{Builder, LocalOptions};
+use triune_listener::login::random;
+use triune_listener::{HostPort, Listeners, Protocol};
+use triune_member::Bridge;
+use triune_member::clock::boot_time;
+use triune_member::host::{Departure, Host, Resident};
+use triune_storage::Disk;
+use triune_transport::Nanos;
+
+pub use self::commits::{Commits, Exec, ExecError};
+use self::event_loop::EventLoop;
+use self::handle::Port;
+pub use self::handle::{CacheService, Figures};
+use crate::api::config::Settings;
+use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
+use crate::api::server::{self, Capacities, Load, Mode, Round, SourceValue};
+use crate::store::{CacheDecisions, CacheStore, Limits, limits};
+use crate::{Budget, Classes};
+
+/// Adds the cache to `host`, and serves it on `addr` as one Redis server would.
+///
+/// For read-through and the port for cluster clients, use [`add_store`] and [`listen`].
+///
+/// # Errors
+/// If the port cannot be bound, or as [`add_store`].
+pub async fn serve(
+    host: &mut Host,
+    listeners: &Listeners,
+    addr: SocketAddr,
+    settings: &Settings,
+) -> anyhow::Result<CacheService> {
+    let (advertise, cache) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, None)?);
+    listen(host, listeners, &cache, &[(Mode::Standalone, addr, advertise)]).await?;
+    Ok(cache)
+}
+
+/// The store behind the keys that are read through. It reports its changes to [`CacheService::source_event`].
+pub trait Source: fmt::Debug + Send + Sync {
+    /// Reads a key. `None` means that the read has failed, and the owner tries again at once.
+    fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
+}
+
+/// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis port.
+///
+/// # Errors
+/// If keys are [bound](Settings::bind) without a `source`, the machine's memory is unknown, or the thread cannot start.
+pub fn add_store(
+    host: &mut Host,
+    listeners: &Listeners,
+    settings: &Settings,
+    source: Option<Arc<dyn Source>>,
+) -> anyhow::Result<CacheService> {
+    ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
+    let maxmemory = machine::maxmemory(settings.maxmemory)?;
+    let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
+    let (server, logins) = (server_settings(host, settings, maxmemory), listeners.logins().clone());
+    let run = move || {
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .thread_name("scripts")
+            .thread_stack_size(Round::STACK_BYTES)
+            .build_local(LocalOptions::default())?;
+        // Waking a task is cheaper than waking the future of `block_on`.
+        runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source).run()))?
+    };
+    let thread = thread::Builder::new().name("cache".into()).spawn(run).context("cannot start the cache's thread")?;
+    host.add_resident(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
+    host.route(SERVICE, Arc::new(cache.clone()));
+    host.bridge().observe(Arc::new(cache.clone()));
+    listeners.collectors().add(Arc::new(cache.clone()));
+    let measure = |limit, used: fn(Capacities) -> usize| {
+        let cache = cache.clone();
+        host.bridge().gauges().measure(limit, move || used(cache.figures().used) as u64);
+    };
+    measure(limits::SCRIPT_BYTES, |used| used.script_bytes);
+    measure(limits::TRACKING_BYTES, |used| used.tracking_bytes);
+    measure(limits::FILL_BYTES, |used| used.fill_bytes);
+    host.add_store::<CacheStore>(Limits {
+        turn_budget: Budget(20_000_000),
+        first_classes: settings.memory_databases.unwrap_or(Classes::ALL_DURABLE),
+        policy: settings.durable_policy,
+        maxmemory,
+    });
+    host.add_store::<CacheDecisions>(());
+    Ok(cache)
+}
+
+/// Serves Redis' protocol until the member ends. Each port has a mode, an address to bind and one to advertise.
+///
+/// # Errors
+/// If a port cannot be bound.
+pub async fn listen(
+    host: &mut Host,
+    listeners: &Listeners,
+    cache: &CacheService,
+    ports: &[(Mode, SocketAddr, HostPort)],
+) -> anyhow::Result<()> {
+    let limit = listeners.limit(limits::CONNECTIONS, PROTOCOL);
+    for (mode, addr, advertise) in ports {
+        let (name, number) = match mode {
+            Mode::Standalone => ("redis", STANDALONE_ADDRESS),
+            Mode::Cluster => ("redis-cluster", CLUSTER_ADDRESS),
+        };
+        host.client_addrs.set(number, advertise.to_string());
+        let acceptor = listeners.bind(*addr, Protocol { name, ..PROTOCOL }, limit.clone()).await?;
+        cache.listen(Port { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing() });
+    }
+    Ok(())
+}
+
+fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::Settings {
+    let member = host.settings();
+    server::Settings {
+        node: host.node(),
+        seed: u64::from_le_bytes(random()),
+        groups: member.groups,
+        keeps_values: true,
+        classes: settings.memory_databases,
+        cluster_database: settings.cluster_database,
+        maxmemory,
+        policy: settings.maxmemory_policy,
+        // Part of the protocol between members: a new owner waits this long for the copies of the last one.
+        copy_life: Nanos::from_millis(50),
+        drift_ppm: member.consensus.drift_ppm,
+        bindings: settings.bind.clone(),
+        tracking_table_max_keys: 1_000_000,
+        connections_max: member.limits.len(limits::CONNECTIONS),
+        capacities: Capacities {
+            script_bytes: member.limits.len(limits::SCRIPT_BYTES),
+            tracking_bytes: member.limits.len(limits::TRACKING_BYTES),
+            fill_bytes: member.limits.len(limits::FILL_BYTES),
+        },
+        busy_reply_threshold_ms: 5000,
+        keyspace_events: settings.notify_keyspace_events,
+        tuning: Default::default(),
+        process_usage: Some(machine::usage),
+        process_id: std::process::id(),
+    }
+}
+
+/// The cache's thread, as a part of the member's start and shutdown.
+struct Thread {
+    cache: CacheService,
+    thread: Option<thread::JoinHandle<io::Result<()>>>,
+}
+
+#[async_trait]
+impl Resident for Thread {
+    async fn load(&mut self, disk: Arc<dyn Disk>) {
+        self.cache.load(disk).await;
+    }
+
+    async fn failure(&self) -> String {
+        self.cache.stopped().await;
+        "the cache's thread has ended".into()
+    }
+
+    fn begin_stop(&self) {
+        self.cache.input(server::Input::Stopping);
+    }
+
+    async fn departure(&self) -> Departure {
+        match self.cache.departure().await {
+            server::Departure::Idle => Departure::Idle,
+            server::Departure::Busy => Departure::Busy,
+            server::Departure::Stranded => Departure::Stranded,
+        }
+    }
+
+    /// Waits until the ports and all connections are closed.
+    async fn close(&mut self, disk: Option<Arc<dyn Disk>>) {
+        disk.map_or_else(|| self.cache.stop(), |disk| self.cache.save(disk));
+        let Some(thread) = self.thread.take() else { return };
+        if let Ok(Ok(Err(error))) = tokio::task::spawn_blocking(|| thread.join()).await {
+            tracing::error!(%error, "the cache's thread failed");
+        }
+    }
+}
+
+/// A host that is dropped before its start must not leave the thread and its ports behind.
+impl Drop for Thread {
+    fn drop(&mut self) {
+        self.cache.stop();
+    }
+}
+
+const PROTOCOL: Protocol = Protocol {
+    name: "redis",
+    alpn: &[],
+    plain_reply: b"-ERR this port requires TLS\r\n",
+    rejection: b"-ERR max number of clients reached\r\n",
+};

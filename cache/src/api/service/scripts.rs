@@ -1,0 +1,53 @@
+//! Connects a round of scripts, which has a thread of its own, to the service and the member.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use triune_member::Bridge;
+use triune_transport::GroupId;
+
+use super::durable;
+use super::handle::Shared;
+use crate::api::server::{Clock, DurableRequest, DurableResult, Question, Reading, ScriptHost};
+
+/// A question with the place for its answer. A round has at most one.
+pub(super) type Asked = (Question, oneshot::Sender<Vec<u8>>);
+
+pub(super) struct Host {
+    pub(super) clock: Arc<Shared>,
+    pub(super) bridge: Arc<Bridge>,
+    pub(super) questions: mpsc::UnboundedSender<Asked>,
+}
+
+impl Clock for Host {
+    fn read(&self) -> Reading {
+        self.clock.read()
+    }
+}
+
+impl ScriptHost for Host {
+    fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult {
+        let call = durable::call(Arc::clone(&self.bridge), group, request);
+        Handle::current().block_on(async {
+            tokio::select! {
+                result = call => result,
+                () = self.questions.closed() => DurableResult::Unknown,
+            }
+        })
+    }
+
+    fn ask(&mut self, question: Question) -> Vec<u8> {
+        let (sender, answer) = oneshot::channel();
+        drop(self.questions.send((question, sender)));
+        answer.blocking_recv().unwrap_or_default()
+    }
+
+    fn log(&mut self, level: u8, line: &str) {
+        match level {
+            0 | 1 => tracing::debug!(?line, "a script logs"),
+            2 => tracing::info!(?line, "a script logs"),
+            _ => tracing::warn!(?line, "a script logs"),
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Connects `AUTH` and `ACL` to the user table of all ports.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use triune_listener::login::{Logins, Verifiers as _, random};
+use triune_member::api::{AuthError, Refusal};
+use triune_member::users::{Account, Accounts, Op, Password, Principal, ROOT, User};
+
+use crate::api::hosting::error_text;
+use crate::api::server::{UserRequest, UserResult};
+use crate::model::acl::{self, PasswordChange, Secret, Update, Users};
+
+/// Notices changes of this member's copy of the table.
+pub(super) struct UserFeed {
+    logins: Logins,
+    accounts: watch::Receiver<Arc<Accounts>>,
+    is_ready: bool,
+}
+
+impl UserFeed {
+    pub(super) fn new(logins: Logins) -> Self {
+        let mut accounts = logins.subscribe();
+        accounts.mark_changed();
+        Self { logins, accounts, is_ready: false }
+    }
+
+    /// Returns the table if it has changed. Otherwise it costs one atomic load.
+    pub(super) fn poll(&mut self) -> Option<Users> {
+        if !self.is_ready && self.logins.is_ready() {
+            self.is_ready = true;
+        } else if !self.accounts.has_changed().ok()? {
+            return None;
+        }
+        let accounts = Arc::clone(&self.accounts.borrow_and_update());
+        let by_name = accounts.users().map(|account| (account.user.name.clone(), Arc::new(convert(account)))).collect();
+        Some(Users { login_required: accounts.is_enabled(), is_outdated: !self.is_ready, by_name })
+    }
+}
+
+pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
+    let logins = &logins;
+    let changed = match request {
+        UserRequest::LogIn { name, password, remote } => {
+            return log_in(logins, &remote, &name, &password.0)
+                .await
+                .map_or(UserResult::Rejected, UserResult::Verified);
+        }
+        UserRequest::Random(len) => {
+            return UserResult::Random(std::iter::repeat_with(random::<64>).flatten().take(len).collect());
+        }
+        UserRequest::Update { update, by } => update_user(logins, &principal(by), *update).await,
+        UserRequest::Delete { names, by } => delete_users(logins, &principal(by), names).await,
+    };
+    changed.unwrap_or_else(|refusal| match refusal {
+        Refusal::Auth(AuthError::Conflict) => UserResult::Conflict,
+        Refusal::Auth(AuthError::InvalidChange) => UserResult::Refused(ROOT_IS_NEEDED.into()),
+        _ => error_text(&refusal, true).map_or(UserResult::Unknown, UserResult::Refused),
+    })
+}
+
+/// Returns the user's generation.
+async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> Option<u64> {
+    let from = remote.parse().map_or(Ipv4Addr::UNSPECIFIED.into(), |addr: SocketAddr| addr.ip());
+    let principal = logins.login(from, name.as_bytes(), password).await.ok()?;
+    Some(logins.accounts().resolve(&principal).ok()?.user.logins_since)
+}
+
+async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<UserResult, Refusal> {
+    let Update { name, revision, enabled, rules, passwords: changes } = update;
+    let old = logins.catch_up().await.user(&name).map(|account| account.user.clone()).unwrap_or_default();
+    if old.revision != revision {
+        return Ok(UserResult::Conflict);
+    }
+    let user = User { name, disabled: !enabled, rules: rules.to_string(), ..old };
+    match logins.blocking(move || changes.iter().try_fold(user, change_password)).await {
+        Ok(user) => logins.change(by, Op::PutUser(user.into())).await.map(|_| UserResult::Changed(1)),
+        Err(error) => Ok(UserResult::Refused(error)),
+    }
+}
+
+async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Result<UserResult, Refusal> {
+    if logins.accounts().is_enabled() && names.iter().any(|name| name == ROOT) {
+        return Err(AuthError::InvalidChange.into());
+    }
+    // The client's own user goes last, because it needs its rights for the others.
+    let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| by.name == *name);
+    let mut count = 0;
+    for name in others.into_iter().chain(own.into_iter().take(1)) {
+        match logins.change(by, Op::DeleteUser(name)).await {
+            Ok(_) => count += 1,
+            Err(Refusal::Auth(AuthError::UserNotFound)) => {}
+            // An error would claim that nothing has changed.
+            Err(_) if count > 0 => return Ok(UserResult::Unknown),
+            Err(refusal) => return Err(refusal),
+        }
+    }
+    Ok(UserResult::Changed(count))
+}
+
+fn change_password(mut user: User, change: &PasswordChange) -> Result<User, String> {
+    let position = |secret: &Secret| {
+        user.passwords.iter().position(|stored| match secret {
+            Secret::Plain(password) => stored.matches(&password.0),
+            Secret::Digest(digest) => stored.matches_sha256(&digest.0),
+        })
+    };
+    match change {
+        PasswordChange::Add(secret) if position(secret).is_some() => {}
+        PasswordChange::Add(Secret::Plain(password)) => user.passwords.push(Password::hash(&password.0)),
+        PasswordChange::Add(Secret::Digest(digest)) => user.passwords.push(Password::from_sha256(&digest.0)),
+        PasswordChange::Remove(secret) => {
+            let index = position(secret).ok_or_else(|| secret.not_found())?;
+            user.passwords.remove(index);
+        }
+        PasswordChange::Clear => user.passwords.clear(),
+    }
+    Ok(user)
+}
+
+fn convert(account: &Arc<Account>) -> acl::User {
+    let User { name, passwords, disabled, revision, logins_since, .. } = &account.user;
+    acl::User {
+        name: name.clone(),
+        generation: *logins_since,
+        revision: *revision,
+        enabled: !disabled,
+        is_root: account.is_root(),
+        passwords: passwords.len(),
+        rules: Arc::<Account>::clone(account),
+    }
+}
+
+pub(super) fn principal(user: Option<Arc<acl::User>>) -> Principal {
+    user.map(|user| Principal { name: user.name.clone().into(), login_revision: user.generation }).unwrap_or_default()
+}
+
+const ROOT_IS_NEEDED: &str = "ERR The 'root' user cannot be removed or disabled while authentication is enabled";

@@ -1,0 +1,278 @@
+//! What a [`Server`](crate::server::Server) and its embedder tell each other, apart from
+//! [`Input`](crate::server::Input) and [`Effect`](crate::server::Effect) themselves.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use crate::model::acl::{Password, Update, User};
+use crate::model::partition::{GROUPS_MAX, Step, StepResult};
+use crate::store::txn::Watched;
+use crate::{Batch, DATABASES, Replies, Stats, parse_int};
+
+/// The source of time and of the lease.
+///
+/// Other cores take `now` as an argument. This one reads it twice in a step, before and after it runs commands,
+/// because the process can be paused and the lease can be revoked in between.
+pub trait Clock {
+    /// Returns the current values.
+    fn read(&self) -> Reading;
+}
+
+/// The state of a [`Clock`] at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reading {
+    /// Monotonic time. It must advance while the process or the machine is suspended.
+    pub now: Nanos,
+    /// The clock of key expiry, in milliseconds. All members share it, and it never steps.
+    pub unix_ms: u64,
+    /// The time of day minus `unix_ms`.
+    pub day_offset_ms: i64,
+    /// By group. `None` if this member does not lead or has given up its lease, or if the group is asleep.
+    pub leases: [Option<Lease>; GROUPS_MAX],
+}
+
+impl Reading {
+    /// Milliseconds since 1970.
+    pub(crate) const fn day_ms(&self) -> u64 {
+        self.unix_ms.saturating_add_signed(self.day_offset_ms)
+    }
+
+    pub(crate) fn lease(&self, group: GroupId) -> Option<Lease> {
+        *self.leases.get(group.0 as usize)?
+    }
+}
+
+/// A guarantee that no later leader exists yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// The term in which this member leads.
+    pub epoch: u64,
+    /// The end of the guarantee, comparable with [`Reading::now`].
+    pub until: Nanos,
+}
+
+/// The number that `CLIENT ID` returns. It is never reused while the server runs, and other members use other numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(pub u64);
+
+/// The rules that a connection follows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// A single Redis server: 16 databases and no redirects.
+    #[default]
+    Standalone,
+    /// Redis Cluster: one database, `MOVED` and `CROSSSLOT`.
+    Cluster,
+}
+
+impl Mode {
+    /// Validates the argument of `SELECT`.
+    pub(crate) fn database(self, index: &[u8]) -> Result<u8, &'static str> {
+        let index = parse_int(index).ok_or("ERR value is not an integer or out of range")?;
+        let index =
+            i32::try_from(index).or(Err("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
+        if self == Self::Cluster && index != 0 {
+            return Err("ERR SELECT is not allowed in cluster mode");
+        }
+        u8::try_from(index).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
+    }
+}
+
+/// The other end of a new connection.
+#[derive(Clone, Debug, Default)]
+pub struct Client {
+    /// Depends on the port that accepted it.
+    pub mode: Mode,
+    /// The name in a verified client certificate. It counts as a login while
+    /// [`Users::login_required`](crate::acl::Users::login_required) is set.
+    pub user: Option<String>,
+    /// The client's `host:port`.
+    pub remote: String,
+    /// The `host:port` that it connected to.
+    pub local: String,
+}
+
+/// A member as Cluster and Sentinel clients see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// Its [`Settings::node`](crate::server::Settings::node).
+    pub node: NodeId,
+    /// The advertised host and port for [`Mode::Cluster`], or `None` if that port is closed.
+    pub cluster_addr: Option<(String, u16)>,
+    /// The same for [`Mode::Standalone`].
+    pub standalone_addr: Option<(String, u16)>,
+}
+
+/// The state of the handovers of a member that is stopping.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Departure {
+    /// None is in progress.
+    #[default]
+    Idle,
+    /// Stopping now could lose values.
+    Busy,
+    /// No member takes the remaining values. Keep the leaderships, stop, and [save](crate::server::Server::save) them.
+    Stranded,
+}
+
+/// A request to the replicated state of the durable class.
+#[derive(Debug)]
+pub enum DurableRequest {
+    /// Run the batch through the log.
+    Write(Batch),
+    /// Run the batch as a linearizable read.
+    Read(Batch),
+    /// Like `Read`, but if that needs the log, the answer may be one without replies.
+    TryRead(Batch),
+    /// Run the batch as a read of this member's replica, which may be behind.
+    Peek(Batch),
+    /// Read the versions of these keys of one database, linearizably.
+    Versions(u8, Vec<Bytes>),
+    /// Read this member's figures.
+    Stats,
+    /// Run the step through the log.
+    Step(Step),
+    /// Wait until this member has applied all that is committed, then answer with [`StepResult::Done`].
+    CatchUp,
+}
+
+/// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
+#[derive(Debug)]
+pub enum DurableResult {
+    /// Answers `Write` and the reads of a batch. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
+    Replies(Replies),
+    /// One for each key, in order.
+    Versions(Vec<u64>),
+    /// Answers `Stats`.
+    Stats(Box<Stats>),
+    /// Answers `Step` and `CatchUp`.
+    Step(StepResult),
+    /// The request had no effect. The client gets this error, given without the leading `-`.
+    Refused(String),
+    /// The request may have taken effect. An error would be a lie, so the connection is closed.
+    Unknown,
+}
+
+/// Commands that must take effect together, in other stores, in both classes or in several groups.
+///
+/// The answer is [`DurableResult::Replies`] with one reply for each command, or with
+/// [`End::WatchFailed`](crate::End::WatchFailed) if a watch or a guard has failed.
+#[derive(Debug)]
+pub struct CommitRequest {
+    /// The client's user, if it has shown a password or a certificate.
+    pub by: Option<Arc<User>>,
+    /// Whether the replies must use RESP3.
+    pub resp3: bool,
+    /// Nothing may change unless they all hold.
+    pub watches: Vec<Watched>,
+    /// See [`Batch::tracker`].
+    pub tracker: Option<u64>,
+    /// Data commands and those of other stores, each with the database that is selected for it.
+    pub commands: Vec<(u8, Vec<Bytes>)>,
+}
+
+/// Work for `AUTH` and `ACL` that needs the log, a slow hash or a secure random source.
+#[derive(Debug)]
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum UserRequest {
+    /// Check a password. `remote` is [`Client::remote`], for slowing down repeated failures.
+    LogIn { name: String, password: Password, remote: String },
+    /// Create or change a user. `by` is the client's user if it has shown a password or a certificate.
+    Update { update: Box<Update>, by: Option<Arc<User>> },
+    /// Remove those of these users that exist.
+    Delete { names: Vec<String>, by: Option<Arc<User>> },
+    /// Draw this many unpredictable bytes.
+    Random(usize),
+}
+
+/// The outcome of a [`UserRequest`].
+#[derive(Debug)]
+pub enum UserResult {
+    /// The password belongs to the user with this [`User::generation`].
+    Verified(u64),
+    /// The name or the password is wrong.
+    Rejected,
+    /// Answers `Update` and `Delete` with the number of users.
+    Changed(usize),
+    /// The user has another revision. The server computes the update again.
+    Conflict,
+    /// Answers `Random`.
+    Random(Vec<u8>),
+    /// See [`DurableResult::Refused`].
+    Refused(String),
+    /// See [`DurableResult::Unknown`].
+    Unknown,
+}
+
+/// What to do with a connection after its output has been taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flow {
+    /// Write the output and go on reading.
+    Open,
+    /// Commands wait for room in the output. Call [`Server::receive`](crate::server::Server::receive), even without new
+    /// bytes.
+    Resume,
+    /// Write the output, but read nothing until the next [`Effect::Wake`](crate::server::Effect::Wake): enough commands
+    /// are waiting.
+    Pause,
+    /// Write the output, then close.
+    Finish,
+    /// Close at once.
+    Abort,
+}
+
+/// Totals since the start, for `INFO` and metrics.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
+pub struct Counters {
+    /// Connections accepted.
+    pub connections: u64,
+    /// Commands answered.
+    pub commands: u64,
+    /// The time of all commands in µs, as `INFO commandstats` has it. `CONFIG RESETSTAT` sets it to 0.
+    pub command_micros: u64,
+    /// Bytes that clients have sent.
+    pub input_bytes: u64,
+    /// Bytes for clients that the embedder has taken.
+    pub output_bytes: u64,
+    /// Batches sent to an owner on another member.
+    pub forwarded: u64,
+    /// Reads answered from a near copy.
+    pub near_hits: u64,
+    /// Messages for tracking clients.
+    pub invalidations: u64,
+    /// Commands refused because no owner served in time.
+    pub unavailable: u64,
+    /// Connections closed because the outcome of a command was unknown.
+    pub unknown_outcomes: u64,
+    /// Connections closed because of malformed input.
+    pub protocol_errors: u64,
+    /// Connections closed because their input or output buffer was full.
+    pub overflows: u64,
+    /// Connections closed to keep the buffers within `maxmemory`.
+    pub evicted_clients: u64,
+    /// How often this member has begun to own memory databases without the keys of the previous owner.
+    pub memory_losses: u64,
+    /// Logins that failed, and commands that their user may not run.
+    pub denied: u64,
+}
+
+/// The memory that a member limits, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemoryUsage {
+    /// Keys and values in the groups that this member leads.
+    pub values: u64,
+    /// Input, output, queued commands, watched keys and subscriptions of its connections.
+    pub clients: u64,
+    /// Messages on their way to or from other members.
+    pub links: u64,
+}
+
+impl MemoryUsage {
+    /// The figure that `maxmemory` limits.
+    pub fn total(&self) -> u64 {
+        self.values + self.clients + self.links
+    }
+}

@@ -1,0 +1,40 @@
+//! The types that the parts of a [`Server`](crate::server::Server) share. They have no state and make no decisions.
+//!
+//! `settings`, `embedder` and `source` are the public ones. The others travel between members.
+
+mod copies;
+mod embedder;
+mod pubsub;
+mod scripts;
+mod settings;
+mod source;
+mod wire;
+
+use triune_transport::{GroupId, Nanos};
+
+pub(crate) use self::copies::{Changes, Loan, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key};
+pub use self::embedder::{
+    Client, Clock, CommitRequest, ConnectionId, Counters, Departure, DurableRequest, DurableResult, Flow, Lease,
+    Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
+};
+pub(crate) use self::pubsub::{Interest, Kind, Publication, Topic, matching, publications};
+pub(crate) use self::scripts::{Context, Denied, Notice, Report, Tally, named_scripts};
+pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
+pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
+pub use self::source::{Load, SourceEvent, SourceValue};
+pub(crate) use self::wire::{
+    Action, Answer, Assignment, ChunkMessage, Envelope, Job, Receipt, Reply, Status, Survey, ToClients, ToOwner, Usage,
+    for_each_command,
+};
+pub use crate::store::txn::TxnId;
+
+/// The group of the users, of transactions across stores, and of commands without keys.
+pub(crate) const FIRST: GroupId = GroupId(0);
+/// The interval of housekeeping, as with Redis' default `hz`.
+pub(crate) const TICK: Nanos = Nanos::from_millis(100);
+/// A connection or a job runs no further command once it has produced this much unsent output.
+pub(crate) const OUTPUT_PAUSE_BYTES: usize = 64 << 10;
+/// The silence after which the other end of a link is presumed unreachable.
+pub(crate) const SUSPECT_AFTER: Nanos = Nanos::from_secs(1);
+/// Above this backlog in a link, large jobs wait at their member, and all of that member's jobs wait at the owner.
+pub(crate) const LINK_BYTES_MAX: usize = 4 << 20;

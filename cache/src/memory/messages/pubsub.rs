@@ -1,0 +1,63 @@
+//! Subscriptions and published messages, including the keyspace notifications.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::{Enumeration, Message};
+
+use crate::model::keyspace;
+use crate::{EventClasses, glob_match};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
+pub(crate) enum Kind {
+    Channel = 0,
+    Shard = 1,
+    Pattern = 2,
+}
+
+/// Something that a connection can subscribe to.
+pub(crate) type Topic = (Kind, Bytes);
+
+/// The number of a member's connections that subscribe to a channel or a pattern.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Interest {
+    #[prost(enumeration = "Kind", tag = "1")]
+    pub(crate) kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) name: Bytes,
+    #[prost(uint32, tag = "3")]
+    pub(crate) count: u32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Publication {
+    #[prost(bool, tag = "1")]
+    pub(crate) sharded: bool,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) channel: Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) payload: Bytes,
+}
+
+/// The entries that a message matches: first its channel, then the patterns.
+pub(crate) fn matching<'a, T>(
+    topics: &'a BTreeMap<Topic, T>,
+    publication: &'a Publication,
+) -> impl Iterator<Item = (&'a Topic, &'a T)> {
+    let Publication { sharded, channel, .. } = publication;
+    let exact = topics.get_key_value(&(if *sharded { Kind::Shard } else { Kind::Channel }, channel.clone()));
+    let patterns = topics.range((Kind::Pattern, Bytes::new())..).take_while(|_| !*sharded);
+    exact.into_iter().chain(patterns.filter(|((_, pattern), _)| glob_match(pattern, channel)))
+}
+
+/// Turns key events into messages on Redis' channels.
+pub(crate) fn publications(notices: Vec<keyspace::Notice>, wanted: EventClasses) -> impl Iterator<Item = Publication> {
+    notices.into_iter().filter(move |notice| wanted.has(notice.event.0)).flat_map(move |notice| {
+        let (db, key, event) = (notice.db, notice.key, Bytes::from(notice.event.1.into_owned()));
+        let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
+        channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(move |(_, kind, suffix, payload)| {
+            let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();
+            Publication { sharded: false, channel, payload }
+        })
+    })
+}

@@ -1,0 +1,300 @@
+//! The messages between the member that holds a client's connection and the owner.
+//!
+//! They are protobuf on a link, and plain values when both ends are on the same member.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use prost::{Enumeration, Message, Oneof};
+
+use super::copies::{Changes, Loan, Recall};
+use super::pubsub::{Interest, Publication};
+use super::scripts::{Context, Notice, Report};
+use crate::model::partition::Chunk;
+use crate::{Batch, Command, Parser, Stats};
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Envelope {
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34")]
+    pub(crate) to_owner: Option<ToOwner>,
+    #[prost(oneof = "ToClients", tags = "8, 9, 21, 35, 36, 37, 38, 39, 40")]
+    pub(crate) to_clients: Option<ToClients>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(crate) enum ToOwner {
+    /// Gets exactly one [`Reply`], unless the term ends.
+    #[prost(message, tag = "1")]
+    Job(Job),
+    /// Ends this call with [`Status::NotRun`] if it is still held or blocked.
+    #[prost(uint64, tag = "2")]
+    Cancel(u64),
+    #[prost(message, tag = "3")]
+    Interest(Interest),
+    #[prost(message, tag = "20")]
+    Assignment(Assignment),
+    #[prost(message, tag = "30")]
+    Borrow(Loan),
+    #[prost(message, tag = "31")]
+    Returned(Recall),
+    /// Starts or stops [`ToClients::Changes`].
+    #[prost(bool, tag = "32")]
+    Follow(bool),
+    /// Asks for [`ToClients::Synced`] of this revision of the source.
+    #[prost(uint64, tag = "33")]
+    Sync(u64),
+    #[prost(message, tag = "34")]
+    Answer(Answer),
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(crate) enum ToClients {
+    #[prost(message, tag = "8")]
+    Reply(Reply),
+    #[prost(message, tag = "9")]
+    Publication(Publication),
+    #[prost(message, tag = "21")]
+    Assignment(Assignment),
+    #[prost(message, tag = "35")]
+    Loan(Loan),
+    #[prost(message, tag = "36")]
+    Recall(Recall),
+    #[prost(message, tag = "37")]
+    Changes(Changes),
+    #[prost(uint64, tag = "38")]
+    Synced(u64),
+    #[prost(message, tag = "39")]
+    Survey(Survey),
+    #[prost(message, tag = "40")]
+    Scripts(Notice),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Job {
+    #[prost(uint64, tag = "1")]
+    pub(crate) call: u64,
+    #[prost(enumeration = "Action", tag = "2")]
+    pub(crate) action: i32,
+    #[prost(message, required, tag = "3")]
+    pub(crate) batch: Batch,
+    #[prost(uint64, optional, tag = "4")]
+    pub(crate) watch_epoch: Option<u64>,
+    /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
+    #[prost(uint64, tag = "5")]
+    pub(crate) waited_ms: u64,
+    /// Set if the batch has scripts. It may then belong to the durable class.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub(crate) context: Option<Box<Context>>,
+    /// Earlier attempts at these commands that got no reply.
+    #[prost(uint64, repeated, tag = "14")]
+    pub(crate) earlier_calls: Vec<u64>,
+    /// The layout by which the client's member chose the group.
+    #[prost(uint64, tag = "15")]
+    pub(crate) layout_version: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(crate) enum Action {
+    /// Run commands that change nothing.
+    Read = 0,
+    Write = 1,
+    /// Return the current versions of the batch's watches.
+    Versions = 2,
+    Usage = 3,
+    /// Confirm that all earlier messages have arrived.
+    Barrier = 4,
+    /// Pass the command on to all other members as a [`Survey`], and join their answers.
+    Survey = 5,
+}
+
+/// Asks a member to run `CLIENT LIST` or `CLIENT KILL` on its own connections.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Survey {
+    #[prost(uint64, tag = "1")]
+    pub(crate) number: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) request: Bytes,
+}
+
+/// A member's part of the result of a [`Survey`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Answer {
+    #[prost(uint64, tag = "1")]
+    pub(crate) number: u64,
+    /// One for each connection that was listed or closed.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) lines: Bytes,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Reply {
+    #[prost(uint64, tag = "1")]
+    pub(crate) call: u64,
+    #[prost(enumeration = "Status", tag = "2")]
+    pub(crate) status: i32,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) bytes: Bytes,
+    /// Where each command's reply ends in `bytes`. Outside `MULTI`, only the first commands may have run.
+    #[prost(uint64, repeated, tag = "4")]
+    pub(crate) ends: Vec<u64>,
+    #[prost(uint64, repeated, tag = "5")]
+    pub(crate) versions: Vec<u64>,
+    #[prost(message, optional, boxed, tag = "6")]
+    pub(crate) usage: Option<Box<Usage>>,
+    /// With [`Status::Moved`], the last layout in the group's log.
+    #[prost(uint64, tag = "15")]
+    pub(crate) layout_version: u64,
+    #[prost(message, optional, boxed, tag = "40")]
+    pub(crate) report: Option<Box<Report>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+pub(crate) enum Status {
+    Done = 0,
+    /// Nothing ran. The client's member may send the job again. If there are `bytes`, they replace its blocking
+    /// command.
+    NotRun = 1,
+    WatchFailed = 2,
+    /// Nothing ran, and `bytes` holds the text of an error.
+    Refused = 3,
+    /// Nothing ran. The client's member must send the job again, with the sources of its scripts.
+    NeedsSources = 40,
+    /// The durable scripts may have committed. The client's member can find out by sending the job again.
+    InDoubt = 41,
+    /// The durable scripts may have committed, and there is no reply.
+    Unknown = 42,
+    /// Nothing ran, because the group does not have the slots.
+    Moved = 8,
+    /// An earlier attempt has run, and its reply is lost.
+    ReplyLost = 9,
+    /// Nothing ran, because writes are paused and a script may write.
+    Paused = 43,
+}
+
+/// The value that `CONFIG SET` has given to a parameter.
+#[derive(Clone, PartialEq, PartialOrd, Message)]
+pub(crate) struct Assignment {
+    /// Milliseconds since 1970, or more if the previous version was not lower.
+    #[prost(uint64, tag = "1")]
+    pub(crate) version: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(string, tag = "3")]
+    pub(crate) value: String,
+}
+
+/// One chunk of a stream of memory-class keys.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct ChunkMessage {
+    #[prost(message, required, tag = "1")]
+    pub(crate) chunk: Chunk,
+    /// Set for moving slots. Otherwise these are all values of the owner with this number.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) move_number: Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub(crate) owner_number: u64,
+    /// With the same hash function, `SCAN` cursors stay valid.
+    #[prost(fixed64, tag = "4")]
+    pub(crate) seed: u64,
+    /// Comes with the last chunk.
+    #[prost(uint64, repeated, tag = "5")]
+    pub(crate) unanswered: Vec<u64>,
+}
+
+/// Answers a [`ChunkMessage`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Receipt {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) stream: u64,
+    /// The number of the chunk to send now. `None` refuses the stream.
+    #[prost(uint64, optional, tag = "2")]
+    pub(crate) next: Option<u64>,
+}
+
+/// The wire form of [`Stats`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Usage {
+    #[prost(uint64, tag = "1")]
+    pub(crate) used_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) hits: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) misses: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) expired: u64,
+    #[prost(uint64, tag = "5")]
+    pub(crate) evicted: u64,
+    /// Indexed by database, like `expires`.
+    #[prost(uint64, repeated, tag = "6")]
+    pub(crate) keys: Vec<u64>,
+    #[prost(uint64, repeated, tag = "7")]
+    pub(crate) expires: Vec<u64>,
+}
+
+impl ToClients {
+    /// Replies are bounded by one call for each connection. These messages are not.
+    pub(crate) fn can_pile_up(&self) -> bool {
+        matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_) | Self::Survey(_))
+    }
+}
+
+impl Usage {
+    /// Adds the figures of another group.
+    pub(crate) fn plus(mut self, other: Self) -> Self {
+        self.used_bytes += other.used_bytes;
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.expired += other.expired;
+        self.evicted += other.evicted;
+        let counts = self.keys.iter_mut().zip(other.keys).chain(self.expires.iter_mut().zip(other.expires));
+        counts.for_each(|(sum, count)| *sum += count);
+        self
+    }
+}
+
+impl Reply {
+    pub(crate) fn with_status(status: Status) -> Self {
+        Self { status: status.into(), ..Self::default() }
+    }
+
+    pub(crate) fn single(bytes: Vec<u8>) -> Self {
+        Self { ends: vec![bytes.len() as u64], bytes: bytes.into(), ..Self::default() }
+    }
+
+    pub(crate) fn refused(error: impl AsRef<[u8]>) -> Self {
+        Self { bytes: Bytes::copy_from_slice(error.as_ref()), ..Self::with_status(Status::Refused) }
+    }
+
+    /// The reply of a blocking command whose timeout has passed.
+    pub(crate) fn timed_out(resp3: bool) -> Self {
+        Self::single(if resp3 { b"_\r\n".to_vec() } else { b"*-1\r\n".to_vec() })
+    }
+
+    pub(crate) fn with_usage(stats: &Stats) -> Self {
+        let Stats { used_bytes, hits, misses, expired, evicted, .. } = *stats;
+        let (keys, expires) = stats.databases.iter().map(|db| (db.keys, db.expires)).unzip();
+        let usage = Usage { used_bytes, hits, misses, expired, evicted, keys, expires };
+        Self { usage: Some(Box::new(usage)), ..Self::default() }
+    }
+
+    /// The reply to command number `index`.
+    pub(crate) fn part(&self, index: usize) -> Option<&[u8]> {
+        let start = if index == 0 { 0 } else { *self.ends.get(index - 1)? };
+        self.bytes.get(start as usize..*self.ends.get(index)? as usize)
+    }
+}
+
+/// Visits the commands until `visit` breaks or one is not understood.
+pub(crate) fn for_each_command<B>(
+    batch: &Batch,
+    mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
+) -> Option<B> {
+    let (mut parser, mut rest) = (Parser::default(), &*batch.commands);
+    loop {
+        let request = parser.parse(rest).ok()??;
+        if let ControlFlow::Break(value) = visit(Command::resolve(&request).ok()?, &request) {
+            return Some(value);
+        }
+        rest = rest.get(request.consumed..)?;
+    }
+}

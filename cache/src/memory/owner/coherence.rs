@@ -1,0 +1,181 @@
+//! The owner's duties towards copies of its values: it lends and recalls near copies, and reports changed keys to the
+//! members that have tracking clients. `api/clients/near.rs` and `api/clients/tracking/` describe the protocols.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use triune_transport::{Nanos, NodeId};
+
+use super::directory::Directory;
+use super::{Owner, database};
+use crate::memory::messages::{
+    Changes, Loan, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, for_each_command, lendable_key,
+    publications,
+};
+use crate::store::txn::Txn;
+use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
+
+#[derive(Debug, Default)]
+pub(super) struct Coherence {
+    pub(super) directory: Directory,
+    copy_life: Nanos,
+    /// Served after the queue, so that a write that waited for a recall goes first.
+    pub(super) borrows: Vec<(NodeId, Loan)>,
+    pub(super) followers: BTreeSet<NodeId>,
+    /// Not yet sent to the followers.
+    changes: Vec<Changes>,
+}
+
+impl Coherence {
+    pub(super) fn new(&Settings { copy_life, .. }: &Settings, now: Nanos) -> Self {
+        let directory = Directory::new((copy_life > Nanos::ZERO).then(|| now.after(copy_life)));
+        Self { directory, copy_life, ..Self::default() }
+    }
+
+    /// `None` stands for all keys.
+    pub(super) fn on_change(&mut self, key: Option<Bytes>, by: Option<TrackerId>) {
+        self.directory.invalidate(key.as_deref());
+        if !self.followers.is_empty() {
+            Changes::append(&mut self.changes, key, by);
+        }
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    /// Changes wait like replies: a client that reacts to one must not find the old value in a near copy.
+    pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
+        for changes in self.changes.drain(..) {
+            outbox.extend(self.followers.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
+        }
+    }
+}
+
+impl Owner {
+    /// Must follow every change of the keyspace, before the lease is checked for its reply.
+    #[inline]
+    pub(super) fn drain_changes(&mut self, by: Option<TrackerId>) {
+        if let Some(keys) = self.keyspace.take_changes(by) {
+            keys.into_changes().for_each(|(key, by)| self.coherence.on_change(key, by));
+        }
+    }
+
+    pub(super) fn publish_notices(&mut self) {
+        for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
+            let nodes = self.interests.audience(&publication).0.into_iter();
+            self.unconfirmed.extend(nodes.map(|node| (node, ToClients::Publication(publication.clone()))));
+        }
+    }
+
+    pub(super) fn expire_copies(&mut self, time: &Reading) {
+        self.coherence.directory.expire(time.now);
+        self.update_reporting();
+    }
+
+    /// A fill token can end without a command. If the owner does not serve now, the next tick tries again.
+    pub(super) fn serve_fill_waiters(&mut self, time: &Reading) {
+        self.drain_changes(None);
+        if self.serves(time) {
+            self.serve_waiters(time);
+        }
+    }
+
+    pub(super) fn set_follower(&mut self, node: NodeId, follows: bool) {
+        self.coherence.followers.remove(&node);
+        self.coherence.followers.extend(follows.then_some(node));
+        self.update_reporting();
+    }
+
+    /// The keyspace reports changes only while somebody needs them.
+    pub(super) fn update_reporting(&mut self) {
+        self.keyspace.report_changes(!self.coherence.followers.is_empty() || !self.coherence.directory.is_empty());
+    }
+
+    /// Starts the recalls and loads that the command needs. Returns whether it has to wait for them.
+    #[inline]
+    pub(super) fn awaits_keys(&mut self, time: &Reading, db: u8, command: &Command, args: &[&[u8]]) -> bool {
+        if self.coherence.directory.is_empty() & self.keyspace.bindings().is_empty() || command.group() == "pubsub" {
+            return false;
+        }
+        command.keys(args).fold(false, |waits, key| {
+            waits
+                | if command.is_write() {
+                    self.coherence.directory.recall(key, time.now)
+                } else {
+                    self.awaits_load(db, key)
+                }
+        })
+    }
+
+    /// Like [`Self::awaits_keys`], for commands that run without a pause between them.
+    pub(super) fn batch_awaits_keys(&mut self, time: &Reading, batch: &Batch) -> bool {
+        let (mut db, mut waits) = (database(batch.db.into()), false);
+        if !self.coherence.directory.is_empty() || !self.keyspace.bindings().is_empty() {
+            for_each_command(batch, |command, args| {
+                match (command.name, args) {
+                    ("select", [_, index]) => db = database(parse_int(index).unwrap_or_default()),
+                    _ => waits |= self.awaits_keys(time, db, command, args),
+                }
+                ControlFlow::<()>::Continue(())
+            });
+        }
+        waits
+    }
+
+    /// A transaction becomes visible through other stores before it changes this one, so its copies must go first.
+    pub(super) fn txn_awaits_recall(&mut self, time: &Reading, txn: &Txn) -> bool {
+        self.drain_changes(None);
+        let directory = &mut self.coherence.directory;
+        txn.keys(Class::Memory)
+            .fold(!directory.is_coherent(), |waits, (_, key)| waits | directory.recall(key, time.now))
+    }
+
+    pub(super) fn on_returned(&mut self, node: NodeId, recall: Recall) {
+        self.coherence.directory.on_returned(node, recall);
+        self.retry_held();
+    }
+
+    /// A request that cannot be served now is dropped. The borrower asks again if the key stays hot.
+    pub(super) fn serve_borrows(&mut self, time: &Reading) {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        for (node, loan) in mem::take(&mut self.coherence.borrows) {
+            if self.serves(time)
+                && self.coherence.directory.may_lend()
+                && self.scripts.lent.is_none()
+                && loan.read.classes() == self.keyspace.classes
+            {
+                for_each_command(&loan.read, |command, args| {
+                    let db = database(loan.read.db.into());
+                    let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: false };
+                    ControlFlow::Break(self.lend(time, node, call, &loan))
+                });
+            }
+        }
+        self.update_reporting();
+    }
+
+    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &Loan) -> Option<()> {
+        let key = lendable_key(call.command, call.args).filter(|_| !self.must_hold(call.command, call.args))?;
+        let entry = self.keyspace.stored(call.db, key);
+        let ttl_ms = entry
+            .and_then(|entry| self.keyspace.first_expiry(entry))
+            .map_or(u64::MAX, |deadline| deadline.saturating_sub(time.unix_ms));
+        if ttl_ms == 0 || entry.is_some_and(|entry| entry.bytes() > VALUE_BYTES_MAX as u64) {
+            return None;
+        }
+        let mut loan = request.clone();
+        let protocol = if loan.read.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        self.keyspace.execute(call, &mut Writer::new(&mut loan.reply, protocol));
+        if loan.reply.len() > VALUE_BYTES_MAX || loan.reply.starts_with(b"-") {
+            return None;
+        }
+        let Coherence { directory, copy_life, .. } = &mut self.coherence;
+        (loan.key, loan.life_ns) = (key.to_vec(), copy_life.0.min(ttl_ms.saturating_mul(1_000_000)));
+        directory.lend(key, node, time.now.after(*copy_life));
+        directory.outbox.push((node, ToClients::Loan(loan)));
+        Some(())
+    }
+}

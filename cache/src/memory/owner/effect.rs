@@ -1,0 +1,42 @@
+//! What a [`Server`](crate::server::Server) asks of its embedder. It is defined here because it can carry an owner's
+//! [`Round`].
+
+use bytes::Bytes;
+use triune_transport::{GroupId, NodeId};
+
+use super::rounds::Round;
+use crate::memory::messages::{CommitRequest, ConnectionId, DurableRequest, Load, TxnId, UserRequest};
+use crate::store::txn::Txn;
+
+/// What the embedder must do.
+#[derive(Debug)]
+pub enum Effect {
+    /// Call [`Server::take_output`](crate::server::Server::take_output) for this connection.
+    Wake(ConnectionId),
+    /// Send a frame to another member. It may be lost, repeated or reordered.
+    Send(NodeId, Bytes),
+    /// Carry out the request and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
+    Durable(u64, GroupId, DurableRequest),
+    /// Commit the commands and answer with [`Input::Durable`](crate::server::Input::Durable) under the same number.
+    Commit(u64, CommitRequest),
+    /// Carry out the request and answer with [`Input::User`](crate::server::Input::User) under the same number.
+    User(u64, UserRequest),
+    /// Read the source and answer with [`SourceEvent::Loaded`](crate::server::SourceEvent::Loaded).
+    Load(Load),
+    /// No member can return a bound value from before this revision of the source any more.
+    Synced(u64),
+    /// Call [`Round::run`] on another thread.
+    Scripts(Box<Round>),
+    /// Nobody waits for this durable, commit or user request any more.
+    Cancel(u64),
+    /// The keys are fenced and the transaction carries its evaluation. Propose it.
+    Prepared(TxnId, Txn),
+    /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
+    Resign(GroupId),
+    /// Write this warning to the log.
+    Warn(String),
+    /// The group is in use and needs its lease. Wake it, or postpone its sleep.
+    KeepAwake(GroupId),
+    /// Transfer the leadership of this term to this member. `None` if no candidate has taken the values.
+    HandedOver(GroupId, u64, Option<NodeId>),
+}

@@ -1,0 +1,70 @@
+//! The memory-class keys of transactions that are on their way through the log.
+//!
+//! A follower can apply a transaction before the owner does. Without a fence, a client could see the new row there and
+//! then read the old cache value. The fence also keeps the owner's evaluation of the compares true until the commit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use crate::memory::messages::TxnId;
+use crate::store::txn::Txn;
+use crate::{Class, Command};
+
+#[derive(Debug, Default)]
+pub(crate) struct Fences {
+    txns: BTreeMap<TxnId, Txn>,
+    /// A fence covers the name in every database, because `MOVE` and `COPY` reach into a second one.
+    keys: BTreeSet<Bytes>,
+}
+
+impl Fences {
+    pub(super) fn insert(&mut self, id: TxnId, txn: Txn) {
+        assert!(!self.blocks_txn(&txn), "a key has at most one fence");
+        self.keys.extend(txn.keys(Class::Memory).map(|(_, key)| key.clone()));
+        self.txns.insert(id, txn);
+    }
+
+    pub(super) fn remove(&mut self, id: TxnId) -> Option<Txn> {
+        let txn = self.txns.remove(&id)?;
+        for (_, key) in txn.keys(Class::Memory) {
+            self.keys.remove(key);
+        }
+        Some(txn)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.keys.iter()
+    }
+
+    pub(super) fn blocks_key(&self, key: &[u8]) -> bool {
+        self.keys.contains(key)
+    }
+
+    pub(super) fn blocks_txn(&self, txn: &Txn) -> bool {
+        txn.keys(Class::Memory).any(|(_, key)| self.blocks_key(key))
+    }
+
+    pub(super) fn blocks_command(&self, command: &Command, args: &[&[u8]]) -> bool {
+        if self.keys.is_empty() {
+            return false;
+        }
+        // Commands without keys, such as `SCAN` and `FLUSHDB`, and the patterns of `SORT` can touch any key.
+        let mut keys = command.keys(args).peekable();
+        keys.peek().is_none() || command.name.starts_with("sort") || keys.any(|key| self.blocks_key(key))
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let mut fenced = BTreeMap::new();
+        for (id, txn) in &self.txns {
+            for (_, key) in txn.keys(Class::Memory) {
+                assert_eq!(*fenced.entry(key).or_insert(id), id, "two transactions have fenced one key");
+            }
+        }
+        assert!(fenced.into_keys().eq(&self.keys), "the fenced keys differ from those of the transactions");
+    }
+}

@@ -1,0 +1,72 @@
+//! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they leave.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use triune_transport::NodeId;
+
+use super::Owner;
+use crate::Stats;
+use crate::memory::messages::{LINK_BYTES_MAX, Reading, Settings, reply_bytes_max, value_bytes_max};
+
+/// The bytes of the replies that each member has not received yet.
+#[derive(Debug, Default)]
+pub(super) struct Backlogs(BTreeMap<NodeId, usize>);
+
+impl Backlogs {
+    pub(super) fn add(&mut self, node: NodeId, bytes: usize) {
+        *self.0.entry(node).or_default() += bytes;
+    }
+
+    pub(super) fn is_full(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|bytes| *bytes > LINK_BYTES_MAX)
+    }
+}
+
+impl Owner {
+    /// `share` is this owner's part of `maxmemory`.
+    pub(crate) fn configure(&mut self, settings: &Settings, share: u64) {
+        self.keyspace.set_limit(value_bytes_max(share), settings.policy);
+        self.keyspace.report_events(settings.keyspace_events);
+        self.keyspace.stream_node_entries = settings.tuning.stream_node_entries;
+        self.scripts.busy_after_ms = settings.busy_reply_threshold_ms;
+        self.reply_bytes_max = reply_bytes_max(settings);
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
+    }
+
+    pub(crate) const fn fill_bytes(&self) -> usize {
+        self.keyspace.fill_bytes()
+    }
+
+    #[inline]
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.scripts.lent.as_ref().map_or_else(|| self.keyspace.used_bytes(), |lent| lent.stats.used_bytes)
+    }
+
+    /// Returns false if the policy leaves too little to evict. While the values must not change, the eviction is put
+    /// off.
+    pub(crate) fn evict_to(&mut self, time: &Reading, bytes_max: u64) -> bool {
+        if !self.serves(time) || self.scripts.lent.is_some() {
+            return true;
+        }
+        let has_room = self.keyspace.evict_to(bytes_max.max(1));
+        self.drain_changes(None);
+        has_room
+    }
+
+    pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
+        if self.backlogs.0.insert(node, bytes).is_some_and(|before| before > LINK_BYTES_MAX) && bytes <= LINK_BYTES_MAX
+        {
+            self.retry_held();
+        }
+    }
+
+    pub(crate) fn set_congested(&mut self, congested: bool) {
+        if mem::replace(&mut self.congested, congested) && !congested {
+            self.retry_held();
+        }
+    }
+}

@@ -1,0 +1,602 @@
+//! The owner of one group's part of the memory class. It exists on the leader for one term.
+//!
+//! ```text
+//! job ─▶ queue ── lease, no fence ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
+//!                                     ▲ │
+//!                                   blocked
+//! ```
+//!
+//! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
+//! 2. Its reply leaves only if the lease still holds afterwards. Leases do not overlap, so no later owner can have
+//!    acknowledged a newer value.
+//! 3. No command reads or writes a fenced key.
+//! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
+
+mod coherence;
+mod directory;
+mod effect;
+mod fences;
+mod interests;
+mod invariants;
+mod memory;
+mod read_through;
+mod rounds;
+mod scripts;
+mod surveys;
+mod transactions;
+mod transfer;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::ops::{ControlFlow, RangeBounds};
+
+use bytes::Bytes;
+use tracing::debug;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use self::coherence::Coherence;
+pub use self::effect::Effect;
+use self::fences::Fences;
+use self::interests::Interests;
+use self::memory::Backlogs;
+use self::read_through::ReadThrough;
+pub use self::rounds::{Question, Round, ScriptHost};
+use self::scripts::Scripts;
+use self::surveys::Surveys;
+pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
+use self::transfer::{TransferState, set_up};
+use crate::memory::messages::{
+    Action, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status, ToClients, ToOwner,
+    TxnId, for_each_command,
+};
+use crate::model::partition::SlotMap;
+use crate::model::waiters::{Line, Waiters, lines_of};
+use crate::store::txn::Txn;
+use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
+
+#[derive(Debug)]
+pub(crate) struct Owner {
+    /// Only for the log.
+    node: NodeId,
+    group: GroupId,
+    epoch: u64,
+    keyspace: Keyspace,
+    begun: bool,
+    pub(crate) transfer: TransferState,
+    /// Something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
+    pub(crate) is_used: bool,
+    may_keep_awake: bool,
+    /// The last time that there was a lease, even an expired one.
+    had_lease_at: Nanos,
+    /// Expired keys or strays are left over from the last slice.
+    expiry_due: bool,
+
+    /// With the time of arrival.
+    queue: VecDeque<(Nanos, Task)>,
+    /// Tasks that could not run at the last attempt. They are older than those in `queue`.
+    held: VecDeque<(Nanos, Task)>,
+    /// One of the held tasks must not be overtaken by a transaction.
+    txns_wait: bool,
+    fences: Fences,
+    coherence: Coherence,
+    read_through: ReadThrough,
+    blocked: BTreeMap<Caller, (Nanos, Job)>,
+    waiters: Waiters<Caller>,
+    scripts: Scripts,
+    surveys: Surveys,
+
+    interests: Interests,
+    /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
+    absent: BTreeSet<NodeId>,
+    elected_at: Nanos,
+    /// Publications wait for a member that is alive. `PUBLISH` is held until it has caught up.
+    congested: bool,
+    backlogs: Backlogs,
+    reply_bytes_max: u64,
+
+    unconfirmed: Vec<(NodeId, ToClients)>,
+    outbox: Vec<(NodeId, ToClients)>,
+}
+
+/// A member and the number of its call.
+pub(crate) type Caller = (NodeId, u64);
+
+#[derive(Debug)]
+enum Task {
+    Job(NodeId, Job),
+    Prepare(TxnId, Txn),
+}
+
+enum Attempt {
+    Done(Reply),
+    Blocked { lines: Vec<Line>, timeout_ms: u64 },
+    Held,
+}
+
+impl Owner {
+    pub(crate) fn new(settings: &Settings, group: GroupId, epoch: u64, now: Nanos, others: BTreeSet<NodeId>) -> Self {
+        let mut keyspace = Keyspace::new(settings.seed ^ epoch);
+        keyspace.set_slots(SlotMap::default().slots_of(group));
+        set_up(&mut keyspace, settings, group, epoch);
+        Self {
+            node: settings.node,
+            group,
+            epoch,
+            keyspace,
+            begun: false,
+            transfer: TransferState::default(),
+            is_used: false,
+            may_keep_awake: false,
+            had_lease_at: now,
+            expiry_due: false,
+            queue: VecDeque::new(),
+            held: VecDeque::new(),
+            txns_wait: false,
+            fences: Fences::default(),
+            coherence: Coherence::new(settings, now),
+            read_through: ReadThrough::default(),
+            blocked: BTreeMap::new(),
+            waiters: Waiters::default(),
+            scripts: Scripts::new(settings, group, epoch),
+            surveys: Surveys::default(),
+            interests: Interests::default(),
+            absent: others,
+            elected_at: now,
+            congested: false,
+            backlogs: Backlogs::default(),
+            reply_bytes_max: u64::MAX,
+            unconfirmed: Vec::new(),
+            outbox: Vec::new(),
+        }
+    }
+
+    pub(crate) fn begin(&mut self, time: &Reading) {
+        debug!(
+            node = self.node.0,
+            group = self.group.0,
+            epoch = self.epoch,
+            "the cache owner begins, because all entries of earlier terms are applied"
+        );
+        self.begun = true;
+        self.had_lease_at = time.now;
+        self.retry_held();
+    }
+
+    /// Ends the term. Returns the last messages, which tell the members what has not run.
+    pub(crate) fn end(mut self, reason: &str) -> Vec<(NodeId, ToClients)> {
+        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "the cache owner ends");
+        self.cancel(..);
+        self.outbox
+    }
+
+    /// A near copy that may be stale stops the owner like a missing lease.
+    pub(crate) fn serves(&self, time: &Reading) -> bool {
+        self.has_lease(time) && self.coherence.directory.is_coherent()
+    }
+
+    pub(crate) fn has_lease(&self, time: &Reading) -> bool {
+        self.begun
+            && self.transfer.stage == Stage::Serving
+            && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
+    }
+
+    /// Group 0 never sleeps.
+    pub(crate) fn allow_keep_awake(&mut self) {
+        self.may_keep_awake = self.group != FIRST;
+        self.is_used |= !self.coherence.followers.is_empty();
+    }
+
+    pub(crate) fn has_subscribers_at(&self, node: NodeId) -> bool {
+        self.interests.has_member(node)
+    }
+
+    /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
+    pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        if !self.serves(time)
+            || self.scripts.lent.is_some()
+            || self.fences.blocks_command(call.command, call.args)
+            || self.awaits_keys(time, call.db, call.command, call.args)
+            || !self.keyspace.holds_command(call.command, call.args, 0)
+        {
+            return false;
+        }
+        self.is_used = true;
+        let outcome = self.keyspace.execute(call, out);
+        debug_assert!(matches!(outcome, Outcome::Done));
+        self.drain_changes(None);
+        self.serve_waiters(time);
+        true
+    }
+
+    /// Sends the reply as soon as the lease is seen to hold.
+    pub(crate) fn reply(&mut self, (node, call): Caller, reply: Reply) {
+        self.backlogs.add(node, reply.bytes.len());
+        self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
+    }
+
+    pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
+        match message {
+            ToOwner::Job(job) => match job.action() {
+                Action::Usage => self.reply_now((from, job.call), Reply::with_usage(&self.stats())),
+                Action::Barrier => {
+                    if self.absent.remove(&from) {
+                        self.retry_held();
+                    }
+                    self.add_to_surveys(from);
+                    self.reply_now((from, job.call), Reply::default());
+                }
+                Action::Survey => self.begin_survey(time.now, (from, job.call), job.batch.commands),
+                _ => self.queue.push_back((time.now, Task::Job(from, job))),
+            },
+            ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
+            ToOwner::Interest(interest) => self.interests.set(from, &interest),
+            ToOwner::Assignment(_) => unreachable!("the server handles it"),
+            ToOwner::Borrow(loan) => self.coherence.borrows.push((from, loan)),
+            ToOwner::Returned(recall) => self.on_returned(from, recall),
+            ToOwner::Follow(follows) => self.set_follower(from, follows),
+            ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
+            ToOwner::Answer(answer) => self.on_answer(time.now, from, &answer),
+        }
+    }
+
+    pub(crate) fn cancel_member(&mut self, node: NodeId) {
+        self.cancel((node, 0)..=(node, u64::MAX));
+    }
+
+    /// Hands back those of the callers' jobs that are held or blocked.
+    fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
+        let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
+        let mut is_kept = |(_, task): &(Nanos, Task)| match task {
+            Task::Job(node, job) if callers.contains(&(*node, job.call)) => {
+                cancelled.push((*node, job.call));
+                false
+            }
+            _ => true,
+        };
+        self.held.retain(&mut is_kept);
+        self.queue.retain(is_kept);
+        // Transactions may have waited behind one of these jobs.
+        if self.txns_wait && !cancelled.is_empty() {
+            self.retry_held();
+        }
+        for caller in cancelled {
+            self.unblock(caller);
+            self.reply_now(caller, Reply::with_status(Status::NotRun));
+        }
+    }
+
+    /// Drops everything that belongs to the member's link. After a restart it reuses call numbers.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.cancel_member(node);
+        self.interests.remove_member(node);
+        self.set_follower(node, false);
+        self.forget_scripts(node);
+        self.remove_from_surveys(node);
+        self.unconfirmed.retain(|(to, _)| *to != node);
+        self.outbox.retain(|(to, _)| *to != node);
+    }
+
+    pub(crate) fn wake(&mut self, time: &Reading) {
+        let may_be_asleep = self.group != FIRST && !self.needs_lease();
+        if self.keeps_lease(time) || may_be_asleep {
+            self.had_lease_at = time.now;
+        }
+        if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
+            self.absent.clear();
+        }
+        while let Some(caller) = self.waiters.pop_due(time.now) {
+            if let Some((_, job)) = self.unblock(caller) {
+                self.reply(caller, Reply::timed_out(job.batch.resp3));
+            }
+        }
+        self.end_surveys(time.now);
+        self.remove_outdated(time);
+        self.expire_copies(time);
+        self.serve_fill_waiters(time);
+        self.retry_held();
+    }
+
+    pub(crate) fn next_deadline(&self) -> Nanos {
+        if self.expiry_due && self.scripts.lent.is_none() {
+            Nanos::ZERO
+        } else {
+            let waits = self.waiters.next_deadline().min(self.scripts.next_deadline());
+            waits.min(self.coherence.directory.next_deadline()).min(self.transfer.next_sweep.unwrap_or(Nanos::MAX))
+        }
+    }
+
+    /// Runs what can run, and returns the messages that may leave.
+    pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
+        self.drain_changes(None);
+        self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
+        if self.may_keep_awake && mem::take(&mut self.is_used) {
+            self.may_keep_awake = false;
+            effects.push(Effect::KeepAwake(self.group));
+        }
+        if !self.queue.is_empty() {
+            let time = clock.read();
+            self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+            while let Some((arrived, task)) = self.queue.pop_front() {
+                if let Some(task) = self.start(&time, arrived, task, effects) {
+                    let waits_elsewhere = matches!(&task, Task::Job(node, job) if self.scripts.delays(job) || self.backlogs.is_full(*node));
+                    self.txns_wait |= matches!(task, Task::Prepare(..))
+                        || !waits_elsewhere && self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
+                    self.held.push_back((arrived, task));
+                }
+            }
+            self.begin_round(&time, effects);
+            self.resign_if_stuck(&time, effects);
+        } else if self.transfer.stage == Stage::Frozen {
+            self.resign_if_stuck(&clock.read(), effects);
+        }
+        if !self.coherence.borrows.is_empty() {
+            self.serve_borrows(&clock.read());
+        }
+        if self.read_through.has_work() {
+            self.run_read_through(effects);
+        }
+        if self.keyspace.has_notices() {
+            self.publish_notices();
+        }
+        self.outbox.append(&mut self.coherence.directory.outbox);
+        if (!self.unconfirmed.is_empty() || self.coherence.has_changes()) && self.serves(&clock.read()) {
+            self.coherence.send_changes(&mut self.outbox);
+            self.outbox.append(&mut self.unconfirmed);
+        }
+        mem::take(&mut self.outbox)
+    }
+
+    /// Returns the task if it has to be held.
+    fn start(&mut self, time: &Reading, arrived: Nanos, task: Task, effects: &mut Vec<Effect>) -> Option<Task> {
+        match task {
+            Task::Job(node, job) if job.context.is_some() => {
+                return self.gather(time, arrived, node, job).map(|job| Task::Job(node, job));
+            }
+            // Without an evaluation the log refuses it, and its coordinator tries again.
+            Task::Prepare(id, txn) if !txn.may_wait() && self.must_queue(&txn) => {
+                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
+            }
+            Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
+            _ if self.scripts.lent.is_some() => return Some(task),
+            task if self.transfer.stage != Stage::Serving => return Some(task),
+            // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
+            Task::Prepare(id, txn) if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) => {
+                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
+            }
+            // This needs no lease: if the entry commits, it precedes everything that a later owner does.
+            Task::Prepare(id, mut txn) if !self.must_queue(&txn) => {
+                self.keyspace.make_room();
+                if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
+                    return Some(Task::Prepare(id, txn));
+                }
+                txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
+                self.fences.insert(id, txn.clone());
+                effects.push(Effect::Prepared(id, txn));
+            }
+            Task::Job(node, mut job) if self.serves(time) && !self.backlogs.is_full(node) => {
+                let caller = (node, job.call);
+                match self.divert(node, &job).unwrap_or_else(|| self.attempt(time, &job)) {
+                    Attempt::Done(reply) => self.reply(caller, reply),
+                    Attempt::Blocked { lines, timeout_ms } => {
+                        self.waiters.insert(caller, lines);
+                        self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
+                        job.batch.has_blocked = true;
+                        self.blocked.insert(caller, (arrived, job));
+                        self.keyspace.track_ready(true);
+                    }
+                    Attempt::Held => return Some(Task::Job(node, job)),
+                }
+                self.drain_changes(None);
+                self.serve_waiters(time);
+            }
+            task => return Some(task),
+        }
+        None
+    }
+
+    fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
+        let batch = &job.batch;
+        if batch
+            .watches
+            .iter()
+            .any(|watch| self.fences.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key))
+        {
+            return Attempt::Held;
+        }
+        if job.action() == Action::Versions {
+            let versions = batch.watches.iter().map(|watch| self.version(time, watch)).collect();
+            return Attempt::Done(Reply { versions, ..Reply::default() });
+        }
+        if batch.multi {
+            let mut grows = false;
+            let held = for_each_command(batch, |command, args| {
+                grows |= command.flags.contains(Flags::DENYOOM);
+                if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            if held.is_some() {
+                return Attempt::Held;
+            }
+            if grows && !self.keyspace.make_room() {
+                return Attempt::Done(Reply::refused(Error::OOM));
+            }
+            if self.batch_awaits_keys(time, batch) {
+                return Attempt::Held;
+            }
+            if job.watch_epoch.is_some_and(|epoch| epoch != self.epoch)
+                || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version)
+            {
+                return Attempt::Done(Reply::with_status(Status::WatchFailed));
+            }
+        }
+        self.run_batch(time, batch)
+    }
+
+    fn run_batch(&mut self, time: &Reading, batch: &Batch) -> Attempt {
+        let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let (mut db, mut bytes, mut ends) = (database(batch.db.into()), Vec::new(), Vec::new());
+        self.keyspace.has_blocked = batch.has_blocked;
+        let mut is_too_large = false;
+        let stopped = for_each_command(batch, |command, args| {
+            if !batch.multi {
+                // As in Redis, blocked clients are served between the commands of a pipeline.
+                if !ends.is_empty() {
+                    self.serve_waiters(time);
+                }
+                if bytes.len() >= OUTPUT_PAUSE_BYTES
+                    || self.must_hold(command, args)
+                    || self.awaits_keys(time, db, command, args)
+                {
+                    return ControlFlow::Break(Attempt::Held);
+                }
+            }
+            let mut out = Writer::new(&mut bytes, protocol);
+            let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: batch.multi };
+            if let ("select", [_, index]) = (command.name, args) {
+                db = database(crate::parse_int(index).unwrap_or_default());
+                out.ok();
+            } else if let Outcome::Blocked { timeout_ms } = self.execute(call, batch, &mut out) {
+                return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
+            }
+            self.drain_changes(batch.tracker);
+            // A transaction must run to its end, even if no connection can take its replies.
+            is_too_large |= batch.multi && bytes.len() as u64 > self.reply_bytes_max;
+            bytes.truncate(if is_too_large { 0 } else { bytes.len() });
+            ends.push(bytes.len() as u64);
+            ControlFlow::Continue(())
+        });
+        (self.keyspace.has_blocked, self.keyspace.no_touch) = (false, false);
+        match stopped {
+            _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
+            Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
+                Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
+            }
+            Some(attempt) if ends.is_empty() => attempt,
+            _ => Attempt::Done(Reply { bytes: bytes.into(), ends, ..Reply::default() }),
+        }
+    }
+
+    fn execute(&mut self, call: Call<'_>, batch: &Batch, out: &mut Writer<'_>) -> Outcome {
+        self.keyspace.no_touch = batch.no_touch;
+        match (call.command.name, call.args) {
+            _ if call.command.is_data() => return self.keyspace.execute(call, out),
+            (name @ ("publish" | "spublish"), [_, channel, payload]) => {
+                self.publish_notices();
+                let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
+                let publication = Publication { sharded: name == "spublish", channel, payload };
+                let (nodes, count) = self.interests.audience(&publication);
+                self.unconfirmed
+                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
+                out.count(count);
+            }
+            (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
+                self.interests.describe(name, operands, out)
+            }
+            (name, _) if name.starts_with("cluster|") => return self.keyspace.execute(call, out),
+            _ => out.error("ERR the owner of the cache does not support this command"),
+        }
+        Outcome::Done
+    }
+
+    fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
+        match command.name {
+            "select" => false,
+            _ if command.group() == "pubsub" => self.congested || !self.absent.is_empty(),
+            _ => self.fences.blocks_command(command, args),
+        }
+    }
+
+    /// Gives new elements to blocked commands, oldest first. A `BLMOVE` can make further keys ready.
+    fn serve_waiters(&mut self, time: &Reading) {
+        while !self.blocked.is_empty() {
+            let lines = match self.keyspace.take_ready() {
+                Some(keys) if keys.is_empty() => return,
+                Some(keys) => keys.iter().flat_map(|key| self.waiters.lines(key)).collect(),
+                None => self.waiters.all_lines(),
+            };
+            for line in lines {
+                while self.serve_first_waiter(time, &line).is_some() {}
+            }
+        }
+    }
+
+    /// Returns `None` if nobody is in the line or nothing is left for it.
+    fn serve_first_waiter(&mut self, time: &Reading, line: &Line) -> Option<()> {
+        let caller = self.waiters.first(line)?;
+        let (arrived, job) = self.blocked.get(&caller)?.clone();
+        // A read takes nothing away, so one element can cause any number of replies.
+        let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
+        let attempt = if must_wait { Attempt::Held } else { self.run_batch(time, &job.batch) };
+        match attempt {
+            Attempt::Blocked { .. } => return None,
+            Attempt::Done(reply) => self.reply(caller, reply),
+            Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),
+        }
+        self.unblock(caller).map(drop)
+    }
+
+    fn unblock(&mut self, caller: Caller) -> Option<(Nanos, Job)> {
+        let entry = self.blocked.remove(&caller)?;
+        self.waiters.remove(caller);
+        if self.blocked.is_empty() {
+            self.keyspace.track_ready(false);
+        }
+        Some(entry)
+    }
+
+    fn version(&mut self, time: &Reading, watch: &Watch) -> u64 {
+        self.keyspace.version(database(watch.db.into()), &watch.key, time.unix_ms)
+    }
+
+    /// A frozen owner also blocks the slots that move in or out, so it cannot wait for a command.
+    fn needs_lease(&self) -> bool {
+        !self.held.is_empty() || self.transfer.stage == Stage::Frozen
+    }
+
+    fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
+        if self.begun
+            && self.needs_lease()
+            && !self.keeps_lease(time)
+            && time.now.since(self.had_lease_at) >= RESIGN_WAIT
+        {
+            self.had_lease_at = time.now;
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                "the cache owner resigns, because it has given up its lease and still leads"
+            );
+            effects.push(Effect::Resign(self.group));
+        }
+    }
+
+    /// Even an expired one counts. A frozen owner has given its lease up.
+    fn keeps_lease(&self, time: &Reading) -> bool {
+        time.lease(self.group).is_some() && self.transfer.stage != Stage::Frozen
+    }
+
+    fn retry_held(&mut self) {
+        self.txns_wait = false;
+        if !self.held.is_empty() {
+            self.held.append(&mut self.queue);
+            mem::swap(&mut self.held, &mut self.queue);
+        }
+    }
+
+    /// For replies that reveal no value.
+    fn reply_now(&mut self, (node, call): Caller, reply: Reply) {
+        self.outbox.push((node, ToClients::Reply(Reply { call, ..reply })));
+    }
+}
+
+/// Members send only valid numbers. A faulty one must not make the owner panic.
+fn database(index: i64) -> u8 {
+    index.clamp(0, i64::from(DATABASES) - 1) as u8
+}
+
+/// How long a new owner holds `PUBLISH` for a member that may be down.
+const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
+/// After a command has waited for fences this long, new transactions wait behind it.
+const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
+/// A leadership transfer that has not ended the term by then has probably failed.
+const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

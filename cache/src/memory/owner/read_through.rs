@@ -1,0 +1,143 @@
+//! The owner's side of read-through: one load for all misses of a bound key. `messages/source.rs` has the protocol.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use triune_transport::NodeId;
+
+use super::Owner;
+use super::effect::Effect;
+use crate::memory::messages::{Load, Reading, SourceEvent, SourceValue, ToClients};
+use crate::store::txn::Txn;
+
+#[derive(Debug, Default)]
+pub(super) struct ReadThrough {
+    /// By cache key. `None` is the read of the source's revision.
+    loads: BTreeMap<Option<Bytes>, Race>,
+    unsent: Vec<Option<Bytes>>,
+    /// All changes up to this revision have been seen.
+    revision: u64,
+    /// The revision that each member waits for, and the last one that it was told.
+    syncs: BTreeMap<NodeId, (u64, u64)>,
+}
+
+/// What has happened to a key while it is being loaded.
+#[derive(Debug)]
+enum Race {
+    None,
+    /// The newer of this and the load's result wins. Loading again instead would never end for a busy key.
+    Changed(SourceValue),
+    Reset,
+}
+
+impl ReadThrough {
+    pub(super) fn on_sync(&mut self, node: NodeId, revision: u64) {
+        self.syncs.insert(node, (revision, 0));
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.unsent.is_empty() || !self.syncs.is_empty()
+    }
+
+    fn start_load(&mut self, key: Option<Bytes>) {
+        self.loads.entry(key).or_insert_with_key(|key| {
+            self.unsent.push(key.clone());
+            Race::None
+        });
+    }
+}
+
+impl Owner {
+    /// Starts to load the key if that is necessary and there is room. Returns whether a read of it has to wait.
+    pub(super) fn awaits_load(&mut self, db: u8, key: &[u8]) -> bool {
+        if !self.keyspace.needs_load(db, key) {
+            return false;
+        }
+        let has_room = self.keyspace.make_room();
+        self.drain_changes(None);
+        if has_room && self.read_through.loads.len() < LOADS_MAX {
+            self.read_through.start_load(Some(Bytes::copy_from_slice(key)));
+        }
+        has_room
+    }
+
+    /// Like [`Self::awaits_load`], for the commands and watches of a transaction.
+    pub(super) fn txn_awaits_load(&mut self, txn: &Txn) -> bool {
+        !self.keyspace.bindings().is_empty()
+            && txn.keys_to_load().fold(false, |waits, (db, key)| waits | self.awaits_load(db, key))
+    }
+
+    pub(crate) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {
+        // Loading and unloading do not change what a key shows. Clients must hear only of the source's changes.
+        self.keyspace.report_changes(false);
+        match event {
+            SourceEvent::Changed(revision, changes) => {
+                for (source_key, value) in changes {
+                    self.on_source_change(time, source_key, &SourceValue { revision: *revision, value: value.clone() });
+                }
+                self.read_through.revision = self.read_through.revision.max(*revision);
+            }
+            SourceEvent::Reset => {
+                self.keyspace.unload_all(time.unix_ms);
+                self.scripts.note_bound_key(None);
+                self.read_through.loads.values_mut().for_each(|race| *race = Race::Reset);
+                self.coherence.on_change(None, None);
+            }
+            SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {
+                self.on_loaded(time, load, result.as_ref());
+            }
+            SourceEvent::Loaded(..) => {}
+        }
+        self.update_reporting();
+    }
+
+    /// Confirms revisions and sends loads.
+    pub(super) fn run_read_through(&mut self, effects: &mut Vec<Effect>) {
+        let ReadThrough { syncs, revision, .. } = &mut self.read_through;
+        syncs.retain(|node, (wanted, told)| {
+            // Earlier writers at that member may wait for less.
+            if std::mem::replace(told, *revision) < *revision {
+                self.unconfirmed.push((*node, ToClients::Synced(*revision)));
+            }
+            *revision < *wanted
+        });
+        // The revision may have no event: the write may have changed nothing, or it precedes this term.
+        if !syncs.is_empty() {
+            self.read_through.start_load(None);
+        }
+        for key in self.read_through.unsent.drain(..) {
+            let source_key = key.as_ref().and_then(|key| self.keyspace.bindings().source_key(key));
+            effects.push(Effect::Load(Load { source_key, key, owner: (self.group, self.epoch) }));
+        }
+    }
+
+    fn on_source_change(&mut self, time: &Reading, source_key: &[u8], value: &SourceValue) {
+        for key in self.keyspace.bindings().cache_keys(source_key) {
+            self.keyspace.unload(&key, time.unix_ms);
+            self.scripts.note_bound_key(Some(&key));
+            if let Some(race) = self.read_through.loads.get_mut(&Some(key.clone())) {
+                *race = Race::Changed(value.clone());
+            }
+            self.coherence.on_change(Some(key), None);
+        }
+    }
+
+    fn on_loaded(&mut self, time: &Reading, load: &Load, result: Option<&SourceValue>) {
+        self.retry_held();
+        let (Some(race), Some(result)) = (self.read_through.loads.remove(&load.key), result) else { return };
+        self.read_through.revision = self.read_through.revision.max(result.revision);
+        let newest = match &race {
+            Race::Reset => return,
+            Race::Changed(change) if change.revision > result.revision => change,
+            _ => result,
+        };
+
+        if let Some(key) = load.key.clone().filter(|key| self.keyspace.holds_key(key)) {
+            self.scripts.note_bound_key(Some(&key));
+            self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);
+        }
+    }
+}
+
+/// Their values can exceed `maxmemory`.
+const LOADS_MAX: usize = 64;

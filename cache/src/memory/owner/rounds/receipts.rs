@@ -1,0 +1,58 @@
+//! Stores the receipts of durable jobs, and bounds their memory.
+//!
+//! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It cannot be left out, but it
+//! can leave out the reply. The client's connection is then closed if the owner changes before the reply has arrived.
+
+use prost::Message as _;
+
+use super::ScriptHost;
+use super::workspace::Workspace;
+use crate::Speculation;
+use crate::memory::messages::{Context, Reply, Status};
+use crate::model::classes::RECEIPTS_DB;
+
+impl Workspace {
+    /// Replaces the connection's receipt. `bytes_max` is the group's limit, or 0.
+    pub(super) fn store_receipt(
+        &mut self,
+        host: &mut dyn ScriptHost,
+        context: &Context,
+        reply: &Reply,
+        bytes_max: u64,
+    ) {
+        let is_kept = self.has_room_for_reply(reply.encoded_len() as u64, bytes_max);
+        let kept = if is_kept { reply.clone() } else { Reply::with_status(Status::Unknown) };
+        let (receipt, lifetime) = (Reply { call: context.serial, ..kept }.encode_to_vec(), LIFETIME_MS.to_string());
+        self.write(host, RECEIPTS_DB, &[b"set", &context.receipt_key, &receipt, b"px", lifetime.as_bytes()]);
+    }
+
+    /// Whether a connection that has no receipt yet may get one. Scripts that delete run even above the limit.
+    pub(super) fn has_room_for_receipt(&self, bytes_max: u64) -> bool {
+        self.fits(0, bytes_max) || self.receipt_bytes < replies_bytes_max(bytes_max) + RESERVE_BYTES
+    }
+
+    fn has_room_for_reply(&self, bytes: u64, bytes_max: u64) -> bool {
+        bytes <= SHORT_REPLY_BYTES
+            || bytes <= REPLY_BYTES_MAX
+                && self.fits(bytes, bytes_max)
+                && self.receipt_bytes + bytes <= replies_bytes_max(bytes_max)
+    }
+
+    fn fits(&self, bytes: u64, bytes_max: u64) -> bool {
+        bytes_max == 0 || self.used_bytes + bytes <= bytes_max
+    }
+}
+
+/// Once all receipts have this size, new ones hold only short replies.
+fn replies_bytes_max(bytes_max: u64) -> u64 {
+    if bytes_max == 0 { REPLIES_BYTES_MAX } else { REPLIES_BYTES_MAX.min(bytes_max / 16) }
+}
+
+/// Such a reply adds little to the size of a receipt. It covers the numbers and statuses of locks and counters.
+const SHORT_REPLY_BYTES: u64 = 64;
+const REPLY_BYTES_MAX: u64 = 64 << 10;
+const REPLIES_BYTES_MAX: u64 = 64 << 20;
+/// The short receipts of about 100,000 connections.
+const RESERVE_BYTES: u64 = 16 << 20;
+/// A receipt outlasts every attempt at its job, even if the members' clocks differ by a minute.
+const LIFETIME_MS: u64 = 2 * Speculation::AGE_MS_MAX;

@@ -1,0 +1,457 @@
+//! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
+//!
+//! ```text
+//! queue ─▶ gathered ─▶ running ─┬─ memory class ──────────────▶ replies
+//!   ▲                           └─ durable class ─▶ committing ─┤
+//!   └──────────────────────── conflict ─────────────────────────┘
+//! ```
+//! A memory-class round borrows the keyspace. An empty one takes its place meanwhile, and no command runs on that.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::ops::ControlFlow::Break;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::effect::Effect;
+use super::rounds::{Engine, Failure, Round, Store, Task, write_stats};
+use super::{Attempt, Caller, Owner};
+use crate::memory::messages::{
+    DurableRequest, DurableResult, Job, Notice, Publication, Reading, Reply, Settings, Status, TICK, ToClients,
+    for_each_command,
+};
+use crate::model::hash::Hasher;
+use crate::model::script::{Control, KILLED};
+use crate::{Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
+
+#[derive(Debug)]
+pub(super) struct Scripts {
+    pub(super) busy_after_ms: u64,
+    /// `None` while a round has it.
+    engine: Option<Engine>,
+    gathered: Vec<Task>,
+    running: Option<Watched>,
+    pub(super) lent: Option<Box<Lent>>,
+    /// With the number of the request.
+    committing: Option<(u64, Store, Vec<Task>)>,
+    /// The last durable round. It has the copies that the next one can use.
+    committed: Option<(Nanos, Store)>,
+    /// The durable rounds that have failed in a row.
+    conflicts: u32,
+    must_flush: bool,
+    /// The values are about to be saved, so no round may begin.
+    has_ended: bool,
+}
+
+/// What the owner keeps while a round has the keyspace.
+#[derive(Debug)]
+pub(super) struct Lent {
+    pub(super) stats: Stats,
+    /// The bound keys that were loaded or unloaded meanwhile, or `None` for all. Their writers do not wait for the
+    /// round.
+    bound_keys: Option<BTreeSet<Bytes>>,
+}
+
+#[derive(Debug)]
+struct Watched {
+    control: Arc<Control>,
+    callers: Vec<Caller>,
+    began: Nanos,
+    next_notice: Nanos,
+    is_busy: bool,
+}
+
+impl Watched {
+    fn is_killable(&self, time: &Reading) -> bool {
+        self.is_busy || time.now.since(self.began) >= KILLABLE_AFTER
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.control.abandon();
+    }
+}
+
+impl Scripts {
+    pub(super) fn new(settings: &Settings, group: GroupId, epoch: u64) -> Self {
+        // Scripts can see their random numbers, which must not reveal the seed of the hash tables.
+        let seed = Hasher(settings.seed).long([epoch, group.0.into()].map(u64::to_le_bytes).as_flattened());
+        Self {
+            busy_after_ms: settings.busy_reply_threshold_ms,
+            engine: Some(Engine::new(seed)),
+            gathered: Vec::new(),
+            running: None,
+            lent: None,
+            committing: None,
+            committed: None,
+            conflicts: 0,
+            must_flush: false,
+            has_ended: false,
+        }
+    }
+
+    /// Whether a round has the keyspace or is about to get it.
+    pub(super) fn claims_keyspace(&self) -> bool {
+        self.lent.is_some() || self.gathered.first().is_some_and(|task| class_of(&task.job) == Class::Memory)
+    }
+
+    /// Whether a held job waits for a round, and not for a fence.
+    pub(super) fn delays(&self, job: &Job) -> bool {
+        job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
+    }
+
+    /// `None` stands for all bound keys.
+    pub(super) fn note_bound_key(&mut self, key: Option<&Bytes>) {
+        let Some(lent) = &mut self.lent else { return };
+        match (&mut lent.bound_keys, key) {
+            (Some(keys), Some(key)) if keys.len() < BOUND_KEYS_MAX => _ = keys.insert(key.clone()),
+            _ => lent.bound_keys = None,
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Nanos {
+        self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notice)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        assert_ne!(self.engine.is_some(), self.running.is_some(), "the interpreter is not with its round");
+        assert!(self.lent.is_none() || self.running.is_some(), "the keyspace is lent to no round");
+        assert!(self.gathered.is_empty(), "jobs are gathered, but their round has not begun");
+    }
+}
+
+impl Owner {
+    /// Adds the job to the next round, or returns it if it has to be held.
+    pub(super) fn gather(&mut self, time: &Reading, arrived: Nanos, node: NodeId, job: Job) -> Option<Job> {
+        if let Some(reply) = self.interrupt(time, &job) {
+            self.reply_now((node, job.call), reply);
+            return None;
+        }
+        let (Scripts { gathered, running, committing, conflicts, .. }, class) = (&self.scripts, class_of(&job));
+        let is_free = match class {
+            // A script can touch any key.
+            Class::Memory => self.fences.is_empty(),
+            Class::Durable => committing.is_none() && (gathered.is_empty() || *conflicts < CONFLICTS_MAX / 2),
+        };
+        // The changes of a round are reported under one tracker.
+        let is_alike = |task: &Task| class_of(&task.job) == class && task.job.batch.tracker == job.batch.tracker;
+        let may_join = |first: &Task| is_alike(first) && !runs_alone(&first.job) && !runs_alone(&job);
+        let fits = gathered.len() < ROUND_JOBS_MAX && gathered.first().is_none_or(may_join);
+        let may_publish = !self.congested && self.absent.is_empty();
+        if !(running.is_none() && is_free && fits && may_publish && self.serves(time))
+            || self.scripts.has_ended
+            || self.backlogs.is_full(node)
+            || class == Class::Memory && self.batch_awaits_keys(time, &job.batch)
+        {
+            return Some(job);
+        }
+        match self.divert(node, &job) {
+            Some(Attempt::Done(reply)) => {
+                self.reply((node, job.call), reply);
+                return None;
+            }
+            Some(_) => return Some(job),
+            // The durable keys of incoming slots arrive after the others.
+            None if class == Class::Durable && self.transfer.has_received => return Some(job),
+            None => {}
+        }
+        if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
+            self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
+        } else {
+            self.scripts.gathered.push(Task { arrived, node, job, ..Task::default() });
+        }
+        None
+    }
+
+    pub(super) fn begin_round(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
+        let scripts = &mut self.scripts;
+        let Some(mut engine) = scripts.engine.take_if(|_| !scripts.gathered.is_empty()) else { return };
+        if mem::take(&mut scripts.must_flush) {
+            engine.runtime.flush_scripts();
+        }
+        let store = if scripts.claims_keyspace() {
+            scripts.lent = Some(Box::new(Lent { stats: self.keyspace.stats(), bound_keys: Some(BTreeSet::new()) }));
+            let mut substitute = Keyspace::new(self.keyspace.hash_seed());
+            substitute.start_loading(self.keyspace.bindings().clone(), &[], 0);
+            Store::Memory(Box::new(mem::replace(&mut self.keyspace, substitute)))
+        } else {
+            engine.workspace(
+                self.group,
+                (self.keyspace.slots(), self.keyspace.classes),
+                scripts.committed.take().map(|(_, store)| store),
+                time,
+            )
+        };
+        let (tasks, control) = (mem::take(&mut scripts.gathered), Arc::<Control>::default());
+        scripts.running = Some(Watched {
+            control: Arc::clone(&control),
+            callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
+            began: time.now,
+            next_notice: match scripts.busy_after_ms {
+                0 => Nanos::MAX,
+                ms => time.now.after(Nanos::from_millis(ms.min(u32::MAX.into()))),
+            },
+            is_busy: false,
+        });
+        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks })));
+    }
+
+    pub(crate) fn end_scripts(&mut self, time: &Reading) {
+        self.scripts.has_ended = true;
+        if let Some(round) = self.scripts.running.as_ref().filter(|round| round.is_killable(time)) {
+            round.control.stop(Error::new(KILLED));
+        }
+    }
+
+    pub(crate) fn has_lent_values(&self) -> bool {
+        self.scripts.lent.is_some()
+    }
+
+    pub(crate) fn has_busy_script(&self) -> bool {
+        self.scripts.running.as_ref().is_some_and(|round| round.is_busy)
+    }
+
+    /// False for the round of an earlier owner.
+    pub(crate) fn awaits(&self, round: &Round) -> bool {
+        self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
+    }
+
+    /// Returns a notice for the members, and a commit whose result is expected under the number `call`.
+    pub(crate) fn end_round(
+        &mut self,
+        time: &Reading,
+        round: Round,
+        call: u64,
+    ) -> (Option<Notice>, Option<DurableRequest>) {
+        let Round { mut engine, store, mut tasks, .. } = round;
+        let watched = self.scripts.running.take().expect("the round is awaited");
+        let notice =
+            Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != Notice::default());
+        self.scripts.engine = Some(engine);
+        // See `forget_scripts`.
+        tasks.iter_mut().zip(&watched.callers).for_each(|(task, caller)| task.job.call = caller.1);
+        self.retry_held();
+        match store {
+            Store::Memory(keyspace) => {
+                self.take_keyspace_back(time, *keyspace, tasks.first().and_then(|task| task.job.batch.tracker));
+                self.finish_tasks(tasks);
+            }
+            Store::Durable(mut workspace) => match &workspace.failure {
+                Some(Failure::Moved) => self.hold_tasks(tasks),
+                Some(Failure::Unavailable(error)) => self.fail_tasks(tasks, &Reply::refused(error)),
+                _ => {
+                    let hold_ms =
+                        (2 * time.now.since(watched.began).as_millis() + HOLD_MS_MIN) << self.scripts.conflicts;
+                    let template = tasks.first().map(|task| task.job.batch.clone()).unwrap_or_default();
+                    let batch = workspace.commit(template, hold_ms);
+                    // After a conflict the leader holds other writes back until it sees a commit succeed.
+                    let is_read = batch.commands.is_empty() && self.scripts.conflicts == 0;
+                    self.scripts.committing = Some((call, Store::Durable(workspace), tasks));
+                    return (
+                        notice,
+                        Some(if is_read { DurableRequest::Read(batch) } else { DurableRequest::Write(batch) }),
+                    );
+                }
+            },
+        }
+        (notice, None)
+    }
+
+    pub(crate) fn commits_under(&self, call: u64) -> bool {
+        self.scripts.committing.as_ref().is_some_and(|(number, ..)| *number == call)
+    }
+
+    pub(crate) fn end_commit(&mut self, time: &Reading, result: DurableResult) {
+        let Some((_, Store::Durable(mut workspace), mut tasks)) = self.scripts.committing.take() else { return };
+        let conflicts = mem::take(&mut self.scripts.conflicts) + 1;
+        self.retry_held();
+        match result {
+            DurableResult::Replies(replies) if replies.end == End::Complete && workspace.failure.is_none() => {
+                workspace.shelve(&replies.bytes);
+                self.finish_tasks(tasks);
+            }
+            DurableResult::Replies(replies) if replies.end == End::Moved => self.hold_tasks(tasks),
+            DurableResult::Replies(_) if conflicts == CONFLICTS_MAX => {
+                self.fail_tasks(tasks, &Reply::refused(CONTENDED))
+            }
+            DurableResult::Replies(_) => {
+                self.scripts.conflicts = conflicts;
+                tasks.iter_mut().for_each(Task::reset);
+                self.finish_tasks(tasks);
+            }
+            // A full disk must not stop the jobs that only read or delete.
+            DurableResult::Refused(error) if error.starts_with("MISCONF") && tasks.len() > 1 => {
+                for task in &mut tasks {
+                    task.reset();
+                    task.job.context.iter_mut().for_each(|context| context.runs_alone = true);
+                }
+                self.finish_tasks(tasks);
+            }
+            DurableResult::Refused(error) => self.fail_tasks(tasks, &Reply::refused(error)),
+            _ => self.fail_tasks(tasks, &Reply::with_status(Status::InDoubt)),
+        }
+        self.scripts.committed = Some((time.now, Store::Durable(workspace)));
+    }
+
+    /// Enforces the time limits. Returns a notice if a script is busy.
+    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<Notice> {
+        self.scripts.committed.take_if(|(at, _)| time.now.since(*at) > COPIES_KEPT);
+        let round = self.scripts.running.as_mut()?;
+        if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
+            round.control.stop(TOO_SLOW);
+        }
+        if time.now < round.next_notice {
+            return None;
+        }
+        round.next_notice = time.now.after(TICK);
+        let script = round.control.current()?;
+        let &(node, call) = round.callers.get(script.job)?;
+        round.is_busy = true;
+        // Their members will answer `BUSY`.
+        self.retry_held();
+        for (arrived, task) in mem::take(&mut self.queue) {
+            match task {
+                super::Task::Job(node, job) => self.reply_now((node, job.call), Reply::with_status(Status::NotRun)),
+                task => self.queue.push_back((arrived, task)),
+            }
+        }
+        Some(Notice { busy: Some(busy_error(script.function.is_some())), node: node.0, call, ..Notice::default() })
+    }
+
+    pub(crate) fn flush_scripts(&mut self) {
+        self.scripts.must_flush = true;
+    }
+
+    /// The member reuses call numbers after a restart. No call has the number 0.
+    pub(super) fn forget_scripts(&mut self, node: NodeId) {
+        let running = self.scripts.running.iter_mut().flat_map(|round| &mut round.callers);
+        running.filter(|caller| caller.0 == node).for_each(|caller| caller.1 = 0);
+        let committing = self.scripts.committing.iter_mut().flat_map(|(.., tasks)| tasks);
+        committing.filter(|task| task.node == node).for_each(|task| task.job.call = 0);
+    }
+
+    /// For `PUBLISH` it only counts the receivers.
+    pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
+        match (command.name, args) {
+            (name @ ("publish" | "spublish"), [_, channel, _]) => {
+                let (sharded, channel) = (name == "spublish", Bytes::copy_from_slice(channel));
+                out.count(self.interests.audience(&Publication { sharded, channel, payload: Bytes::new() }).1);
+            }
+            (name, [_, _, operands @ ..]) if name.starts_with("pubsub|") => {
+                self.interests.describe(name, operands, out)
+            }
+            _ => out.error("ERR This Redis command is not allowed from script"),
+        }
+    }
+
+    /// Answers `SCRIPT KILL`, `FUNCTION KILL` and `FUNCTION STATS` if they should not wait for the running script.
+    fn interrupt(&self, time: &Reading, job: &Job) -> Option<Reply> {
+        let round = self.scripts.running.as_ref().filter(|round| round.is_killable(time))?;
+        let command = for_each_command(&job.batch, |command, _| Break(command))?;
+        let script =
+            round.control.current().filter(|_| command.flags.contains(Flags::ALLOW_BUSY) && !job.batch.multi)?;
+        let mut bytes = Vec::new();
+        let out = &mut Writer::new(&mut bytes, if job.batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
+        match (command.name, script.function) {
+            ("function|stats", Some((name, command, size))) => {
+                write_stats(Some((&name, &command, time.now.since(round.began).as_millis())), size, out);
+            }
+            ("function|kill", Some(_)) | ("script|kill", None) => {
+                if round.control.stop(Error::new(KILLED)) {
+                    out.ok()
+                } else {
+                    out.error(UNKILLABLE)
+                }
+            }
+            (_, function) => out.error(busy_error(function.is_some())),
+        }
+        Some(Reply::single(bytes))
+    }
+
+    fn take_keyspace_back(&mut self, time: &Reading, keyspace: Keyspace, tracker: Option<u64>) {
+        let substitute = mem::replace(&mut self.keyspace, keyspace);
+        self.drain_changes(tracker);
+        self.keyspace.report_changes(false);
+        let bound_keys = self.scripts.lent.take().and_then(|lent| lent.bound_keys);
+        if bound_keys.is_none() {
+            self.keyspace.unload_all(time.unix_ms);
+        }
+        for key in bound_keys.into_iter().flatten() {
+            let db = substitute.bindings().database(&key);
+            let value = substitute.stored(db, &key).and_then(|entry| entry.string().ok());
+            if substitute.needs_load(db, &key) {
+                self.keyspace.unload(&key, time.unix_ms);
+            } else {
+                self.keyspace.load(key, value, time.unix_ms);
+            }
+        }
+        self.update_reporting();
+        self.keyspace.track_ready(!self.blocked.is_empty());
+        // The next round may take the keyspace in this step, so under steady load no wake-up ever finds it here.
+        self.remove_outdated(time);
+        self.drain_changes(None);
+        self.serve_waiters(time);
+    }
+
+    /// Tasks without a reply go back to the queue.
+    fn finish_tasks(&mut self, tasks: Vec<Task>) {
+        let mut unfinished = Vec::new();
+        for Task { arrived, node, job, reply, publications, .. } in tasks {
+            for publication in publications {
+                let (nodes, _) = self.interests.audience(&publication);
+                self.unconfirmed
+                    .extend(nodes.into_iter().map(|node| (node, ToClients::Publication(publication.clone()))));
+            }
+            match reply {
+                _ if job.call == 0 => {}
+                Some(reply) => self.reply((node, job.call), reply),
+                None => unfinished.push((arrived, super::Task::Job(node, job))),
+            }
+        }
+        // Older commands that the round has held up go first.
+        self.queue.extend(unfinished);
+        self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
+    }
+
+    /// They are tried again at the next tick at the latest.
+    fn hold_tasks(&mut self, tasks: Vec<Task>) {
+        let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
+        self.held.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));
+    }
+
+    fn fail_tasks(&mut self, tasks: Vec<Task>, reply: &Reply) {
+        tasks.iter().for_each(|task| self.reply_now((task.node, task.job.call), reply.clone()));
+    }
+}
+
+fn class_of(job: &Job) -> Class {
+    if job.context.as_ref().is_some_and(|context| context.is_durable) { Class::Durable } else { Class::Memory }
+}
+
+fn runs_alone(job: &Job) -> bool {
+    job.context.as_ref().is_some_and(|context| context.runs_alone)
+}
+
+fn busy_error(is_function: bool) -> String {
+    let kind = if is_function { "FUNCTION" } else { "SCRIPT" };
+    format!("BUSY Redis is busy running a script. You can only call {kind} KILL or SHUTDOWN NOSAVE.")
+}
+
+const BOUND_KEYS_MAX: usize = 4096;
+const ROUND_JOBS_MAX: usize = 256;
+/// From half of this on, a round has only one job.
+const CONFLICTS_MAX: u32 = 10;
+const HOLD_MS_MIN: u64 = 100;
+const COPIES_KEPT: Nanos = Nanos::from_secs(30);
+/// Earlier than Redis' threshold, so that `SCRIPT KILL` is not held beyond its own limit.
+const KILLABLE_AFTER: Nanos = Nanos::from_secs(1);
+/// The commit must follow within [`Speculation::AGE_MS_MAX`](crate::Speculation::AGE_MS_MAX).
+const DURABLE_TIME_MAX: Nanos = Nanos::from_secs(30);
+const TOO_SLOW: Error = Error::new("ERR a script in a durable database may run for 30 s; nothing was changed");
+const CONTENDED: &str =
+    "TRYAGAIN other clients keep changing the keys of this script while it runs; nothing was changed";
+const UNKILLABLE: &str = "UNKILLABLE Sorry the script already executed write commands against the dataset. You can either \
+    wait the script termination or kill the server in a hard way using the SHUTDOWN NOSAVE command.";

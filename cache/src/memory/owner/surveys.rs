@@ -1,0 +1,75 @@
+//! Passes `CLIENT LIST` and `CLIENT KILL` on to the other members, and joins their answers.
+//!
+//! Members have links only to owners, so the owner of group 0 stands between them. It needs no lease for this.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use triune_transport::{Nanos, NodeId};
+
+use super::{Caller, Owner};
+use crate::memory::messages::{Answer, Reply, Survey, ToClients};
+
+#[derive(Debug, Default)]
+pub(super) struct Surveys {
+    /// The members whose link is open.
+    linked: BTreeSet<NodeId>,
+    open: BTreeMap<u64, OpenSurvey>,
+    last_number: u64,
+}
+
+#[derive(Debug)]
+struct OpenSurvey {
+    caller: Caller,
+    survey: Survey,
+    awaited: BTreeSet<NodeId>,
+    lines: Vec<u8>,
+    until: Nanos,
+}
+
+impl Owner {
+    pub(super) fn begin_survey(&mut self, now: Nanos, caller: Caller, request: Bytes) {
+        let Surveys { linked, open, last_number } = &mut self.surveys;
+        *last_number += 1;
+        let survey = Survey { number: *last_number, request };
+        let mut awaited: BTreeSet<_> = linked.iter().copied().chain([self.node]).collect();
+        awaited.remove(&caller.0);
+        self.outbox.extend(awaited.iter().map(|node| (*node, ToClients::Survey(survey.clone()))));
+        // After an election, these are asked as soon as they have a link.
+        awaited.extend(&self.absent);
+        open.insert(*last_number, OpenSurvey { caller, survey, awaited, lines: Vec::new(), until: now.after(WAIT) });
+        self.end_surveys(now);
+    }
+
+    pub(super) fn add_to_surveys(&mut self, node: NodeId) {
+        if node != self.node && self.surveys.linked.insert(node) {
+            let missed = self.surveys.open.values().filter(|open| open.awaited.contains(&node));
+            self.outbox.extend(missed.map(|open| (node, ToClients::Survey(open.survey.clone()))));
+        }
+    }
+
+    pub(super) fn remove_from_surveys(&mut self, node: NodeId) {
+        self.surveys.linked.remove(&node);
+        self.surveys.open.retain(|_, open| open.caller.0 != node);
+    }
+
+    pub(super) fn on_answer(&mut self, now: Nanos, from: NodeId, answer: &Answer) {
+        if let Some(open) = self.surveys.open.get_mut(&answer.number)
+            && open.awaited.remove(&from)
+        {
+            open.lines.extend_from_slice(&answer.lines);
+            self.end_surveys(now);
+        }
+    }
+
+    /// Replies to those that are complete or out of time.
+    pub(super) fn end_surveys(&mut self, now: Nanos) {
+        let ended = self.surveys.open.extract_if(.., |_, open| open.awaited.is_empty() || open.until <= now);
+        for (_, open) in ended.collect::<Vec<_>>() {
+            self.reply_now(open.caller, Reply::single(open.lines));
+        }
+    }
+}
+
+/// It is shorter than the time for which the caller waits, so one silent member does not hide the others.
+const WAIT: Nanos = Nanos::from_millis(500);

@@ -1,0 +1,267 @@
+//! How values reach an owner and leave it. `memory/transfer/` decides when.
+
+use std::collections::BTreeMap;
+
+use tracing::debug;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::{Attempt, Caller, Owner, Task};
+use crate::Keyspace;
+use crate::memory::messages::{Job, Reading, Reply, Settings, Status, ToClients, value_bytes_max};
+use crate::model::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
+use crate::store::txn::Txn;
+
+#[derive(Debug, Default)]
+pub(crate) struct TransferState {
+    pub(crate) stage: Stage,
+    /// This owner's number in its group, once the log has assigned it.
+    pub(crate) owner_number: Option<u64>,
+    /// The last one in this group's log.
+    pub(crate) layout: Layout,
+    /// This owner has the newest values of the released slots, and has not given them away.
+    pub(crate) owes_values: bool,
+    /// The values of the incoming slots are complete and in use, although the log does not say so yet.
+    pub(crate) has_received: bool,
+    pub(crate) unanswered: Unanswered,
+    /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its time.
+    pub(crate) early_commits: Vec<(Txn, bool, u64)>,
+    /// Set while strays are being deleted.
+    pub(crate) next_sweep: Option<Nanos>,
+}
+
+/// The values of an owner whose term has ended. Only the next owner may inherit them.
+#[derive(Debug)]
+pub(crate) struct RetainedValues {
+    pub(crate) keyspace: Keyspace,
+    pub(crate) unanswered: Unanswered,
+    pub(crate) owner_number: u64,
+    /// The term in which this member got them. They are offered to the leaders of later terms.
+    pub(crate) epoch: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// The values of the previous owner may still arrive.
+    Starting,
+    #[default]
+    Serving,
+    /// A successor may have the values, so they must not change again.
+    Frozen,
+}
+
+/// Calls whose effects are among the values, but whose replies may be lost. Running one again would repeat its effect.
+/// Each has the time until which it is remembered, in ms since 1970.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Unanswered(BTreeMap<Caller, u64>);
+
+impl Unanswered {
+    pub(crate) fn add(&mut self, time: &Reading, callers: impl Iterator<Item = Caller>) {
+        self.0.retain(|_, until_ms| time.unix_ms < *until_ms);
+        self.0.extend(callers.map(|caller| (caller, time.unix_ms + UNANSWERED_KEPT_MS)));
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u64> {
+        self.0.iter().flat_map(|((node, call), until_ms)| [node.0, *call, *until_ms]).collect()
+    }
+
+    pub(crate) fn merge(&mut self, encoded: &[u64]) {
+        self.0.extend(encoded.as_chunks().0.iter().map(|&[node, call, until_ms]| ((NodeId(node), call), until_ms)));
+    }
+}
+
+impl Owner {
+    /// Returns `None` before the term has begun, and while scripts have the values.
+    pub(crate) fn values(&mut self) -> Option<&mut Keyspace> {
+        (self.begun && self.scripts.lent.is_none()).then_some(&mut self.keyspace)
+    }
+
+    pub(crate) fn has_fences(&self) -> bool {
+        !self.fences.is_empty()
+    }
+
+    /// Adopts a new layout from this group's log.
+    pub(crate) fn follow(&mut self, layout: &Layout) {
+        let (before, slots) = (self.keyspace.slots(), layout.map.slots_of(self.group));
+        let has_lost = !slots.includes(&before);
+        self.transfer.owes_values =
+            has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
+        (self.transfer.layout, self.transfer.has_received) = (layout.clone(), false);
+        (self.keyspace.share.intake, self.keyspace.classes) = (None, layout.classes());
+        if before.includes(&slots) {
+            self.keyspace.set_slots(slots);
+        } else {
+            // The slots come without their values, so whatever is here may be outdated.
+            while self.keyspace.needs_sweep() {
+                self.keyspace.sweep();
+            }
+            self.keyspace.acquire(slots);
+        }
+        if has_lost {
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                version = layout.version,
+                "the cache owner stops serving slots, because its group has released them"
+            );
+            // The last chunk waits until the near copies are back.
+            self.keyspace.invalidate_all();
+            self.drain_changes(None);
+            self.release_waiters();
+        }
+        self.retry_held();
+    }
+
+    /// Ends [`Stage::Starting`].
+    pub(crate) fn inherit(&mut self, settings: &Settings, retained: Option<RetainedValues>) {
+        debug!(
+            node = self.node.0,
+            group = self.group.0,
+            epoch = self.epoch,
+            owner_number = self.transfer.owner_number,
+            inherits = retained.is_some(),
+            "the cache owner starts to serve, because it waits for no further values"
+        );
+        let early_commits = std::mem::take(&mut self.transfer.early_commits);
+        if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
+            (self.keyspace, self.transfer.unanswered) = (keyspace, unanswered);
+            self.keyspace.end_export();
+            self.keyspace.reset_stats();
+            set_up(&mut self.keyspace, settings, self.group, self.epoch);
+            // They have written to the keyspace that was just replaced, and nothing has run since.
+            early_commits.iter().for_each(|(txn, held, now_ms)| self.keyspace.commit(txn, *held, *now_ms));
+            self.update_reporting();
+            self.follow(&self.transfer.layout.clone());
+        }
+        self.transfer.stage = Stage::Serving;
+        self.retry_held();
+    }
+
+    pub(crate) fn freeze(&mut self, time: &Reading) {
+        if self.values().is_some() {
+            if self.transfer.stage != Stage::Frozen {
+                debug!(
+                    node = self.node.0,
+                    group = self.group.0,
+                    epoch = self.epoch,
+                    "the cache owner stops serving, because its successor has caught up"
+                );
+            }
+            (self.transfer.stage, self.had_lease_at) = (Stage::Frozen, time.now);
+        }
+    }
+
+    /// Takes the values at the end of the term.
+    pub(crate) fn retain_values(&mut self) -> Option<RetainedValues> {
+        let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
+        let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
+        // Their transactions may still commit.
+        self.fences.keys().for_each(|key| keyspace.remove_everywhere(key));
+        keyspace.track_ready(false);
+        Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch })
+    }
+
+    /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.
+    pub(crate) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
+        self.values()?;
+        let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
+        // Such a transaction was evaluated before its slot left. It must fail before the slot returns.
+        let has_old_fence = self.fences.keys().any(|key| !self.keyspace.holds_key(key));
+        if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_fence {
+            return None;
+        }
+        if *has_received {
+            return Some(StepResult::Done);
+        }
+        self.is_used = true;
+        self.keyspace.make_room();
+        let result = self.keyspace.import(chunk);
+        if result == StepResult::Done && chunk.is_last {
+            debug!(
+                node = self.node.0,
+                group = self.group.0,
+                epoch = self.epoch,
+                move_number,
+                "the cache owner serves the incoming slots, because their last chunk has arrived"
+            );
+            *has_received = true;
+            self.keyspace.acquire(layout.next().map.slots_of(self.group));
+            self.retry_held();
+        }
+        self.drain_changes(None);
+        Some(result)
+    }
+
+    /// The slots to export in a move: none, if this owner does not have their newest values.
+    pub(crate) fn exportable(&self, slots: SlotSet) -> SlotSet {
+        if self.transfer.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
+    }
+
+    /// Notes the replies that wait here, and those in `sent`, as possibly lost.
+    pub(crate) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
+        let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
+            ToClients::Reply(reply) => Some((*node, reply.call)),
+            _ => None,
+        });
+        self.transfer.unanswered.add(time, waiting.chain(sent));
+    }
+
+    /// Returns what becomes of a job that must not run here now.
+    pub(super) fn divert(&self, node: NodeId, job: &Job) -> Option<Attempt> {
+        let TransferState { layout, has_received, unanswered, .. } = &self.transfer;
+        let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
+            Status::ReplyLost
+        } else if job.batch.belongs_to(&self.keyspace) {
+            return None;
+        } else if layout.phase() == Phase::Importing && !has_received && job.layout_version > layout.version {
+            return Some(Attempt::Held);
+        } else {
+            Status::Moved
+        };
+        Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
+    }
+
+    /// Does one slice of the work on expired keys, expired fill tokens and strays.
+    pub(super) fn remove_outdated(&mut self, time: &Reading) {
+        self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
+        self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
+        self.keyspace.expire_fills(time.unix_ms);
+        if self.transfer.next_sweep.is_none_or(|at| at <= time.now) {
+            if self.needs_sweep() {
+                self.keyspace.sweep();
+            }
+            self.transfer.next_sweep = self.needs_sweep().then(|| time.now.after(SWEEP_PAUSE));
+        }
+        self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
+    }
+
+    fn needs_sweep(&self) -> bool {
+        self.keyspace.needs_sweep() && !self.transfer.owes_values
+    }
+
+    /// Sends blocked commands after their slots.
+    fn release_waiters(&mut self) {
+        let moved = self.blocked.iter().filter(|(_, (_, job))| !job.batch.belongs_to(&self.keyspace));
+        for caller in moved.map(|(caller, _)| *caller).collect::<Vec<_>>() {
+            if let Some((arrived, job)) = self.unblock(caller) {
+                self.queue.push_back((arrived, Task::Job(caller.0, job)));
+            }
+        }
+    }
+}
+
+/// Prepares a new or an inherited keyspace.
+pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
+    keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
+    keyspace.start_loading(
+        settings.bindings.clone(),
+        [group.0.into(), epoch].map(u64::to_le_bytes).as_flattened(),
+        settings.capacities.fill_bytes,
+    );
+}
+
+/// Far longer than a member holds a write whose outcome it does not know.
+const UNANSWERED_KEPT_MS: u64 = 120_000;
+const EXPIRY_SLICE_KEYS: usize = 2000;
+/// Leaves most of the time after a move to the clients.
+const SWEEP_PAUSE: Nanos = Nanos::from_millis(4);

@@ -1,0 +1,239 @@
+//! A reliable, ordered stream of messages over frames that may be lost, repeated or reordered (go-back-N).
+//!
+//! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
+//! cannot just send a job again: `INCR` would count twice.
+//!
+//! 1. Each message is delivered at most once and in order.
+//! 2. At most [`WINDOW_BYTES`] are in flight, so a large value cannot crowd out the consensus protocol.
+
+use std::collections::VecDeque;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use prost::Message;
+use triune_transport::{GroupId, Nanos};
+
+use crate::memory::messages::{ChunkMessage, Envelope, Receipt, Status, ToClients};
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Frame {
+    #[prost(uint64, tag = "1")]
+    pub(crate) epoch: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) link: u64,
+    /// The position of `bytes` in the sender's stream.
+    #[prost(uint64, tag = "3")]
+    offset: u64,
+    /// How much of the opposite stream the sender has received.
+    #[prost(uint64, tag = "4")]
+    received: u64,
+    #[prost(bytes = "bytes", tag = "5")]
+    bytes: Bytes,
+    /// Asks for a frame in return.
+    #[prost(bool, tag = "6")]
+    probe: bool,
+    /// The owner has closed this link.
+    #[prost(bool, tag = "7")]
+    pub(crate) closed: bool,
+    #[prost(uint32, tag = "13")]
+    pub(crate) group: u32,
+    /// A frame with a chunk or a receipt belongs to no link.
+    #[prost(message, optional, boxed, tag = "14")]
+    pub(crate) chunk: Option<Box<ChunkMessage>>,
+    #[prost(message, optional, tag = "15")]
+    pub(crate) receipt: Option<Receipt>,
+}
+
+impl Frame {
+    pub(crate) fn with_chunk(group: GroupId, epoch: u64, message: ChunkMessage) -> Bytes {
+        Self { group: group.0, epoch, chunk: Some(Box::new(message)), ..Self::default() }.encode_to_vec().into()
+    }
+
+    pub(crate) fn with_receipt(receipt: Receipt) -> Bytes {
+        Self { receipt: Some(receipt), ..Self::default() }.encode_to_vec().into()
+    }
+
+    pub(crate) fn refusal(&self) -> Self {
+        Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Link {
+    pub(crate) id: u64,
+    pub(crate) heard_at: Nanos,
+    group: GroupId,
+    epoch: u64,
+
+    /// The outgoing stream from position `acknowledged` on. The first `in_flight` bytes have been sent.
+    outgoing: BytesMut,
+    acknowledged: u64,
+    in_flight: usize,
+    /// Ticks with bytes in flight and no acknowledgement.
+    stalled_ticks: u32,
+    /// The end position and the size of each publication in `outgoing`, and the sum of the sizes.
+    publications: VecDeque<(u64, usize)>,
+    pub(super) publication_bytes: usize,
+    /// The end position and the call of each reply in `outgoing` whose commands have run.
+    replies: VecDeque<(u64, u64)>,
+
+    incoming: BytesMut,
+    received: u64,
+    /// The value of `received` in the last frame sent.
+    reported: u64,
+    owes_frame: bool,
+    probe: bool,
+}
+
+impl Link {
+    pub(crate) fn new(group: GroupId, epoch: u64, id: u64, now: Nanos) -> Self {
+        Self { group, epoch, id, heard_at: now, ..Self::default() }
+    }
+
+    pub(crate) fn send(&mut self, envelope: &Envelope) {
+        envelope.encode_length_delimited(&mut self.outgoing).expect("the buffer grows");
+        if envelope.to_clients.as_ref().is_some_and(ToClients::can_pile_up) {
+            let size = envelope.encoded_len();
+            self.publications.push_back((self.acknowledged + self.outgoing.len() as u64, size));
+            self.publication_bytes += size;
+        } else if let Some(ToClients::Reply(reply)) = &envelope.to_clients
+            && reply.status() == Status::Done
+        {
+            self.replies.push_back((self.acknowledged + self.outgoing.len() as u64, reply.call));
+        }
+    }
+
+    pub(super) fn unconfirmed_calls(&self) -> impl Iterator<Item = u64> {
+        self.replies.iter().map(|(_, call)| *call)
+    }
+
+    pub(super) fn probe(&mut self) {
+        self.probe = true;
+    }
+
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        self.outgoing.len()
+    }
+
+    /// Whether sent bytes had to be sent again, and are still not acknowledged.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_ticks >= RESEND_TICKS
+    }
+
+    /// The backlog without publications, which have a limit of their own.
+    pub(super) fn call_bytes(&self) -> usize {
+        self.outgoing.len().saturating_sub(self.publication_bytes)
+    }
+
+    pub(crate) fn held_bytes(&self) -> u64 {
+        (self.outgoing.len() + self.incoming.len()) as u64
+    }
+
+    pub(super) fn next_frame(&mut self) -> Option<Bytes> {
+        // After a loss, one frame at a time is enough to find out whether the peer is back.
+        let window = if self.is_stalled() { FRAME_BYTES_MAX } else { WINDOW_BYTES };
+        let end = self.outgoing.len().min(window).min(self.in_flight + FRAME_BYTES_MAX);
+        let bytes = self.outgoing.get(self.in_flight..end).unwrap_or_default();
+        if bytes.is_empty() && !self.owes_frame && !self.probe {
+            return None;
+        }
+        let frame = Frame {
+            epoch: self.epoch,
+            link: self.id,
+            offset: self.acknowledged + self.in_flight as u64,
+            received: self.received,
+            bytes: Bytes::copy_from_slice(bytes),
+            probe: self.probe,
+            group: self.group.0,
+            ..Frame::default()
+        };
+        self.in_flight += bytes.len();
+        (self.reported, self.owes_frame, self.probe) = (self.received, false, false);
+        Some(frame.encode_to_vec().into())
+    }
+
+    /// Returns the messages that the frame completes.
+    pub(crate) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
+        self.heard_at = now;
+        self.acknowledge(frame.received);
+        let known = self.received.checked_sub(frame.offset);
+        let fresh = known.and_then(|known| frame.bytes.get(known as usize..)).unwrap_or_default();
+        self.incoming.extend_from_slice(fresh);
+        self.received += fresh.len() as u64;
+        // Otherwise the acknowledgement travels with the next message or tick.
+        self.owes_frame |=
+            frame.probe || fresh.len() < frame.bytes.len() || self.received - self.reported >= FRAME_BYTES_MAX as u64;
+        std::iter::from_fn(|| self.next_message()).collect()
+    }
+
+    pub(crate) fn tick(&mut self) {
+        self.owes_frame |= self.received > self.reported;
+        if self.in_flight > 0 {
+            self.stalled_ticks += 1;
+            if self.stalled_ticks.is_multiple_of(RESEND_TICKS) {
+                self.in_flight = 0;
+            }
+        }
+        // Give back the memory that a large value needed.
+        for buffer in [&mut self.outgoing, &mut self.incoming].into_iter().filter(|buffer| buffer.is_empty()) {
+            *buffer = BytesMut::new();
+        }
+    }
+
+    fn acknowledge(&mut self, received: u64) {
+        let count = (received.saturating_sub(self.acknowledged) as usize).min(self.outgoing.len());
+        if count > 0 {
+            self.outgoing.advance(count);
+            self.acknowledged += count as u64;
+            self.in_flight = self.in_flight.saturating_sub(count);
+            self.stalled_ticks = 0;
+        }
+        while let Some((_, size)) = self.publications.pop_front_if(|(end, _)| *end <= self.acknowledged) {
+            self.publication_bytes -= size;
+        }
+        while self.replies.pop_front_if(|(end, _)| *end <= self.acknowledged).is_some() {}
+    }
+
+    fn next_message(&mut self) -> Option<Envelope> {
+        let mut rest = &*self.incoming;
+        let length = prost::decode_length_delimiter(&mut rest).ok().filter(|length| *length <= rest.len())?;
+        self.incoming.advance(self.incoming.len() - rest.len());
+        // A malformed message is ignored, like one of an unknown kind.
+        Some(Envelope::decode(self.incoming.split_to(length).freeze()).unwrap_or_default())
+    }
+}
+
+const FRAME_BYTES_MAX: usize = 256 << 10;
+const WINDOW_BYTES: usize = 4 << 20;
+/// An acknowledgement can be delayed by one of the peer's ticks, which is up to two of ours.
+const RESEND_TICKS: u32 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::messages::Reply;
+
+    #[test]
+    fn messages_larger_than_the_window_arrive_once_although_frames_are_lost_and_repeated() {
+        let message =
+            |size| Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; size]))) };
+        let sent = [1, WINDOW_BYTES + 5, 0, FRAME_BYTES_MAX].map(message);
+        let (mut sender, mut receiver) = (Link::default(), Link::default());
+        sent.iter().for_each(|envelope| sender.send(envelope));
+        let (mut delivered, mut copies) = (Vec::new(), [1, 2, 1, 0, 1, 1, 1].into_iter().cycle());
+        let mut carry = |from: &mut Link, to: &mut Link| {
+            from.tick();
+            while let Some(frame) = from.next_frame() {
+                assert!(from.in_flight <= WINDOW_BYTES);
+                for _ in 0..copies.next().unwrap() {
+                    delivered.extend(to.receive(Nanos::ZERO, &Frame::decode(frame.clone()).unwrap()));
+                }
+            }
+        };
+        for _ in 0..200 {
+            carry(&mut sender, &mut receiver);
+            carry(&mut receiver, &mut sender);
+        }
+        assert!(delivered == sent);
+        assert_eq!(sender.backlog_bytes(), 0);
+    }
+}

@@ -1,0 +1,71 @@
+//! Divides `maxmemory` among the groups, and measures what their owners and links hold.
+
+use triune_transport::GroupId;
+
+use super::link::Link;
+use super::{Router, Shard};
+use crate::Keyspace;
+use crate::memory::owner::Owner;
+
+impl Router {
+    /// Divides `maxmemory` among the owners on this member.
+    pub(crate) fn share_memory(&mut self) {
+        for group in self.groups() {
+            let incoming = self.layout.moving.filter(|span| span.group() == group);
+            self.shards[group].weight =
+                incoming.map_or_else(|| self.layout.map.weight(group), |span| self.layout.map.with(span).weight(group));
+        }
+        self.configure_owners();
+    }
+
+    pub(crate) fn configure_owners(&mut self) {
+        for group in self.groups() {
+            let bytes_max = self.memory_share(group, |shard| shard.owner.is_some());
+            if let Some(owner) = &mut self.shards[group].owner {
+                owner.configure(&self.settings, bytes_max);
+            }
+        }
+    }
+
+    /// The group's part of `maxmemory` in the durable class.
+    pub(crate) fn durable_bytes_max(&self, group: GroupId) -> u64 {
+        self.memory_share(group, |_| true)
+    }
+
+    pub(crate) fn measure_links(&mut self) {
+        self.link_bytes = self.groups().flat_map(|group| self.shards[group].links()).map(Link::held_bytes).sum();
+    }
+
+    pub(crate) fn defragment(&mut self) -> bool {
+        self.groups()
+            .any(|group| self.shards[group].owner.as_mut().and_then(Owner::values).is_some_and(Keyspace::defragment))
+    }
+
+    /// Returns false if the policy leaves too little to evict.
+    pub(crate) fn evict_for_buffers(&mut self, client_bytes: u64) -> bool {
+        let limit = self.settings.maxmemory;
+        let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);
+        let mut has_room = self.settings.policy.evicts();
+        for group in self.groups() {
+            let share = self.memory_share(group, |shard| shard.owner.is_some());
+            let bytes_max = (u128::from(share) * u128::from(left) / u128::from(limit)) as u64;
+            self.with_owner(group, |owner, time| has_room &= owner.evict_to(time, bytes_max));
+        }
+        has_room
+    }
+
+    /// The group's part of `maxmemory`, if it is divided among the groups that `shares`.
+    fn memory_share(&self, group: GroupId, shares: fn(&Shard) -> bool) -> u64 {
+        let weight = self.shards[group].weight;
+        let others = self.groups().filter(|other| *other != group).map(|other| &self.shards[other]);
+        let others: u64 = others.filter(|shard| shares(shard)).map(|shard| shard.weight).sum();
+        if weight == 0 || others == 0 {
+            self.settings.maxmemory
+        } else {
+            self.settings.maxmemory.div_ceil(weight + others) * weight
+        }
+    }
+}
+
+/// At most one part in this many is evicted for buffers, so that clients cannot empty the cache by stalling.
+pub(crate) const EVICTED_PART: u64 = 4;

@@ -1,0 +1,232 @@
+//! The way from this member to each group's owner, and from its own owners to the other members.
+//!
+//! ```text
+//! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
+//!                    └─ Link ─▶ frames  another member leads it
+//! ```
+//! The router knows no connection. It also holds what all parts of a server need in a step: the settings, the time
+//! and the effects, whose order is that of the calls.
+//!
+//! 1. A group has a local owner or a link to a remote one, never both.
+//! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
+
+mod link;
+mod members;
+mod memory;
+mod routes;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Index, IndexMut};
+
+use tracing::debug;
+use triune_transport::{GroupId, NodeId};
+
+pub(crate) use self::link::Frame;
+use self::link::Link;
+pub(crate) use self::members::Node;
+pub(crate) use self::memory::EVICTED_PART;
+pub(crate) use self::routes::CLOSE_AFTER;
+use crate::memory::messages::{DurableRequest, FIRST, Member, Reading, Settings, ToOwner};
+use crate::memory::owner::{Effect, Owner};
+use crate::model::partition::{GROUPS_MAX, Layout, Ownership, Phase};
+use crate::slot;
+
+#[derive(Debug)]
+pub(crate) struct Router {
+    pub(crate) settings: Settings,
+    /// The last reading of the clock.
+    pub(crate) time: Reading,
+    pub(crate) effects: Vec<Effect>,
+    /// A link has something to send, or a deadline has moved.
+    pub(crate) needs_flush: bool,
+    /// The last number given to a call, a link or a stream.
+    pub(crate) sequence: u64,
+
+    pub(crate) members: Vec<Member>,
+    /// The user table may be outdated. No leader counts as reachable then, so commands wait instead of being refused.
+    pub(crate) awaits_users: bool,
+    pub(crate) shards: PerGroup<Shard>,
+    /// The newest in any group's log on this member. A group refuses keys that it does not hold.
+    pub(crate) layout: Layout,
+    /// Rises whenever this member learns something about slots.
+    pub(crate) slot_updates: u64,
+    /// See [`MemoryUsage::links`](crate::server::MemoryUsage::links).
+    pub(crate) link_bytes: u64,
+    /// The last revision of the source that a writer at this member has waited for.
+    sync_revision: u64,
+}
+
+/// What a member keeps for each group that can hold slots.
+#[derive(Debug, Default)]
+pub(crate) struct Shard {
+    pub(crate) leader: Option<NodeId>,
+    /// The last term that had a known leader.
+    pub(crate) epoch: u64,
+    /// At most one of `uplink` and `owner` is set.
+    pub(crate) uplink: Option<Uplink>,
+    pub(crate) owner: Option<Owner>,
+    pub(crate) downlinks: BTreeMap<NodeId, Link>,
+    /// The last revision of the source that an owner has confirmed.
+    synced_revision: u64,
+    /// Links that the owner closed in this term. Reopening one would run its jobs twice.
+    closed_links: BTreeSet<(NodeId, u64)>,
+    /// The state of this member's replica.
+    pub(crate) ownership: Ownership,
+    /// This group's weight when memory is divided.
+    weight: u64,
+}
+
+/// A member's link to the owner on another member.
+#[derive(Debug)]
+pub(crate) struct Uplink {
+    pub(crate) node: NodeId,
+    pub(crate) link: Link,
+    /// The owner has answered since the link opened or the connection last broke.
+    pub(crate) connected: bool,
+}
+
+/// One value for each group that can hold slots.
+#[derive(Debug)]
+pub(crate) struct PerGroup<T>(Vec<T>);
+
+impl Router {
+    pub(crate) fn new(settings: Settings, time: Reading) -> Self {
+        Self {
+            shards: PerGroup::new(settings.groups),
+            settings,
+            time,
+            effects: Vec::new(),
+            needs_flush: false,
+            sequence: 0,
+            members: Vec::new(),
+            awaits_users: false,
+            layout: Layout::default(),
+            slot_updates: 0,
+            link_bytes: 0,
+            sync_revision: 0,
+        }
+    }
+
+    pub(crate) fn next_number(&mut self) -> u64 {
+        self.sequence += 1;
+        self.sequence
+    }
+
+    /// Makes a request that no connection waits for, and returns its number.
+    pub(crate) fn request(&mut self, group: GroupId, request: DurableRequest) -> u64 {
+        let call = self.next_number();
+        self.effects.push(Effect::Durable(call, group, request));
+        call
+    }
+
+    /// The owners on this member.
+    #[inline]
+    pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner> {
+        self.shards.0.iter().filter_map(|shard| shard.owner.as_ref())
+    }
+
+    /// The groups that can hold slots.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        (0..self.shards.0.len() as u32).map(GroupId)
+    }
+
+    pub(crate) fn group_of(&self, key: &[u8]) -> GroupId {
+        self.layout.map.sole_group().unwrap_or_else(|| self.layout.map.group_of(slot(key)))
+    }
+
+    pub(crate) fn with_owner(&mut self, group: GroupId, work: impl FnOnce(&mut Owner, &Reading)) {
+        if let Some(owner) = &mut self.shards[group].owner {
+            work(owner, &self.time);
+        }
+    }
+
+    pub(crate) fn for_each_owner(&mut self, mut work: impl FnMut(&mut Owner, &Reading)) {
+        self.groups().for_each(|group| self.with_owner(group, &mut work));
+    }
+
+    /// The source has applied this layout. If it is `Released`, commands need not wait until this member has it on
+    /// disk.
+    pub(crate) fn infer_release(&mut self, version: u64) {
+        if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {
+            debug!(node = self.settings.node.0, version, "a reply shows that the source has released the moving slots");
+            self.layout = self.layout.next();
+            self.slot_updates += 1;
+        }
+    }
+
+    /// The first owner chooses the classes, so no command can be routed before it.
+    pub(crate) fn awaits_first_owner(&self) -> bool {
+        self.settings.keeps_values && self.shards[FIRST].ownership.owner_number == 0
+    }
+
+    pub(crate) fn sync(&mut self, revision: u64) {
+        if revision > self.sync_revision {
+            self.sync_revision = revision;
+            self.groups().for_each(|group| self.request_sync(group));
+        }
+    }
+
+    pub(crate) fn request_sync(&mut self, group: GroupId) {
+        if self.shards[group].synced_revision < self.sync_revision {
+            self.send_to_owner(group, ToOwner::Sync(self.sync_revision));
+        }
+    }
+
+    pub(crate) fn on_synced(&mut self, group: GroupId, revision: u64) {
+        self.shards[group].synced_revision = revision.max(self.shards[group].synced_revision);
+        let by_all = self.groups().map(|group| self.shards[group].synced_revision).min();
+        self.effects.extend(by_all.map(Effect::Synced));
+    }
+
+    pub(crate) fn check_invariants(&self) {
+        for group in self.groups() {
+            let Shard { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } = &self.shards[group];
+            assert!(ownership.layout.version <= self.layout.version, "commands are routed by an outdated layout");
+            let Some(owner) = owner else {
+                assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its owner");
+                continue;
+            };
+            assert!(uplink.is_none(), "a group has both a local owner and a link to another");
+            assert_eq!(*leader, Some(self.settings.node), "an owner has outlived its leadership");
+            assert!(
+                downlinks.iter().all(|(node, link)| !closed_links.contains(&(*node, link.id))),
+                "a closed link is open"
+            );
+            owner.check_invariants(group, *epoch);
+        }
+    }
+}
+
+impl Shard {
+    fn links(&self) -> impl Iterator<Item = &Link> {
+        self.uplink.iter().map(|uplink| &uplink.link).chain(self.downlinks.values())
+    }
+}
+
+impl<T: Default> PerGroup<T> {
+    pub(crate) fn new(groups: u32) -> Self {
+        Self((0..groups.clamp(1, GROUPS_MAX as u32)).map(|_| T::default()).collect())
+    }
+
+    pub(crate) fn has(&self, group: GroupId) -> bool {
+        (group.0 as usize) < self.0.len()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.0.iter_mut()
+    }
+}
+
+impl<T> Index<GroupId> for PerGroup<T> {
+    type Output = T;
+
+    fn index(&self, group: GroupId) -> &T {
+        self.0.get(group.0 as usize).expect("group numbers are checked on arrival")
+    }
+}
+
+impl<T> IndexMut<GroupId> for PerGroup<T> {
+    fn index_mut(&mut self, group: GroupId) -> &mut T {
+        self.0.get_mut(group.0 as usize).expect("group numbers are checked on arrival")
+    }
+}

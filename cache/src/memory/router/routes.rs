@@ -1,0 +1,170 @@
+//! Sends messages to owners and members, and watches the links that carry them.
+
+use prost::Message as _;
+use tracing::debug;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::link::{Frame, Link};
+use super::{Router, Shard, Uplink};
+use crate::memory::messages::{Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
+use crate::memory::owner::Effect;
+
+impl Router {
+    /// The leader, if it is worth sending it a command. A command that is held instead has a definite outcome.
+    pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
+        self.shards[group]
+            .leader
+            .filter(|_| !self.awaits_users && self.shards[group].uplink.as_ref().is_none_or(|uplink| uplink.connected))
+    }
+
+    pub(crate) fn is_uplink_full(&self, group: GroupId) -> bool {
+        self.shards[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
+    }
+
+    /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
+    pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
+        self.shards[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+    }
+
+    /// Whether this member would have heard of the group's recent changes.
+    pub(crate) fn has_contact(&self, group: GroupId) -> bool {
+        match &self.shards[group] {
+            Shard { owner: Some(owner), .. } => owner.has_lease(&self.time),
+            Shard { uplink: Some(Uplink { connected: true, .. }), .. } => self.owner_silence(group) < SUSPECT_AFTER,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
+        self.needs_flush = true;
+        if let Some(owner) = &mut self.shards[group].owner {
+            owner.receive(&self.time, self.settings.node, message);
+        } else if let Some(uplink) = &mut self.shards[group].uplink {
+            uplink.link.send(&Envelope { to_owner: Some(message), to_clients: None });
+        }
+    }
+
+    /// Sends a message of the group's local owner to another member.
+    pub(crate) fn send_to_member(&mut self, group: GroupId, node: NodeId, message: ToClients) {
+        self.needs_flush = true;
+        let Some(link) = self.shards[group].downlinks.get_mut(&node) else { return };
+        if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
+            self.close_downlink(group, node, "too many messages wait for it");
+        } else {
+            link.send(&Envelope { to_owner: None, to_clients: Some(message) });
+        }
+        self.pace_owner(group);
+    }
+
+    /// Returns the messages that a member's frame completes, and whether its link is new. `None` if the link is closed.
+    pub(crate) fn receive_from_member(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        frame: &Frame,
+    ) -> Option<(Vec<Envelope>, bool)> {
+        if self.shards[group].closed_links.contains(&(from, frame.link)) {
+            self.effects.push(Effect::Send(from, frame.refusal().encode_to_vec().into()));
+            return None;
+        }
+        if self.shards[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
+            self.close_downlink(group, from, "it has opened another");
+        }
+        let (downlinks, now) = (&mut self.shards[group].downlinks, self.time.now);
+        let is_new = !downlinks.contains_key(&from);
+        let link = downlinks.entry(from).or_insert_with(|| Link::new(group, frame.epoch, frame.link, now));
+        Some((link.receive(now, frame), is_new))
+    }
+
+    pub(crate) fn open_uplink(&mut self, group: GroupId, node: NodeId) {
+        let id = self.settings.seed.wrapping_add(self.next_number());
+        let link = Link::new(group, self.shards[group].epoch, id, self.time.now);
+        self.shards[group].uplink = Some(Uplink { node, link, connected: false });
+    }
+
+    /// Sends what is left in the links of a term that has ended, and drops them.
+    pub(crate) fn drop_links(&mut self, group: GroupId) {
+        self.shards[group].uplink = None;
+        self.flush_links(group);
+        self.shards[group].downlinks.clear();
+        self.shards[group].closed_links.clear();
+    }
+
+    /// `is_listening` is true while clients wait for anything from an owner.
+    pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
+        self.needs_flush = true;
+        if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
+            link.tick();
+            // The owner may have closed an idle link, and then cannot pass a `CLIENT KILL` on.
+            if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
+                link.probe();
+            }
+        }
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let mut dead = Vec::new();
+        for (node, link) in downlinks {
+            link.tick();
+            let silence = self.time.now.since(link.heard_at);
+            if silence >= SUSPECT_AFTER {
+                owner.cancel_member(*node);
+            }
+            // An idle member is silent too. It gets time to acknowledge a message that it has not asked for.
+            if silence >= CLOSE_AFTER && (link.is_stalled() || owner.has_subscribers_at(*node)) {
+                dead.push(*node);
+            }
+        }
+        dead.into_iter().for_each(|node| self.close_downlink(group, node, "it has been silent for too long"));
+        self.pace_owner(group);
+    }
+
+    pub(crate) fn flush_links(&mut self, group: GroupId) {
+        let Shard { uplink, downlinks, .. } = &mut self.shards[group];
+        let uplink = uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
+        for (node, link) in uplink.chain(downlinks) {
+            while let Some(frame) = link.next_frame() {
+                self.effects.push(Effect::Send(*node, frame));
+            }
+        }
+    }
+
+    /// Neither replies nor publishers may outrun the link to a living member. A dead member must not stop a publisher.
+    pub(crate) fn pace_owner(&mut self, group: GroupId) {
+        let mut living =
+            self.shards[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        owner.set_congested(congested);
+        downlinks.iter().for_each(|(node, link)| owner.set_backlog(*node, link.call_bytes()));
+    }
+
+    /// Records the replies that the members have not confirmed. Call it before values leave the owner.
+    pub(crate) fn note_unanswered(&mut self, group: GroupId) {
+        let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
+        let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
+        owner.note_unanswered(&self.time, sent);
+    }
+
+    fn close_downlink(&mut self, group: GroupId, node: NodeId, reason: &str) {
+        debug!(
+            node = self.settings.node.0,
+            group = group.0,
+            member = node.0,
+            reason,
+            "the cache owner closes a member's link"
+        );
+        self.note_unanswered(group);
+        if let Some(link) = self.shards[group].downlinks.remove(&node) {
+            self.shards[group].closed_links.insert((node, link.id));
+            self.with_owner(group, |owner, _| owner.forget(node));
+        }
+    }
+}
+
+/// The silence after which the owner frees what it keeps for a member.
+pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
+
+const BACKLOG_BYTES_MAX: usize = 256 << 20;
+
+const CONGESTION_BYTES: usize = 8 << 20;
+
+const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);

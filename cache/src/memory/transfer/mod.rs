@@ -1,0 +1,143 @@
+//! Takes values from one owner to another: with their slots (`mover`), or with the leadership (`handover`, `retained`).
+//!
+//! All work is derived from the current state after each event, so a lost message or a crash needs no path of its own.
+
+mod handover;
+mod mover;
+mod retained;
+mod stream;
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use self::handover::Handover;
+use self::mover::Mover;
+use self::retained::{Arrival, Start};
+use self::stream::{Address, Sender};
+use crate::memory::messages::{ChunkMessage, DurableResult, Receipt};
+use crate::memory::owner::{RetainedValues, Stage};
+use crate::memory::router::{PerGroup, Router, Shard};
+use crate::model::partition::{Layout, Ownership, StepResult};
+
+/// The values that are on their way to or from this member's owners.
+#[derive(Debug)]
+pub(crate) struct Transfers {
+    successions: PerGroup<Succession>,
+    /// See [`Counters::memory_losses`](crate::server::Counters::memory_losses).
+    pub(crate) memory_losses: u64,
+    is_stopping: bool,
+    /// The first layout of the next move.
+    plan: Option<Layout>,
+    mover: Option<Mover>,
+    /// The answer to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
+    local_receipt: Option<Receipt>,
+    /// A chunk of moving slots that the owner could not take yet, with its sender.
+    postponed: Option<(Address, ChunkMessage)>,
+}
+
+/// The part that concerns one group.
+#[derive(Debug, Default)]
+struct Succession {
+    start: Option<Start>,
+    handover: Option<Handover>,
+    /// When the last handover ended, and whether it found a successor.
+    handed_over: Option<(Nanos, bool)>,
+    retained: Option<RetainedValues>,
+    /// Sends `retained` to the leader.
+    offer: Option<Sender>,
+    arrival: Option<Arrival>,
+    /// When the owner last took a chunk of moving slots.
+    imported_at: Option<Nanos>,
+}
+
+impl Transfers {
+    pub(crate) fn new(groups: u32) -> Self {
+        Self {
+            successions: PerGroup::new(groups),
+            memory_losses: 0,
+            is_stopping: false,
+            plan: None,
+            mover: None,
+            local_receipt: None,
+            postponed: None,
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Nanos {
+        let rest_ends = self.mover.as_ref().and_then(|mover| mover.rests_until);
+        if self.local_receipt.is_some() { Nanos::ZERO } else { rest_ends.unwrap_or(Nanos::MAX) }
+    }
+
+    /// Takes the state of group 0, whose log has the goal.
+    pub(crate) fn plan_move(&mut self, Ownership { layout, goal, .. }: &Ownership) {
+        self.plan = layout.plan(goal);
+    }
+
+    pub(crate) fn advance(&mut self, router: &mut Router) {
+        for group in router.groups() {
+            let Shard { owner, ownership, .. } = &mut router.shards[group];
+            if let Some(owner) = owner
+                && owner.transfer.layout.version < ownership.layout.version
+                && owner.values().is_some()
+            {
+                owner.follow(&ownership.layout);
+                self.successions[group].handover.iter_mut().for_each(Handover::restart);
+            }
+            self.advance_start(router, group);
+            self.advance_handover(router, group);
+            self.advance_offer(router, group);
+        }
+        if let Some((from, message)) = self.postponed.take()
+            && from.epoch == router.shards[from.group].epoch
+        {
+            self.on_chunk(router, from.group, from.node, &message);
+        }
+        self.advance_move(router);
+    }
+
+    pub(crate) fn wake(&mut self, now: Nanos) {
+        if let Some(receipt) = self.local_receipt.take() {
+            self.on_receipt(now, &receipt);
+        }
+    }
+
+    /// Takes the result of a request that no connection has made.
+    pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
+        let result = if let DurableResult::Step(result) = result { result } else { StepResult::Refused };
+        router.groups().for_each(|group| self.on_succession_result(router, group, call, &result));
+        if let Some(mover) = &mut self.mover {
+            mover.on_result(router.time.now, call, result);
+        }
+    }
+
+    pub(crate) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
+        self.for_each_sender(|sender| sender.on_receipt(now, receipt));
+    }
+
+    /// A member that is stopping must not wait for a successor that has stopped too.
+    pub(crate) fn on_successor_down(&mut self, group: GroupId, node: NodeId) {
+        let sender = self.successions[group].handover.as_mut().and_then(|handover| handover.sender.as_mut());
+        sender.into_iter().filter(|sender| sender.to.node == node).for_each(Sender::fail);
+    }
+
+    pub(crate) fn check_invariants(&self, router: &Router) {
+        for group in router.groups() {
+            let (Succession { start, handover, retained, .. }, shard) =
+                (&self.successions[group], &router.shards[group]);
+            let stage = shard.owner.as_ref().map(|owner| owner.transfer.stage);
+            assert_eq!(start.is_some(), stage == Some(Stage::Starting), "an owner starts outside its succession");
+            assert!(handover.is_none() || stage.is_some(), "a handover has outlived its owner");
+            let has_served = router.settings.keeps_values && stage.is_some_and(|stage| stage != Stage::Starting);
+            assert!(!has_served || retained.is_none(), "values that an owner has overtaken could still be inherited");
+        }
+    }
+
+    fn for_each_sender(&mut self, mut work: impl FnMut(&mut Sender)) {
+        self.mover.iter_mut().flat_map(|mover| &mut mover.sender).for_each(&mut work);
+        for Succession { handover, offer, .. } in self.successions.iter_mut() {
+            handover.iter_mut().flat_map(|handover| &mut handover.sender).chain(offer).for_each(&mut work);
+        }
+    }
+}
+
+/// The silence after which the other end of a stream is presumed gone.
+const STALL_TIMEOUT: Nanos = Nanos::from_secs(3);

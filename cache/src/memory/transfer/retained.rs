@@ -1,0 +1,362 @@
+//! The values of an owner whose term has ended or is about to, and how the next owner inherits them.
+//!
+//! ```text
+//! end of a term ─┐            ┌─ this member is the next owner: it inherits
+//! handover ──────┼─▶ retained ┼─ another member is: they are offered to it
+//! file ──────────┘            └─ this member stops: file
+//! ```
+//! 1. Every owner logs a claim before it serves, and the log numbers the claims.
+//! 2. Owner *n* + 1 inherits only from owner *n*. Nobody has served in between, so the values are the newest.
+//! 3. Classes change between the claim and the first command, when the owner knows which memory databases are empty.
+
+use bytes::Bytes;
+use prost::Message as _;
+use tracing::debug;
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::stream::{Address, Sender, State, leader_address, new_stream};
+use super::{STALL_TIMEOUT, Succession, Transfers};
+use crate::memory::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
+use crate::memory::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
+use crate::memory::router::{Frame, Router, Shard};
+use crate::model::partition::{Claim, Reclassify, Step, StepResult};
+use crate::{Class, Classes, Keyspace};
+
+/// Retained values on their way to this member.
+#[derive(Debug)]
+pub(super) struct Arrival {
+    from: NodeId,
+    stream: u64,
+    /// `None` once it is complete.
+    retained: Option<RetainedValues>,
+    heard_at: Nanos,
+    /// The read that shows that this member is up to date, and so can take the leadership without delay.
+    check: Option<u64>,
+}
+
+/// An owner in [`Stage::Starting`].
+#[derive(Debug)]
+pub(super) struct Start {
+    task: Task,
+    /// The step that is on its way through the log.
+    call: Option<u64>,
+    /// Set if that step has failed.
+    pub(super) retry_at: Option<Nanos>,
+    /// The members that may have retained values. Each offers them before it opens its link.
+    awaited: Vec<NodeId>,
+    offer_by: Nanos,
+    complete_by: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Task {
+    Inherit,
+    /// No further offer is accepted.
+    Reclassify,
+    Serve,
+}
+
+impl Transfers {
+    /// Passes the group's retained values to `write`, as records for [`Self::load`].
+    pub(crate) fn save<E>(
+        &mut self,
+        router: &Router,
+        group: GroupId,
+        write: &mut impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some(mut retained) = self.successions[group].retained.take() else { return Ok(()) };
+        let mut message = ChunkMessage::of_all(0, &mut retained.keyspace, retained.owner_number);
+        // Even without keys, the file shows that none were lost.
+        let mut next = Some(message.chunk.clone()).filter(|_| has_memory_class(router, group));
+        while let Some(chunk) = next {
+            message.unanswered = if chunk.is_last { retained.unanswered.encode() } else { Vec::new() };
+            message.chunk = chunk;
+            write(&Frame::with_chunk(group, 0, message.clone()))?;
+            next = retained.keyspace.export(0, router.time.unix_ms, true);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn load(&mut self, router: &Router, record: Bytes) -> bool {
+        let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
+        router.shards.has(GroupId(group))
+            && self.store_chunk(router, GroupId(group), router.settings.node, &message) == StepResult::Done
+    }
+
+    /// `lost` is the previous leader if its connection broke. `is_cold` is true in the first term since the start.
+    pub(crate) fn begin_succession(
+        &mut self,
+        router: &mut Router,
+        group: GroupId,
+        lost: Option<NodeId>,
+        is_cold: bool,
+    ) {
+        let Some(owner) = &mut router.shards[group].owner else { return };
+        let succession = &mut self.successions[group];
+
+        if router.settings.keeps_values {
+            let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
+            let awaited = others.filter(|node| Some(*node) != lost).collect();
+            let [offer_by, complete_by] =
+                if is_cold { COLD_WAITS } else { WARM_WAITS }.map(|wait| router.time.now.after(wait));
+            succession.start =
+                Some(Start { task: Task::Inherit, call: None, retry_at: None, awaited, offer_by, complete_by });
+            owner.transfer.stage = Stage::Starting;
+        }
+        succession.handed_over = None;
+    }
+
+    pub(crate) fn end_succession(&mut self, router: &mut Router, group: GroupId) {
+        router.note_unanswered(group);
+        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        if let Some(retained) = owner.as_mut().and_then(Owner::retain_values) {
+            succession.retained = Some(retained);
+        }
+        router.effects.extend(succession.start.take().and_then(|start| start.call).map(Effect::Cancel));
+        (succession.handover, succession.offer, succession.arrival, succession.imported_at) = (None, None, None, None);
+    }
+
+    pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) -> Option<()> {
+        let Shard { owner, downlinks, epoch, .. } = &mut router.shards[group];
+        let succession = &mut self.successions[group];
+
+        let (start, owner, now) = (succession.start.as_mut()?, owner.as_mut()?, router.time.now);
+        owner.values()?;
+        if start.call.is_some() || start.retry_at.is_some_and(|at| now < at) {
+            return None;
+        }
+        let Some(owner_number) = owner.transfer.owner_number else {
+            let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
+            let memory_databases = classes.to_field().filter(|_| group == FIRST);
+            let claim = Claim { epoch: *epoch, memory_databases, ..Claim::default() };
+            debug!(
+                node = router.settings.node.0,
+                group = group.0,
+                epoch,
+                "logging a claim, because a new cache owner needs its number"
+            );
+            return self.take_start_step(router, group, Step::Claim(claim));
+        };
+        let is_newest = |retained: &RetainedValues| retained.owner_number.checked_add(1) == Some(owner_number);
+        let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.retained).any(is_newest);
+        let may_be_offered = owner_number > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
+        succession.retained.take_if(|retained| !is_newest(retained));
+        if start.task == Task::Inherit {
+            let may_come = is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by;
+            if succession.retained.is_none() && may_come {
+                return None;
+            }
+            (start.task, succession.arrival) = (Task::Reclassify, None);
+            if succession.retained.is_none() && owner_number > 1 {
+                let reason = if is_arriving { "they have not arrived in time" } else { "no member has offered them" };
+                debug!(
+                    node = router.settings.node.0,
+                    group = group.0,
+                    owner_number,
+                    reason,
+                    "the cache owner starts without the previous values"
+                );
+                self.report_loss(router, group);
+            }
+        }
+        if let Some(change) = self.wanted_change(router, group, owner_number) {
+            return self.take_start_step(router, group, Step::Reclassify(change));
+        }
+        report_kept_classes(router, group);
+        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        succession.start = None;
+        owner.as_mut()?.inherit(&router.settings, succession.retained.take());
+        router.share_memory();
+        Some(())
+    }
+
+    fn take_start_step(&mut self, router: &mut Router, group: GroupId, step: Step) -> Option<()> {
+        let call = router.request(group, DurableRequest::Step(step));
+        let start = self.successions[group].start.as_mut()?;
+        (start.call, start.retry_at) = (Some(call), None);
+        None
+    }
+
+    /// The log checks the durable databases, and this checks the others.
+    fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
+        let Succession { start, retained, .. } = &self.successions[group];
+        let (layout, is_due) =
+            (&router.shards[group].ownership.layout, start.as_ref()?.task == Task::Reclassify && group == FIRST);
+        let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
+        let classes = layout.classes().changed_to(router.settings.classes?, has_keys);
+        (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
+            owner_number,
+            version: layout.version,
+            memory_databases: classes.to_field(),
+        })
+    }
+
+    fn report_loss(&mut self, router: &mut Router, group: GroupId) {
+        if has_memory_class(router, group) {
+            let classes = router.layout.classes();
+            self.memory_losses += 1;
+            router.effects.push(Effect::Warn(format!(
+                "the keys of cache databases {classes} in group {} are lost, because the previous leader did not hand \
+                 them over; only the databases that --cache-memory-databases does not name are durable",
+                group.0
+            )));
+        }
+    }
+
+    /// Offers the retained values to a later leader, and drops them once that one has them or has begun without them.
+    pub(super) fn advance_offer(&mut self, router: &mut Router, group: GroupId) -> Option<()> {
+        let (now, succession) = (router.time.now, &mut self.successions[group]);
+        succession.arrival.take_if(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT);
+        let epoch = succession.retained.as_ref()?.epoch;
+        let is_heir = |to: &Address| to.epoch > epoch && to.node != router.settings.node;
+        let (to, stream) = (leader_address(router, group).filter(is_heir)?, new_stream(router));
+        let succession = &mut self.successions[group];
+        let RetainedValues { keyspace, unanswered, owner_number, .. } = succession.retained.as_mut()?;
+        let mut offer = succession
+            .offer
+            .take()
+            .unwrap_or_else(|| Sender::new(now, to, ChunkMessage::of_all(stream, keyspace, *owner_number)));
+        offer.fill(&router.time, keyspace, Some(unanswered));
+        if matches!(offer.state, State::Complete | State::Failed) {
+            let reason = if offer.state == State::Complete {
+                "the new owner has them"
+            } else {
+                "the new owner has refused them"
+            };
+            debug!(
+                node = router.settings.node.0,
+                group = group.0,
+                owner = to.node.0,
+                reason,
+                "dropping the retained values"
+            );
+            succession.retained = None;
+        } else {
+            self.transmit(router, &mut offer);
+            self.successions[group].offer = Some(offer);
+        }
+        Some(())
+    }
+
+    /// Takes a chunk of a handover at a follower, or of an offer at the leader.
+    pub(super) fn import_retained(
+        &mut self,
+        router: &mut Router,
+        group: GroupId,
+        from: NodeId,
+        message: &ChunkMessage,
+    ) -> Option<StepResult> {
+        let Shard { owner, leader, .. } = &router.shards[group];
+        let Succession { start, arrival, retained, .. } = &self.successions[group];
+        let (is_offer, is_new) =
+            (owner.is_some(), arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream));
+        if !is_offer && *leader != Some(from) {
+            return None;
+        }
+        let is_too_late =
+            if is_offer { start.as_ref().is_none_or(|start| start.task != Task::Inherit) } else { self.is_stopping };
+        if is_too_late {
+            return Some(StepResult::Refused);
+        }
+        let mut known = arrival.iter().flat_map(|arrival| &arrival.retained).chain(retained);
+        if is_offer && is_new && known.any(|known| known.owner_number >= message.owner_number) {
+            return None;
+        }
+        let result = self.store_chunk(router, group, from, message);
+        if result != StepResult::Done {
+            return Some(result);
+        }
+        if is_new && !is_offer {
+            let call = router.request(group, DurableRequest::CatchUp);
+            self.successions[group].arrival.as_mut()?.check = Some(call);
+        }
+        self.successions[group].arrival.as_ref()?.check.is_none().then_some(result)
+    }
+
+    pub(super) fn on_succession_result(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
+        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        if let (Some(start), Some(owner)) = (&mut succession.start, owner)
+            && start.call.take_if(|pending| *pending == call).is_some()
+        {
+            start.retry_at = None;
+            match result {
+                StepResult::OwnerNumber(owner_number) => owner.transfer.owner_number = Some(*owner_number),
+                StepResult::Done if start.task == Task::Reclassify => start.task = Task::Serve,
+                _ => start.retry_at = Some(router.time.now.after(TICK)),
+            }
+        }
+        if let Some(&mut Arrival { from, stream, ref mut check, .. }) = succession.arrival.as_mut()
+            && check.take_if(|check| *check == call).is_some()
+        {
+            self.send_receipt(router, from, stream, (*result == StepResult::Done).then_some(1));
+        }
+    }
+
+    fn store_chunk(&mut self, router: &Router, group: GroupId, from: NodeId, message: &ChunkMessage) -> StepResult {
+        let (succession, epoch, stream) =
+            (&mut self.successions[group], &router.shards[group].epoch, message.chunk.stream);
+        let arrival = match &mut succession.arrival {
+            Some(arrival) if arrival.stream == stream => arrival,
+            arrival if message.chunk.number == 0 => {
+                let mut keyspace = Keyspace::new(message.seed);
+                keyspace.set_limit(router.settings.maxmemory, router.settings.policy);
+                let retained = RetainedValues {
+                    keyspace,
+                    unanswered: Unanswered::default(),
+                    owner_number: message.owner_number,
+                    epoch: *epoch,
+                };
+                arrival.insert(Arrival {
+                    from,
+                    stream,
+                    retained: Some(retained),
+                    heard_at: router.time.now,
+                    check: None,
+                })
+            }
+            _ => return StepResult::Refused,
+        };
+        arrival.heard_at = router.time.now;
+        let Some(retained) = &mut arrival.retained else { return StepResult::Done };
+        retained.keyspace.make_room();
+        retained.unanswered.merge(&message.unanswered);
+        let result = retained.keyspace.import(&message.chunk);
+        if result == StepResult::Done && message.chunk.is_last {
+            retained.keyspace.acquire(retained.keyspace.slots());
+            (succession.retained, succession.offer) = (arrival.retained.take(), None);
+        }
+        result
+    }
+}
+
+/// Whether the group can have keys in memory databases.
+fn has_memory_class(router: &Router, group: GroupId) -> bool {
+    // Only the log of group 0 says that a move has ended.
+    let layout = &router.layout;
+    let moving = layout.moving.filter(|_| !router.awaits_first_owner());
+    let is_involved = moving.is_some_and(|span| [span.group(), layout.source()].contains(&group));
+    layout.classes().has(Class::Memory) && (is_involved || layout.map.slots_of(group).count() > 0)
+}
+
+fn report_kept_classes(router: &mut Router, group: GroupId) {
+    let layout = &router.shards[group].ownership.layout;
+    if let Some(wanted) = router.settings.classes.filter(|wanted| group == FIRST && *wanted != layout.classes()) {
+        let remedy = if layout.is_all_in_first_group() {
+            "only an empty database can change its class; empty the others"
+        } else {
+            "classes change only while group 0 has all slots; run `triune slots move 0-16383 --to 0`"
+        };
+        let is_unbound = router.settings.bindings.databases().any(|db| layout.classes().of(db) == Class::Durable);
+        let bindings = if is_unbound { "; until then, --cache-bind has no effect in a durable database" } else { "" };
+        router.effects.push(Effect::Warn(format!(
+            "--cache-memory-databases is {wanted}, but the cluster's memory databases are {}: {remedy}, then \
+                 restart the leader{bindings}",
+            layout.classes()
+        )));
+    }
+}
+
+/// How long a new owner waits for an offer, and for its end. Clients are held meanwhile.
+const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
+/// The same after a start of the cluster, when clients expect `LOADING`.
+const COLD_WAITS: [Nanos; 2] = [Nanos::from_secs(1), Nanos::from_secs(300)];

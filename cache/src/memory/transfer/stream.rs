@@ -1,0 +1,164 @@
+//! Carries a stream of memory-class keys to another member, one chunk at a time.
+//!
+//! Chunks bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
+
+use triune_transport::{GroupId, Nanos, NodeId};
+
+use super::{STALL_TIMEOUT, Transfers};
+use crate::Keyspace;
+use crate::memory::messages::{ChunkMessage, Reading, Receipt, TICK};
+use crate::memory::owner::{Effect, Unanswered};
+use crate::memory::router::{Frame, Router};
+use crate::model::partition::StepResult;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Address {
+    pub(super) node: NodeId,
+    pub(super) group: GroupId,
+    pub(super) epoch: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    pub(super) to: Address,
+    /// The newest one.
+    pub(super) message: ChunkMessage,
+    pub(super) state: State,
+    /// `None` if the chunk is due at once.
+    sent_at: Option<Nanos>,
+    heard_at: Nanos,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    InFlight,
+    /// The next chunk may follow.
+    Confirmed,
+    Complete,
+    Failed,
+}
+
+impl ChunkMessage {
+    /// Begins a stream with all values of an owner.
+    pub(super) fn of_all(stream: u64, keyspace: &mut Keyspace, owner_number: u64) -> Self {
+        Self {
+            chunk: keyspace.begin_export(stream, keyspace.slots()),
+            owner_number,
+            seed: keyspace.hash_seed(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Sender {
+    pub(super) fn new(now: Nanos, to: Address, message: ChunkMessage) -> Self {
+        Self { to, message, state: State::InFlight, sent_at: None, heard_at: now }
+    }
+
+    pub(super) fn has_stalled(&self, now: Nanos) -> bool {
+        now.since(self.heard_at) >= STALL_TIMEOUT
+    }
+
+    pub(super) fn fail(&mut self) {
+        self.state = State::Failed;
+    }
+
+    pub(super) fn on_receipt(&mut self, now: Nanos, receipt: &Receipt) {
+        let chunk = &self.message.chunk;
+        if receipt.stream != chunk.stream || self.state != State::InFlight {
+            return;
+        }
+        self.heard_at = now;
+        match receipt.next {
+            None => self.fail(),
+            Some(0) if chunk.number == 0 => self.sent_at = None,
+            Some(next) if next > chunk.number => {
+                self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Fills the next chunk, if it is due. `ending` is set once no command uses the keys any more.
+    pub(super) fn fill(&mut self, time: &Reading, keyspace: &mut Keyspace, ending: Option<&Unanswered>) {
+        let is_idle = ending.is_none() && keyspace.is_exported() && !self.is_due(time.now);
+        if self.state != State::Confirmed || is_idle {
+            return;
+        }
+        let Some(chunk) = keyspace.export(self.message.chunk.stream, time.unix_ms, ending.is_some()) else {
+            return self.fail();
+        };
+        self.message.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();
+        (self.message.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
+    }
+
+    /// When a paced stream may continue. A slow receipt means that either end is busy, so the rest grows with it.
+    pub(super) fn end_of_rest(&self) -> Option<Nanos> {
+        let round_trip = self.heard_at.since(self.sent_at.filter(|_| self.state == State::Confirmed)?);
+        Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(REST_PER_ROUND_TRIP)).min(REST_MAX)))
+    }
+
+    fn is_due(&self, now: Nanos) -> bool {
+        self.sent_at.is_none_or(|at| now.since(at) >= TICK)
+    }
+}
+
+impl Transfers {
+    /// Sends the chunk if it is new or seems lost.
+    pub(super) fn transmit(&mut self, router: &mut Router, sender: &mut Sender) {
+        if sender.state != State::InFlight || !sender.is_due(router.time.now) {
+            return;
+        }
+        sender.sent_at = Some(router.time.now);
+        let Address { node, group, epoch } = sender.to;
+        if node == router.settings.node {
+            return self.on_chunk(router, group, node, &sender.message);
+        }
+        router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
+    }
+
+    /// Without a receipt, the chunk comes again.
+    pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
+        let result = match message.move_number {
+            Some(move_number) => {
+                self.postponed = None;
+                self.import_slots(router, group, move_number, message)
+            }
+            None => self.import_retained(router, group, from, message),
+        };
+        let next = match result {
+            None if message.move_number.is_some() => {
+                self.postponed =
+                    Some((Address { node: from, group, epoch: router.shards[group].epoch }, message.clone()));
+                return;
+            }
+            None => return,
+            Some(StepResult::Done) => message.chunk.number.checked_add(1),
+            Some(StepResult::Again) => Some(message.chunk.number),
+            Some(_) => None,
+        };
+        self.send_receipt(router, from, message.chunk.stream, next);
+    }
+
+    pub(super) fn send_receipt(&mut self, router: &mut Router, to: NodeId, stream: u64, next: Option<u64>) {
+        if to == router.settings.node {
+            (self.local_receipt, router.needs_flush) = (Some(Receipt { stream, next }), true);
+        } else {
+            router.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
+        }
+    }
+}
+
+/// The group's leader in its current term.
+pub(super) fn leader_address(router: &Router, group: GroupId) -> Option<Address> {
+    Some(Address { node: router.shards[group].leader?, group, epoch: router.shards[group].epoch })
+}
+
+/// A number that no other stream in the cluster has.
+pub(super) fn new_stream(router: &mut Router) -> u64 {
+    router.settings.seed.wrapping_add(router.next_number()) ^ router.settings.node.0.rotate_left(32)
+}
+
+const REST_PER_ROUND_TRIP: u64 = 4;
+/// Longer round trips are the network's doing.
+const REST_MAX: Nanos = Nanos::from_millis(10);

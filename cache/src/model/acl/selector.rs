@@ -1,0 +1,283 @@
+//! One set of commands with its key and channel patterns.
+//!
+//! Command rules are kept as they were given, and the last one that matches decides. A stored `+@read` therefore also
+//! covers the commands of later versions.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::RuleError;
+use crate::model::command::{Category, Command, Flags, Rights};
+use crate::model::glob::glob_match;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selector {
+    /// The decision for a command that no rule matches.
+    all_commands: bool,
+    commands: Vec<(bool, Commands)>,
+    pub(super) keys: Patterns,
+    pub(super) channels: Patterns,
+}
+
+/// Why a command is refused, in the order of the checks. A number counts the keys or channels that were allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Denial<'a> {
+    Command,
+    Key(usize, &'a [u8]),
+    Channel(usize, &'a [u8]),
+    /// This option of `SORT` can read any key.
+    SortOption(&'static str),
+}
+
+/// What a `+` or `-` rule applies to.
+#[derive(Clone, Debug, PartialEq)]
+enum Commands {
+    Category(Category),
+    /// Includes its subcommands.
+    Named(&'static str),
+    /// As in `+select|0`.
+    WithArgument(&'static str, String),
+    /// See [`is_confined`].
+    Confined,
+    /// A stored rule from a later version, or one for a command that only Redis has. It matches nothing.
+    Unknown(String),
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Patterns {
+    all: bool,
+    list: Vec<(Vec<u8>, Rights)>,
+    /// Where each pattern is in the list.
+    positions: BTreeMap<Vec<u8>, usize>,
+}
+
+impl Selector {
+    pub(super) fn parse(text: &str) -> Result<Self, RuleError> {
+        let mut selector = Self::default();
+        text.split_ascii_whitespace().try_for_each(|rule| selector.apply(rule))?;
+        Ok(selector)
+    }
+
+    /// Members of different versions must agree on the commands that both of them have.
+    pub(super) fn parse_stored(text: &str) -> Result<Self, RuleError> {
+        let mut selector = Self::default();
+        for rule in text.split_ascii_whitespace() {
+            match selector.apply(rule) {
+                Err(RuleError::UnknownName) => selector.commands.push((false, Commands::Unknown(rule.to_owned()))),
+                result => result?,
+            }
+        }
+        Ok(selector)
+    }
+
+    pub(super) fn for_roles() -> Self {
+        Self { commands: vec![(true, Commands::Confined)], ..Self::default() }
+    }
+
+    pub(super) fn apply(&mut self, rule: &str) -> Result<(), RuleError> {
+        let lowercase = rule.to_ascii_lowercase();
+        match (lowercase.as_str(), rule.split_at_checked(1).ok_or(RuleError::Syntax)?) {
+            ("allkeys" | "~*", _) => self.keys = Patterns::ALL,
+            ("resetkeys", _) => self.keys = Patterns::default(),
+            ("allchannels" | "&*", _) => self.channels = Patterns::ALL,
+            ("resetchannels", _) => self.channels = Patterns::default(),
+            ("allcommands" | "+@all", _) => (self.all_commands, self.commands) = (true, Vec::new()),
+            ("nocommands" | "-@all", _) => (self.all_commands, self.commands) = (false, Vec::new()),
+            (_, ("~" | "%", _)) if self.keys.all => return Err(RuleError::AfterAllKeys),
+            (_, ("&", _)) if self.channels.all => return Err(RuleError::AfterAllChannels),
+            // It would become several rules in the stored text.
+            _ if has_separator(rule) => return Err(RuleError::Syntax),
+            (_, ("~", pattern)) => self.keys.add(pattern.as_bytes(), Rights::RW),
+            (_, ("&", pattern)) => self.channels.add(pattern.as_bytes(), Rights::RW),
+            (_, ("%", rest)) => {
+                let (letters, pattern) = rest.split_once('~').ok_or(RuleError::Syntax)?;
+                self.keys.add(pattern.as_bytes(), parse_rights(letters)?);
+            }
+            (_, (sign @ ("+" | "-"), name)) => {
+                let is_absent = ONLY_IN_REDIS.split(' ').any(|absent| name.eq_ignore_ascii_case(absent));
+                let commands =
+                    if is_absent { Commands::Unknown(lowercase.clone()) } else { Commands::parse(name, sign == "+")? };
+                self.commands.retain(|(_, earlier)| *earlier != commands);
+                self.commands.push((sign == "+", commands));
+            }
+            _ => return Err(RuleError::Syntax),
+        }
+        Ok(())
+    }
+
+    pub(super) fn check<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
+        let rule = self.commands.iter().rfind(|(_, commands)| commands.include(command, args));
+        if !rule.map_or(self.all_commands, |(allowed, _)| *allowed) && !command.flags.contains(Flags::NO_AUTH) {
+            return Err(Denial::Command);
+        }
+        if command.flags.contains(Flags::PUBSUB) {
+            return self.check_channels(command, args);
+        }
+        for (index, (key, needed)) in command.keys_with_rights(args).enumerate() {
+            if !self.keys.allow(needed, |pattern| glob_match(pattern, key)) {
+                return Err(Denial::Key(index, key));
+            }
+        }
+        match command.option_with_key_pattern(args) {
+            Some(option) if !self.keys.allow(Rights::R, |_| false) => Err(Denial::SortOption(option)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn covers_key(&self, key: &[u8]) -> bool {
+        self.keys.allow(Rights::ANY, |pattern| glob_match(pattern, key))
+    }
+
+    pub(super) fn allows_everything(&self) -> bool {
+        self.all_commands && self.commands.is_empty() && self.keys.all && self.channels.all
+    }
+
+    /// A pattern must be granted literally: `a?` matches the text `a*`, but not all that `a*` matches.
+    pub(super) fn allows_channel(&self, name: &[u8], is_pattern: bool, needed: Rights) -> bool {
+        self.channels.allow(needed, |pattern| if is_pattern { pattern == name } else { glob_match(pattern, name) })
+    }
+
+    pub(crate) fn describe_commands(&self) -> String {
+        let sign = |allowed| if allowed { '+' } else { '-' };
+        let rules = self.commands.iter().map(|(allowed, commands)| match commands {
+            Commands::Category(category) => format!(" {}{}", sign(*allowed), category.name()),
+            Commands::Named(name) => format!(" {}{name}", sign(*allowed)),
+            Commands::WithArgument(name, argument) => format!(" +{name}|{argument}"),
+            Commands::Unknown(rule) => format!(" {rule}"),
+            Commands::Confined => unreachable!("grants are not printed"),
+        });
+        format!("{}@all{}", sign(self.all_commands), rules.collect::<String>())
+    }
+
+    pub(crate) fn describe_keys(&self) -> String {
+        self.keys.describe('~')
+    }
+
+    pub(crate) fn describe_channels(&self) -> String {
+        self.channels.describe('&')
+    }
+
+    fn check_channels<'a>(&self, command: &Command, args: &[&'a [u8]]) -> Result<(), Denial<'a>> {
+        let (count, needed) = match command.name {
+            "publish" | "spublish" => (1, Rights::W),
+            "subscribe" | "ssubscribe" | "psubscribe" => (args.len(), Rights::R),
+            _ => return Ok(()),
+        };
+        let mut channels = args.iter().skip(1).take(count).enumerate();
+        let denied = channels.find(|(_, name)| !self.allows_channel(name, command.name == "psubscribe", needed));
+        denied.map_or(Ok(()), |(index, name)| Err(Denial::Channel(index, name)))
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reset = if self.channels.all { "" } else { "resetchannels" };
+        let patterns = [&self.describe_keys(), reset, &self.describe_channels()];
+        patterns.iter().filter(|part| !part.is_empty()).try_for_each(|part| write!(f, "{part} "))?;
+        f.write_str(&self.describe_commands())
+    }
+}
+
+impl Commands {
+    fn parse(name: &str, allowed: bool) -> Result<Self, RuleError> {
+        if let Some(category) = name.strip_prefix('@') {
+            return Category::find(category.as_bytes()).map(Self::Category).ok_or(RuleError::UnknownName);
+        }
+        let find = |name: &str| Command::find_row(name.as_bytes()).ok_or(RuleError::UnknownName);
+        if let Some((parent, argument)) = name.rsplit_once('|').filter(|_| allowed) {
+            match find(parent)? {
+                _ if parent.contains('|') => return Err(RuleError::ArgumentOfSubcommand),
+                _ if argument.is_empty() => return Err(RuleError::Syntax),
+                Command { name, subcommands: [], .. } => return Ok(Self::WithArgument(name, argument.to_owned())),
+                _ => {}
+            }
+        }
+        Ok(Self::Named(find(name)?.name))
+    }
+
+    fn include(&self, command: &Command, args: &[&[u8]]) -> bool {
+        match self {
+            Self::Category(category) => category.contains(command),
+            Self::Named(name) => matches!(command.name.strip_prefix(name).map(str::as_bytes), Some([] | [b'|', ..])),
+            Self::WithArgument(name, argument) => {
+                *name == command.name && args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(argument.as_bytes()))
+            }
+            Self::Unknown(_) => false,
+            Self::Confined => is_confined(command),
+        }
+    }
+}
+
+impl Patterns {
+    const ALL: Self = Self { all: true, list: Vec::new(), positions: BTreeMap::new() };
+
+    pub(super) fn add(&mut self, pattern: &[u8], mut rights: Rights) {
+        let position = *self.positions.entry(pattern.to_vec()).or_insert(self.list.len());
+        match self.list.get_mut(position) {
+            Some((_, known)) => {
+                rights = known.union(rights);
+                *known = rights;
+            }
+            None => self.list.push((pattern.to_vec(), rights)),
+        }
+        // It is printed as `~*`, and no pattern may follow that.
+        if pattern == b"*" && rights == Rights::RW {
+            *self = Self::ALL;
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], Rights)> {
+        self.list
+            .iter()
+            .map(|(pattern, rights)| (&**pattern, *rights))
+            .chain(self.all.then_some((&b"*"[..], Rights::RW)))
+    }
+
+    /// As in Redis, one pattern must give all the rights that are needed.
+    fn allow(&self, needed: Rights, matches: impl Fn(&[u8]) -> bool) -> bool {
+        let mut sufficient = self.list.iter().filter(|(_, rights)| rights.union(needed) == *rights);
+        self.all || sufficient.any(|(pattern, _)| pattern == b"*" || matches(pattern))
+    }
+
+    fn describe(&self, sign: char) -> String {
+        let rules = self.list.iter().map(|(pattern, rights)| {
+            let prefix = match *rights {
+                Rights::R => "%R",
+                Rights::W => "%W",
+                _ => "",
+            };
+            format!("{prefix}{sign}{}", String::from_utf8_lossy(pattern))
+        });
+        if self.all { format!("{sign}*") } else { rules.collect::<Vec<_>>().join(" ") }
+    }
+}
+
+/// Whether the command reveals and changes no keys, channels or clients other than those it names.
+fn is_confined(command: &Command) -> bool {
+    if command.is_data() {
+        return command.has_keys();
+    }
+    // Each command of a script is checked. A changed function would run with the rights of its callers.
+    if command.is_scripting() {
+        return command.has_keys() || matches!(command.name, "script|load" | "script|exists");
+    }
+    !command.flags.contains(Flags::ADMIN)
+        && !command.name.starts_with("pubsub|")
+        && !command.name.ends_with("keysinslot")
+        && command.name != "cluster|slot-stats"
+}
+
+fn parse_rights(letters: &str) -> Result<Rights, RuleError> {
+    if letters.is_empty() || letters.chars().any(|letter| !"rRwW".contains(letter)) {
+        return Err(RuleError::Syntax);
+    }
+    Ok(Rights { read: letters.contains(['r', 'R']), write: letters.contains(['w', 'W']) })
+}
+
+pub(super) fn has_separator(text: &str) -> bool {
+    text.bytes().any(|byte| matches!(byte, 0 | b' ' | b'\t'..=b'\r'))
+}
+
+/// Rules that were written for Redis often name these, as in `+@all -debug -shutdown`.
+const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave debug failover lastsave migrate module pfdebug pfselftest psync replconf \
+    replicaof restore-asking save shutdown slaveof sync";

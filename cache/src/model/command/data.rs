@@ -1,0 +1,271 @@
+//! The commands that run on a keyspace: name, arity, flags, keys, and the function that runs each.
+
+use super::keys::{ALL, ALL_BUT_LAST, FIRST, FIRST_TWO, Keys, NONE, PAIRS, SECOND};
+use super::{Command, Flags, Group, commands};
+use crate::model::families::expiry::TimeUnit::{AtMilli, AtSecond, Millis, Seconds};
+use crate::model::families::geo::Form;
+use crate::model::families::sets::Operator::{Difference, Intersection, Union};
+use crate::model::families::streams::{entries, groups, pending, read, removal, xinfo};
+use crate::model::families::zset_ranges::By::{Lex, Rank, Score};
+use crate::model::families::{
+    bits, counters, dump, expiry, field_expiry, fills, geo, hashes, hyperloglog, keys, lcs, lists, object, sets, sort,
+    strings, zset_algebra, zset_ranges, zsets,
+};
+use crate::model::value::Side::{Left, Right};
+
+pub(super) static COMMANDS: &[&[Command]] = &[
+    commands! { String:
+        "get" 2 [READONLY FAST] FIRST => strings::get();
+        "set" -3 [WRITE DENYOOM] FIRST => strings::set();
+        "setnx" 3 [WRITE DENYOOM FAST] FIRST => strings::msetnx();
+        "setex" 4 [WRITE DENYOOM] FIRST => strings::setex(Seconds);
+        "psetex" 4 [WRITE DENYOOM] FIRST => strings::setex(Millis);
+        "getset" 3 [WRITE DENYOOM FAST; RW] FIRST => strings::getset();
+        "getdel" 2 [WRITE FAST; RW] FIRST => strings::getdel();
+        "getex" -2 [WRITE FAST; RW] FIRST => strings::getex();
+        "mget" -2 [READONLY FAST] ALL => strings::mget();
+        "mset" -3 [WRITE DENYOOM] PAIRS => strings::mset();
+        "msetnx" -3 [WRITE DENYOOM] PAIRS => strings::msetnx();
+        "msetex" -4 [WRITE DENYOOM] Keys::CountedPairs => strings::msetex();
+        "delex" -2 [WRITE FAST] FIRST => strings::delex();
+        "delifeq" 3 [WRITE FAST; RW] FIRST => strings::delifeq();
+        "digest" 2 [READONLY FAST] FIRST => strings::digest();
+        "append" 3 [WRITE DENYOOM FAST] FIRST => strings::append();
+        "strlen" 2 [READONLY FAST; ANY] FIRST => strings::strlen();
+        "getrange" 4 [READONLY] FIRST => strings::getrange();
+        "substr" 4 [READONLY] FIRST => strings::getrange();
+        "setrange" 4 [WRITE DENYOOM] FIRST => strings::setrange();
+        "lcs" -3 [READONLY] FIRST_TWO => lcs::lcs();
+        "incr" 2 [WRITE DENYOOM FAST; RW] FIRST => counters::step(1);
+        "decr" 2 [WRITE DENYOOM FAST; RW] FIRST => counters::step(-1);
+        "incrby" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::incrby();
+        "decrby" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::decrby();
+        "incrbyfloat" 3 [WRITE DENYOOM FAST; RW] FIRST => counters::incrbyfloat();
+        "fill.get" 4 [READONLY FAST BLOCKING; RW] FIRST => fills::get();
+        "fill.set" -4 [WRITE DENYOOM] FIRST => fills::set();
+        "fill.cancel" 3 [WRITE FAST] FIRST => fills::cancel();
+    },
+    commands! { Generic:
+        "del" -2 [WRITE] ALL => keys::del();
+        "unlink" -2 [WRITE FAST] ALL => keys::del();
+        "exists" -2 [READONLY FAST; ANY] ALL => keys::exists();
+        "touch" -2 [READONLY FAST; ANY] ALL => keys::exists();
+        "type" 2 [READONLY FAST; ANY] FIRST => keys::type_name();
+        "rename" 3 [WRITE; RW W] FIRST_TWO => keys::rename();
+        "renamenx" 3 [WRITE FAST; RW W] FIRST_TWO => keys::renamenx();
+        "move" 3 [WRITE FAST; RW] FIRST => keys::move_key();
+        "copy" -3 [WRITE DENYOOM; R W] FIRST_TWO => keys::copy();
+        "keys" 2 [READONLY DANGEROUS] NONE => keys::keys();
+        "randomkey" 1 [READONLY] NONE => keys::randomkey();
+        "scan" -2 [READONLY] NONE => keys::scan();
+        "expire" -3 [WRITE FAST] FIRST => expiry::expire(Seconds);
+        "pexpire" -3 [WRITE FAST] FIRST => expiry::expire(Millis);
+        "expireat" -3 [WRITE FAST] FIRST => expiry::expire(AtSecond);
+        "pexpireat" -3 [WRITE FAST] FIRST => expiry::expire(AtMilli);
+        "ttl" 2 [READONLY FAST] FIRST => expiry::ttl(Seconds);
+        "pttl" 2 [READONLY FAST] FIRST => expiry::ttl(Millis);
+        "expiretime" 2 [READONLY FAST] FIRST => expiry::ttl(AtSecond);
+        "pexpiretime" 2 [READONLY FAST] FIRST => expiry::ttl(AtMilli);
+        "persist" 2 [WRITE FAST] FIRST => expiry::persist();
+        "sort" -2 [WRITE DENYOOM DANGEROUS; R W] Keys::Sort => sort::sort();
+        "sort_ro" -2 [READONLY DANGEROUS] Keys::Sort => sort::sort();
+        "dump" 2 [READONLY] FIRST => dump::dump();
+        "restore" -4 [WRITE DENYOOM DANGEROUS] FIRST => dump::restore();
+        "object" -2 [] NONE, OBJECT;
+    },
+    commands! { Server:
+        "dbsize" 1 [READONLY FAST KEYSPACE] NONE => keys::dbsize();
+        "flushdb" -1 [WRITE KEYSPACE DANGEROUS] NONE => keys::flushdb();
+        "flushall" -1 [WRITE KEYSPACE DANGEROUS] NONE => keys::flushall();
+        "swapdb" 3 [WRITE FAST KEYSPACE DANGEROUS] NONE => keys::swapdb();
+        "memory" -2 [] NONE, MEMORY;
+    },
+    commands! { Hash:
+        "hset" -4 [WRITE DENYOOM FAST] FIRST => hashes::hset();
+        "hmset" -4 [WRITE DENYOOM FAST] FIRST => hashes::hmset();
+        "hsetnx" 4 [WRITE DENYOOM FAST] FIRST => hashes::hsetnx();
+        "hget" 3 [READONLY FAST] FIRST => hashes::hget();
+        "hmget" -3 [READONLY FAST] FIRST => hashes::hmget();
+        "hdel" -3 [WRITE FAST] FIRST => hashes::hdel();
+        "hexists" 3 [READONLY FAST; ANY] FIRST => hashes::hexists();
+        "hstrlen" 3 [READONLY FAST; ANY] FIRST => hashes::hstrlen();
+        "hgetall" 2 [READONLY] FIRST => hashes::hgetall();
+        "hkeys" 2 [READONLY] FIRST => hashes::hkeys();
+        "hvals" 2 [READONLY] FIRST => hashes::hvals();
+        "hincrby" 4 [WRITE DENYOOM FAST; RW] FIRST => hashes::hincrby();
+        "hincrbyfloat" 4 [WRITE DENYOOM FAST; RW] FIRST => hashes::hincrbyfloat();
+        "hrandfield" -2 [READONLY] FIRST => hashes::hrandfield();
+        "hscan" -3 [READONLY] FIRST => hashes::hscan();
+        "hlen" 2 [READONLY FAST; ANY] FIRST => hashes::hlen();
+        "hexpire" -6 [WRITE FAST] FIRST => field_expiry::hexpire(Seconds);
+        "hpexpire" -6 [WRITE FAST] FIRST => field_expiry::hexpire(Millis);
+        "hexpireat" -6 [WRITE FAST] FIRST => field_expiry::hexpire(AtSecond);
+        "hpexpireat" -6 [WRITE FAST] FIRST => field_expiry::hexpire(AtMilli);
+        "httl" -5 [READONLY FAST] FIRST => field_expiry::httl(Seconds);
+        "hpttl" -5 [READONLY FAST] FIRST => field_expiry::httl(Millis);
+        "hexpiretime" -5 [READONLY FAST] FIRST => field_expiry::httl(AtSecond);
+        "hpexpiretime" -5 [READONLY FAST] FIRST => field_expiry::httl(AtMilli);
+        "hpersist" -5 [WRITE FAST] FIRST => field_expiry::hpersist();
+        "hgetdel" -5 [WRITE FAST; RW] FIRST => field_expiry::hgetdel();
+        "hgetex" -5 [WRITE FAST; RW] FIRST => field_expiry::hgetex();
+        "hsetex" -6 [WRITE DENYOOM FAST] FIRST => field_expiry::hsetex();
+    },
+    commands! { List:
+        "lpush" -3 [WRITE DENYOOM FAST] FIRST => lists::push(Left);
+        "rpush" -3 [WRITE DENYOOM FAST] FIRST => lists::push(Right);
+        "lpushx" -3 [WRITE DENYOOM FAST] FIRST => lists::pushx(Left);
+        "rpushx" -3 [WRITE DENYOOM FAST] FIRST => lists::pushx(Right);
+        "lpop" -2 [WRITE FAST; RW] FIRST => lists::pop(Left);
+        "rpop" -2 [WRITE FAST; RW] FIRST => lists::pop(Right);
+        "blpop" -3 [WRITE BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Left);
+        "brpop" -3 [WRITE BLOCKING; RW] ALL_BUT_LAST => lists::bpop(Right);
+        "lmpop" -4 [WRITE; RW] Keys::Counted(1) => lists::lmpop();
+        "blmpop" -5 [WRITE BLOCKING; RW] Keys::Counted(2) => lists::lmpop();
+        "lmove" 5 [WRITE DENYOOM; RW W] FIRST_TWO => lists::lmove();
+        "blmove" 6 [WRITE DENYOOM BLOCKING; RW W] FIRST_TWO => lists::lmove();
+        "rpoplpush" 3 [WRITE DENYOOM; RW W] FIRST_TWO => lists::rpoplpush();
+        "brpoplpush" 4 [WRITE DENYOOM BLOCKING; RW W] FIRST_TWO => lists::rpoplpush();
+        "lindex" 3 [READONLY] FIRST => lists::lindex();
+        "lset" 4 [WRITE DENYOOM] FIRST => lists::lset();
+        "linsert" 5 [WRITE DENYOOM] FIRST => lists::linsert();
+        "lrange" 4 [READONLY] FIRST => lists::lrange();
+        "ltrim" 4 [WRITE] FIRST => lists::ltrim();
+        "lrem" 4 [WRITE] FIRST => lists::lrem();
+        "lpos" -3 [READONLY] FIRST => lists::lpos();
+        "llen" 2 [READONLY FAST; ANY] FIRST => lists::llen();
+    },
+    commands! { Set:
+        "sadd" -3 [WRITE DENYOOM FAST] FIRST => sets::sadd();
+        "srem" -3 [WRITE FAST] FIRST => sets::srem();
+        "smove" 4 [WRITE FAST; RW W] FIRST_TWO => sets::smove();
+        "sismember" 3 [READONLY FAST; ANY] FIRST => sets::sismember();
+        "smismember" -3 [READONLY FAST] FIRST => sets::smismember();
+        "smembers" 2 [READONLY] FIRST => sets::combine(Union);
+        "spop" -2 [WRITE FAST; RW] FIRST => sets::spop();
+        "srandmember" -2 [READONLY] FIRST => sets::srandmember();
+        "sscan" -3 [READONLY] FIRST => sets::sscan();
+        "sunion" -2 [READONLY] ALL => sets::combine(Union);
+        "sinter" -2 [READONLY] ALL => sets::combine(Intersection);
+        "sdiff" -2 [READONLY] ALL => sets::combine(Difference);
+        "sunionstore" -3 [WRITE DENYOOM; W R] ALL => sets::store(Union);
+        "sinterstore" -3 [WRITE DENYOOM; W R] ALL => sets::store(Intersection);
+        "sdiffstore" -3 [WRITE DENYOOM; W R] ALL => sets::store(Difference);
+        "sintercard" -3 [READONLY] Keys::Counted(1) => sets::sintercard();
+        "scard" 2 [READONLY FAST; ANY] FIRST => sets::scard();
+    },
+    commands! { SortedSet:
+        "zadd" -4 [WRITE DENYOOM FAST] FIRST => zsets::zadd();
+        "zincrby" 4 [WRITE DENYOOM FAST; RW] FIRST => zsets::zincrby();
+        "zrem" -3 [WRITE FAST] FIRST => zsets::zrem();
+        "zscore" 3 [READONLY FAST] FIRST => zsets::zscore();
+        "zmscore" -3 [READONLY FAST] FIRST => zsets::zmscore();
+        "zrank" -3 [READONLY FAST] FIRST => zsets::rank(Left);
+        "zrevrank" -3 [READONLY FAST] FIRST => zsets::rank(Right);
+        "zpopmin" -2 [WRITE FAST; RW] FIRST => zsets::pop(Left);
+        "zpopmax" -2 [WRITE FAST; RW] FIRST => zsets::pop(Right);
+        "bzpopmin" -3 [WRITE BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Left);
+        "bzpopmax" -3 [WRITE BLOCKING FAST; RW] ALL_BUT_LAST => zsets::bpop(Right);
+        "zmpop" -4 [WRITE; RW] Keys::Counted(1) => zsets::zmpop();
+        "bzmpop" -5 [WRITE BLOCKING; RW] Keys::Counted(2) => zsets::zmpop();
+        "zrandmember" -2 [READONLY] FIRST => zsets::zrandmember();
+        "zscan" -3 [READONLY] FIRST => zsets::zscan();
+        "zrange" -4 [READONLY] FIRST => zset_ranges::zrange();
+        "zrangestore" -5 [WRITE DENYOOM; W R] FIRST_TWO => zset_ranges::zrangestore();
+        "zrevrange" -4 [READONLY] FIRST => zset_ranges::range(Rank, Right);
+        "zrangebyscore" -4 [READONLY] FIRST => zset_ranges::range(Score, Left);
+        "zrevrangebyscore" -4 [READONLY] FIRST => zset_ranges::range(Score, Right);
+        "zrangebylex" -4 [READONLY] FIRST => zset_ranges::range(Lex, Left);
+        "zrevrangebylex" -4 [READONLY] FIRST => zset_ranges::range(Lex, Right);
+        "zcount" 4 [READONLY FAST] FIRST => zset_ranges::count(Score);
+        "zlexcount" 4 [READONLY FAST] FIRST => zset_ranges::count(Lex);
+        "zremrangebyrank" 4 [WRITE] FIRST => zset_ranges::remove(Rank);
+        "zremrangebyscore" 4 [WRITE] FIRST => zset_ranges::remove(Score);
+        "zremrangebylex" 4 [WRITE] FIRST => zset_ranges::remove(Lex);
+        "zunion" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Union);
+        "zinter" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Intersection);
+        "zdiff" -3 [READONLY] Keys::Counted(1) => zset_algebra::combine(Difference);
+        "zunionstore" -4 [WRITE DENYOOM; W R] Keys::StoreCounted => zset_algebra::store(Union);
+        "zinterstore" -4 [WRITE DENYOOM; W R] Keys::StoreCounted => zset_algebra::store(Intersection);
+        "zdiffstore" -4 [WRITE DENYOOM; W R] Keys::StoreCounted => zset_algebra::store(Difference);
+        "zintercard" -3 [READONLY] Keys::Counted(1) => zset_algebra::zintercard();
+        "zcard" 2 [READONLY FAST; ANY] FIRST => zsets::zcard();
+    },
+    commands! { Bitmap:
+        "getbit" 3 [READONLY FAST] FIRST => bits::getbit();
+        "setbit" 4 [WRITE DENYOOM; RW] FIRST => bits::setbit();
+        "bitcount" -2 [READONLY] FIRST => bits::bitcount();
+        "bitpos" -3 [READONLY] FIRST => bits::bitpos();
+        "bitop" -4 [WRITE DENYOOM; W R] Keys::Range(2, -1, 1) => bits::bitop();
+        "bitfield" -2 [WRITE DENYOOM; RW] FIRST => bits::bitfield();
+        "bitfield_ro" -2 [READONLY FAST] FIRST => bits::bitfield();
+    },
+    commands! { HyperLogLog:
+        "pfadd" -2 [WRITE DENYOOM FAST] FIRST => hyperloglog::pfadd();
+        "pfcount" -2 [READONLY] ALL => hyperloglog::pfcount();
+        "pfmerge" -2 [WRITE DENYOOM; RW R] ALL => hyperloglog::pfmerge();
+    },
+    commands! { Geo:
+        "geoadd" -5 [WRITE DENYOOM] FIRST => geo::geoadd();
+        "geopos" -2 [READONLY] FIRST => geo::geopos();
+        "geohash" -2 [READONLY] FIRST => geo::geohash();
+        "geodist" -4 [READONLY] FIRST => geo::geodist();
+        "geosearch" -7 [READONLY] FIRST => geo::search(Form::Options);
+        "geosearchstore" -8 [WRITE DENYOOM; W R] FIRST_TWO => geo::search(Form::Options);
+        "georadius" -6 [WRITE DENYOOM; R W] Keys::Radius(6) => geo::search(Form::AroundPoint);
+        "georadius_ro" -6 [READONLY] FIRST => geo::search(Form::AroundPoint);
+        "georadiusbymember" -5 [WRITE DENYOOM; R W] Keys::Radius(5) => geo::search(Form::AroundMember);
+        "georadiusbymember_ro" -5 [READONLY] FIRST => geo::search(Form::AroundMember);
+    },
+    commands! { Stream:
+        "xadd" -5 [WRITE DENYOOM FAST] FIRST => entries::xadd();
+        "xtrim" -4 [WRITE] FIRST => entries::xtrim();
+        "xdel" -3 [WRITE FAST] FIRST => removal::xdel();
+        "xdelex" -5 [WRITE FAST] FIRST => removal::xdelex();
+        "xackdel" -6 [WRITE FAST] FIRST => removal::xackdel();
+        "xlen" 2 [READONLY FAST; ANY] FIRST => entries::xlen();
+        "xrange" -4 [READONLY] FIRST => entries::xrange();
+        "xrevrange" -4 [READONLY] FIRST => entries::xrange();
+        "xsetid" -3 [WRITE DENYOOM FAST] FIRST => entries::xsetid();
+        "xread" -4 [READONLY BLOCKING] Keys::Streams { for_group: false } => read::xread();
+        "xreadgroup" -7 [WRITE BLOCKING; R] Keys::Streams { for_group: true } => read::xread();
+        "xack" -4 [WRITE FAST] FIRST => pending::xack();
+        "xpending" -3 [READONLY] FIRST => pending::xpending();
+        "xclaim" -6 [WRITE FAST] FIRST => pending::xclaim();
+        "xautoclaim" -6 [WRITE FAST] FIRST => pending::xautoclaim();
+        "xgroup" -2 [] NONE, XGROUP;
+        "xinfo" -2 [] NONE, XINFO;
+    },
+];
+
+const XGROUP: &[Command] = commands! { Stream:
+    "xgroup|create" -5 [WRITE DENYOOM] SECOND => groups::create();
+    "xgroup|createconsumer" 5 [WRITE DENYOOM] SECOND => groups::createconsumer();
+    "xgroup|delconsumer" 5 [WRITE] SECOND => groups::delconsumer();
+    "xgroup|destroy" 4 [WRITE] SECOND => groups::destroy();
+    "xgroup|help" 2 [LOADING STALE] NONE => groups::help();
+    "xgroup|setid" -5 [WRITE] SECOND => groups::setid();
+};
+
+const XINFO: &[Command] = commands! { Stream:
+    "xinfo|consumers" 4 [READONLY] SECOND => xinfo::consumers();
+    "xinfo|groups" 3 [READONLY] SECOND => xinfo::groups();
+    "xinfo|help" 2 [LOADING STALE] NONE => xinfo::help();
+    "xinfo|stream" -3 [READONLY] SECOND => xinfo::stream();
+};
+
+const OBJECT: &[Command] = commands! { Generic:
+    "object|encoding" 3 [READONLY; ANY] SECOND => object::encoding();
+    "object|freq" 3 [READONLY; ANY] SECOND => object::freq();
+    "object|help" 2 [LOADING STALE] NONE => object::help();
+    "object|idletime" 3 [READONLY; ANY] SECOND => object::idletime();
+    "object|refcount" 3 [READONLY; ANY] SECOND => object::refcount();
+};
+
+const MEMORY: &[Command] = commands! { Server:
+    "memory|doctor" 2 [] NONE;
+    "memory|help" 2 [LOADING STALE] NONE => object::memory_help();
+    "memory|malloc-stats" 2 [] NONE;
+    "memory|purge" 2 [] NONE;
+    "memory|stats" 2 [] NONE;
+    "memory|usage" -3 [READONLY; ANY] SECOND => object::memory_usage();
+};

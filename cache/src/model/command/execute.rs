@@ -1,0 +1,165 @@
+//! Runs one data command on a keyspace.
+
+use super::slot_stats::{self, parse_slot};
+use super::{Command, Flags};
+use crate::model::error::Error;
+use crate::model::families::{Context, Outcome};
+use crate::model::keyspace::{Access, Event, Keyspace};
+use crate::model::number::parse_int;
+use crate::model::resp::Writer;
+use crate::model::slot::slot;
+
+/// A command with everything that its result depends on.
+#[derive(Clone, Copy, Debug)]
+pub struct Call<'a> {
+    /// What [`Command::resolve`] returned for `args`.
+    pub command: &'static Command,
+    /// The whole request, including the command's name.
+    pub args: &'a [&'a [u8]],
+    /// The selected database.
+    pub db: u8,
+    /// Elapsed milliseconds. See [`Keyspace::set_day_offset`].
+    pub now_ms: u64,
+    /// Inside a transaction a command never blocks, and the caller has called [`Keyspace::make_room`] beforehand.
+    pub in_multi: bool,
+}
+
+impl Keyspace {
+    /// Runs a command for which [`Command::is_data`] is true. Any other gets an error reply.
+    pub fn execute(&mut self, call: Call<'_>, out: &mut Writer<'_>) -> Outcome {
+        let (Some(handler), [_, args @ ..]) = (call.command.handler, call.args) else {
+            if call.command.name.ends_with("keysinslot") {
+                self.keys_in_slot(call, out);
+            } else if call.command.name == "cluster|slot-stats" {
+                slot_stats::run(self, call.db, call.now_ms, call.args, out);
+            } else {
+                out.error(format!("ERR '{}' is not a data command", call.command.name));
+            }
+            return Outcome::Done;
+        };
+        if let Err(error) = self.check_bound_keys(&call) {
+            out.error(error);
+            return Outcome::Done;
+        }
+        if !self.has_all_slots() && self.reaches_other_group(call) {
+            out.error(Error::OTHER_GROUP);
+            return Outcome::Done;
+        }
+        if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.make_room() {
+            out.error(Error::OOM);
+            return Outcome::Done;
+        }
+        if self.wants_notices() && call.command.is_write() {
+            self.begin_notices(event_of(call.command));
+        }
+        self.loaded_at_ms.get_or_insert(call.now_ms);
+        let (start, protocol) = (out.buffer.len(), out.protocol());
+        let mut replies = Writer::new(out.buffer, protocol);
+        replies.follows_redis_7_0 = self.follows_redis_7_0;
+        let mut cx = Context {
+            rng: self.rng,
+            db: self.view(call.db, call.now_ms, if call.command.is_write() { Access::Write } else { Access::Read }),
+            out: replies,
+            command: call.command.kind(),
+            may_block: !call.in_multi,
+            outcome: Outcome::Done,
+        };
+        if let Err(error) = handler(&mut cx, args) {
+            cx.out.buffer.truncate(start);
+            cx.out.error(error);
+        }
+        let Context { rng, outcome, .. } = cx;
+        self.rng = rng;
+        outcome
+    }
+
+    /// Whether the command has come to the right group. `digest` describes the slots that its sender expects here.
+    #[inline]
+    pub(crate) fn holds_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
+        match (&self.share.slots, args) {
+            (None, _) => digest == 0,
+            (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
+            (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
+                parse_slot(slot).is_none_or(|slot| slots.contains(slot))
+            }
+            (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
+        }
+    }
+
+    /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
+    fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
+        let Some(numbers) = call.args.iter().skip(2).map(|arg| parse_int(arg)).collect::<Option<Vec<_>>>() else {
+            return out.error("ERR value is not an integer or out of range");
+        };
+        let wanted = call.args.get(2).and_then(|slot| parse_slot(slot));
+        let keys = self.keys(call.db, call.now_ms).filter(|key| Some(slot(key)) == wanted);
+        match *numbers {
+            [_] if wanted.is_some() => out.count(keys.count()),
+            [_] => out.error("ERR Invalid slot"),
+            [_, count] if wanted.is_some() && count >= 0 => out.bulks(keys.take(count as usize).collect::<Vec<_>>()),
+            _ => out.error("ERR Invalid slot or number of keys"),
+        }
+    }
+
+    /// Finds what routing cannot see: the undeclared keys and the `SWAPDB` of a script, and the patterns of `SORT`.
+    fn reaches_other_group(&self, Call { command, args, db, .. }: Call<'_>) -> bool {
+        command.keys(args).any(|key| self.is_foreign(db, key))
+            || command.option_with_key_pattern(args).is_some()
+            || self.in_script && command.name == "swapdb"
+    }
+
+    /// Refuses a command that would write a bound key, or read one that is not loaded.
+    #[inline]
+    pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
+        if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }
+    }
+
+    #[cold]
+    fn check_each_bound_key(&self, db: u8, command: &Command, args: &[&[u8]]) -> Result<(), Error> {
+        let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
+        match command.name {
+            "del" | "unlink" => Ok(()),
+            _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(Error::BOUND_KEY)),
+            _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
+            _ => Err(if self.is_full() { Error::OOM } else { NOT_LOADED }),
+        }
+    }
+}
+
+/// The keyspace notification of a command that has changed a value.
+fn event_of(command: &Command) -> Option<Event> {
+    let class = match command.group() {
+        "string" | "bitmap" | "hyperloglog" => '$',
+        "list" => 'l',
+        "set" => 's',
+        "hash" => 'h',
+        "sorted-set" | "geo" => 'z',
+        "stream" => 't',
+        _ => 'g',
+    };
+    let name = match command.name {
+        "sort" => return Some(('l', "sortstore")),
+        "fill.set" => return Some(('$', "set")),
+        "xack" | "xackdel" | "xdelex" | "xclaim" | "xautoclaim" | "xreadgroup" | "xgroup|createconsumer" => {
+            return None;
+        }
+        "setnx" | "setex" | "psetex" | "getset" | "mset" | "msetnx" | "msetex" | "bitop" => "set",
+        "incr" | "decr" | "decrby" => "incrby",
+        "bitfield" => "setbit",
+        "pfmerge" => "pfadd",
+        "lpushx" => "lpush",
+        "rpushx" => "rpush",
+        "hmset" | "hsetnx" | "hsetex" => "hset",
+        "georadius" | "georadiusbymember" => "georadiusstore",
+        "xgroup|create" => "xgroup-create",
+        "xgroup|setid" => "xgroup-setid",
+        "xgroup|destroy" => "xgroup-destroy",
+        "xgroup|delconsumer" => "xgroup-delconsumer",
+        name => name,
+    };
+    Some((class, name))
+}
+
+const NOT_LOADED: Error = Error::new(
+    "ERR this bound key is not loaded; declare it as a key of the script, and do not delete it before reading it",
+);

@@ -1,0 +1,264 @@
+//! The command table: the only source of names, arity, flags and key positions.
+
+mod category;
+mod data;
+mod execute;
+mod flags;
+mod keys;
+mod rights;
+mod server;
+mod slot_stats;
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+pub(crate) use category::Category;
+pub use execute::Call;
+pub use flags::Flags;
+use keys::Keys;
+pub(crate) use keys::{Extent, KeySpec};
+pub(crate) use rights::Rights;
+pub(crate) use slot_stats::SlotQuery;
+
+use crate::model::error::Error;
+use crate::model::families::streams::read::Read;
+use crate::model::families::{CommandKind, Handler};
+
+/// A row of the command table.
+#[derive(Debug)]
+pub struct Command {
+    /// In lower case. A subcommand is named like `client|id`.
+    pub name: &'static str,
+    /// The number of arguments including the name. -n means at least n.
+    pub arity: i32,
+    /// Decides where the command runs and when it is refused.
+    pub flags: Flags,
+    /// Selected by the first argument.
+    pub subcommands: &'static [Self],
+    keys: Keys,
+    /// What a user needs for each key. The last item covers all further keys.
+    rights: &'static [Rights],
+    group: Group,
+    handler: Option<Handler>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Group {
+    Generic,
+    String,
+    Hash,
+    List,
+    Set,
+    SortedSet,
+    Bitmap,
+    HyperLogLog,
+    Geo,
+    Stream,
+    PubSub,
+    Transactions,
+    /// Commands of the other stores, which the embedder runs.
+    Stores,
+    Scripting,
+    Connection,
+    Server,
+    Cluster,
+}
+
+/// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `, SUBCOMMANDS`.
+///
+/// A write needs the right `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; RIGHTS]`.
+macro_rules! commands {
+    ($group:ident: $(
+        $name:literal $arity:literal [$($flag:ident)* $(; $($right:ident)+)?] $keys:expr
+        $(=> $family:ident::$function:ident($($extra:expr),*))? $(, $subcommands:ident)?;
+    )*) => {
+        &[$(Command {
+            $(handler: Some(|cx, args| $family::$function(cx, args $(, $extra)*)),)?
+            $(subcommands: $subcommands,)?
+            $(rights: &[$(super::Rights::$right),+],)?
+            ..Command::new($name, $arity, Flags(0 $(| Flags::$flag.0)*), $keys, Group::$group)
+        }),*]
+    };
+}
+use commands;
+
+impl Command {
+    /// Finds the command or subcommand of a request and checks the number of arguments.
+    ///
+    /// # Errors
+    /// Redis' reply for an unknown name or a wrong number of arguments.
+    pub fn resolve(args: &[&[u8]]) -> Result<&'static Self, Error> {
+        let command = Self::lookup(args)?;
+        let needed = command.arity.unsigned_abs() as usize;
+        let fits = if command.arity < 0 { args.len() >= needed } else { args.len() == needed };
+        if fits { Ok(command) } else { Err(Error::arity(command.name)) }
+    }
+
+    /// Finds a top-level command, ignoring case.
+    pub fn find(name: &[u8]) -> Option<&'static Self> {
+        static INDEX: LazyLock<[Vec<&Command>; BUCKETS]> = LazyLock::new(|| {
+            let hashed: Vec<_> = Command::all().map(|command| (bucket(command.name.as_bytes()), command)).collect();
+            std::array::from_fn(|at| {
+                hashed.iter().filter_map(|&(hash, command)| (hash == at).then_some(command)).collect()
+            })
+        });
+        INDEX.get(bucket(name))?.iter().copied().find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    /// Iterates over the top-level commands.
+    pub fn all() -> impl Iterator<Item = &'static Self> {
+        data::COMMANDS.iter().chain(server::COMMANDS).copied().flatten()
+    }
+
+    /// Iterates over the commands and their subcommands.
+    pub fn rows() -> impl Iterator<Item = &'static Self> {
+        Self::all().flat_map(|command| [command].into_iter().chain(command.subcommands))
+    }
+
+    /// Whether it concerns all keys of a database.
+    pub(crate) fn spans_slots(&self) -> bool {
+        matches!(
+            self.name,
+            "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall" | "swapdb" | "cluster|slot-stats"
+        )
+    }
+
+    /// Whether [`Keyspace::execute`](crate::Keyspace::execute) runs it.
+    pub fn is_data(&self) -> bool {
+        self.handler.is_some()
+    }
+
+    /// Whether it may change data.
+    pub fn is_write(&self) -> bool {
+        self.flags.contains(Flags::WRITE)
+    }
+
+    /// Iterates over the keys of a request. It does not include keys that `SORT` finds through patterns.
+    pub fn keys<'a, 'b>(&self, args: &'b [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> + use<'a, 'b> {
+        self.keys.extract(args)
+    }
+
+    /// The first key, the last key and the step, as `COMMAND INFO` reports them.
+    pub fn key_range(&self) -> (i32, i32, i32) {
+        self.keys.range()
+    }
+
+    /// The family, as `COMMAND DOCS` reports it.
+    pub fn group(&self) -> &'static str {
+        match self.group {
+            Group::Generic => "generic",
+            Group::String => "string",
+            Group::Hash => "hash",
+            Group::List => "list",
+            Group::Set => "set",
+            Group::SortedSet => "sorted-set",
+            Group::Bitmap => "bitmap",
+            Group::HyperLogLog => "hyperloglog",
+            Group::Geo => "geo",
+            Group::Stream => "stream",
+            Group::PubSub => "pubsub",
+            Group::Transactions => "transactions",
+            Group::Stores => "stores",
+            Group::Scripting => "scripting",
+            Group::Connection => "connection",
+            Group::Server => "server",
+            Group::Cluster => "cluster",
+        }
+    }
+
+    /// Like [`Self::resolve`], for any number of arguments.
+    #[inline]
+    pub(crate) fn lookup(args: &[&[u8]]) -> Result<&'static Self, Error> {
+        let command = args.first().and_then(|name| Self::find(name)).ok_or_else(|| unknown_command(args))?;
+        if let ([_, ..], [_, name, ..]) = (command.subcommands, args) { command.subcommand(name) } else { Ok(command) }
+    }
+
+    /// Like [`Self::find`], but also takes a name such as `client|id`.
+    pub(crate) fn find_row(name: &[u8]) -> Option<&'static Self> {
+        let mut parts = name.splitn(2, |byte| *byte == b'|');
+        let command = Self::find(parts.next()?)?;
+        parts.next().map_or(Some(command), |name| command.subcommand(name).ok())
+    }
+
+    /// Whether the request waits if it finds nothing.
+    #[inline]
+    pub(crate) fn may_block(&self, args: &[&[u8]]) -> bool {
+        self.flags.contains(Flags::BLOCKING) && self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
+    }
+
+    /// Returns the arguments if this is a valid `XREAD` or `XREADGROUP`.
+    pub(crate) fn stream_read<'a, 'b>(&self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
+        self.keys.stream_read(args)
+    }
+
+    /// Whether it runs or manages scripts or functions.
+    pub(crate) fn is_scripting(&self) -> bool {
+        self.group == Group::Scripting && !self.name.ends_with("help")
+    }
+
+    /// Whether it belongs to another store, so that only the embedder can run it.
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.group == Group::Stores
+    }
+
+    pub(crate) fn changes_functions(&self) -> bool {
+        self.group == Group::Scripting && self.is_write()
+    }
+
+    /// Whether reading a clock would add much to its time, if the request and the reply are short.
+    #[inline]
+    pub(crate) fn is_quick(&self) -> bool {
+        self.group == Group::String && self.name != "lcs"
+    }
+
+    #[inline]
+    pub(crate) fn kind(&self) -> CommandKind {
+        CommandKind { name: self.name, is_write: self.is_write(), is_blocking: self.flags.contains(Flags::BLOCKING) }
+    }
+
+    pub(crate) fn has_keys(&self) -> bool {
+        !matches!(self.keys, Keys::Range(0, ..))
+    }
+
+    const fn new(name: &'static str, arity: i32, flags: Flags, keys: Keys, group: Group) -> Self {
+        let flags = if matches!(keys, Keys::Range(..)) { flags } else { Flags(flags.0 | Flags::MOVABLEKEYS.0) };
+        let rights = if flags.contains(Flags::WRITE) { &[Rights::W] } else { &[Rights::R] };
+        Self { name, arity, flags, subcommands: &[], keys, rights, group, handler: None }
+    }
+
+    fn subcommand(&self, name: &[u8]) -> Result<&'static Self, Error> {
+        let is_named = |row: &&Self| row.name.as_bytes().split_at(self.name.len() + 1).1.eq_ignore_ascii_case(name);
+        self.subcommands.iter().find(is_named).ok_or_else(|| {
+            let advice = format!("'. Try {} HELP.", self.name.to_uppercase());
+            Error::join(&[b"ERR unknown subcommand '", excerpt(name, QUOTED_MAX), advice.as_bytes()])
+        })
+    }
+}
+
+/// Borrows stored arguments in the form that a parser returns.
+pub(crate) fn slices(args: &[Bytes]) -> Vec<&[u8]> {
+    args.iter().map(|arg| &**arg).collect()
+}
+
+fn bucket(name: &[u8]) -> usize {
+    name.iter().take(32).fold(0, |hash, byte| (hash * 31 + usize::from(byte | 0x20)) % BUCKETS)
+}
+
+fn unknown_command(args: &[&[u8]]) -> Error {
+    let mut quoted = Vec::new();
+    for arg in args.iter().skip(1) {
+        let Some(room @ 1..) = QUOTED_MAX.checked_sub(quoted.len()) else { break };
+        quoted.extend([b"'", excerpt(arg, room), b"' "].concat());
+    }
+    let name = excerpt(args.first().copied().unwrap_or_default(), QUOTED_MAX);
+    let lead = if args.len() > 1 { "', with args beginning with: " } else { "'" };
+    Error::join(&[b"ERR unknown command '", name, lead.as_bytes(), &quoted])
+}
+
+/// What C's `%.*s` prints.
+fn excerpt(text: &[u8], len_max: usize) -> &[u8] {
+    text.split_at(text.iter().take(len_max).take_while(|&&byte| byte != 0).count()).0
+}
+
+const BUCKETS: usize = 512;
+const QUOTED_MAX: usize = 128;

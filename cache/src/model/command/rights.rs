@@ -1,0 +1,77 @@
+//! What a user must be allowed to do with each key of a command.
+
+use super::Command;
+use super::keys::{KeySpec, Keys, options};
+use crate::model::families::args::keyword;
+
+/// Redis' `%R` and `%W`. Reading means that stored data is returned or copied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Rights {
+    pub(crate) read: bool,
+    pub(crate) write: bool,
+}
+
+impl Rights {
+    /// Either right is enough, as for the length or the type of a value.
+    pub(crate) const ANY: Self = Self { read: false, write: false };
+    pub(crate) const R: Self = Self { read: true, write: false };
+    pub(crate) const W: Self = Self { read: false, write: true };
+    pub(crate) const RW: Self = Self { read: true, write: true };
+
+    pub(crate) fn union(self, other: Self) -> Self {
+        Self { read: self.read || other.read, write: self.write || other.write }
+    }
+}
+
+impl Command {
+    pub(crate) fn keys_with_rights<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Rights)> {
+        let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
+        let rights = match self.name {
+            // A condition tells what the value is.
+            "set" if ["get", "ifeq", "ifne", "ifdeq", "ifdne"].iter().any(|it| has_option(3, it.as_bytes())) => {
+                &[Rights::RW]
+            }
+            "delex" if args.len() > 2 => &[Rights::RW],
+            "bitfield" if !has_option(2, b"set") && !has_option(2, b"incrby") => &[Rights::R],
+            _ => self.rights,
+        };
+        self.keys(args).zip(rights.iter().chain(rights.last().into_iter().cycle()).copied())
+    }
+
+    /// The key specifications of `COMMAND INFO`, each with its flags.
+    pub(crate) fn key_specs(&self) -> Vec<(KeySpec, Vec<&'static str>)> {
+        let rights = self.rights.iter().chain(self.rights.last().into_iter().cycle());
+        let flags =
+            |index, rights| if self.group() == "pubsub" { vec!["not_key"] } else { self.key_flags(index, rights) };
+        let specs = self.keys.specs(self.rights.len() > 1).into_iter().zip(rights).enumerate();
+        specs.map(|(index, (spec, rights))| (spec, flags(index, *rights))).collect()
+    }
+
+    /// What `COMMAND GETKEYSANDFLAGS` says about key number `index`, which needs `rights`.
+    pub(crate) fn key_flags(&self, index: usize, rights: Rights) -> Vec<&'static str> {
+        let has = |parts: &str| parts.split(' ').any(|part| self.name.contains(part));
+        let (mode, change) = match (self.name, index) {
+            _ if !rights.write => ("RO", None),
+            ("del" | "unlink", _) => ("RM", Some("delete")),
+            ("setnx" | "msetnx", _) | ("renamenx", 1) => ("OW", Some("insert")),
+            ("set" | "mset" | "copy" | "rename" | "sort" | "bitop", _) if !rights.read => ("OW", Some("update")),
+            ("hsetex", _) => ("RW", Some("update")),
+            _ if has("store setex georadius") => ("OW", Some("update")),
+            (_, 1) if has("move push") => ("RW", Some("insert")),
+            _ if has("pop del rem trim rename lmove smove destroy autoclaim") => ("RW", Some("delete")),
+            _ if has("push append insert create sadd hsetnx pfadd pfmerge") => ("RW", Some("insert")),
+            _ => ("RW", Some("update")),
+        };
+        [mode].into_iter().chain(rights.read.then_some("access")).chain(change).collect()
+    }
+
+    /// The first option through which `SORT` reads keys that it does not name.
+    pub(crate) fn option_with_key_pattern(&self, args: &[&[u8]]) -> Option<&'static str> {
+        let Keys::Sort = self.keys else { return None };
+        options(args, 2).find_map(|(option, values)| match (&*keyword(option), values) {
+            (b"by", [pattern]) if pattern.contains(&b'*') => Some("BY"),
+            (b"get", _) => Some("GET"),
+            _ => None,
+        })
+    }
+}

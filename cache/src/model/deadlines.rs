@@ -1,0 +1,161 @@
+//! The keys that expire, in the order of their deadlines. The keyspace and the local cache share it.
+//!
+//! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key.
+//!
+//! `now_ms` measures elapsed time, and so do most deadlines. One that a client gave as a time of day has the bit
+//! [`ABSOLUTE`], and moves against the others when the time of day is stepped.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
+
+use crate::model::table::{Item, Place, Table};
+
+pub(crate) trait Expiring: Item {
+    fn deadline(&self) -> Option<u64>;
+}
+
+/// Marks a deadline in milliseconds since 1970. The other bits hold any time that Redis accepts.
+pub(crate) const ABSOLUTE: u64 = 1 << 63;
+
+/// A deadline, a table and a hash.
+pub(crate) type Slot = (u64, u8, u32);
+
+/// An index for each table, so that a table can be emptied at once.
+#[derive(Debug, Default)]
+pub(crate) struct Deadlines {
+    tables: Vec<Index>,
+    /// The earliest deadline of each kind, with the [`rank`] of its table, and its hash. Every command asks for them.
+    first_relative: Option<Slot>,
+    first_absolute: Option<Slot>,
+    /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
+    pub(crate) day_offset_ms: Option<i64>,
+}
+
+/// The number of keys for each deadline and hash.
+pub(crate) type Index = BTreeMap<(u64, u32), u32>;
+
+impl Deadlines {
+    /// Follows every change of a key's deadline. A missing key has none.
+    pub(crate) fn update(&mut self, table: u8, hash: u32, before: Option<u64>, after: Option<u64>) {
+        self.tables.resize_with(self.tables.len().max(usize::from(table) + 1), Index::new);
+        let Some(index) = self.tables.get_mut(usize::from(table)) else { return };
+        if let Some(deadline) = before
+            && let Entry::Occupied(mut keys) = index.entry((deadline, hash))
+        {
+            *keys.get_mut() -= 1;
+            if *keys.get() == 0 {
+                keys.remove();
+            }
+        }
+        if let Some(deadline) = after {
+            *index.entry((deadline, hash)).or_default() += 1;
+        }
+        let [before, after] = [before, after].map(|deadline| Some((deadline?, rank(table), hash)));
+        if before.is_some() && [self.first_relative, self.first_absolute].contains(&before) {
+            self.find_first();
+        } else if let Some(after) = after {
+            let first = if after.0 < ABSOLUTE { &mut self.first_relative } else { &mut self.first_absolute };
+            *first = Some(first.map_or(after, |first| first.min(after)));
+        }
+    }
+
+    /// Forgets the keys of a table.
+    pub(crate) fn take_table(&mut self, table: u8) -> Index {
+        let index = self.tables.get_mut(usize::from(table)).map(std::mem::take).unwrap_or_default();
+        self.find_first();
+        index
+    }
+
+    /// Converts a deadline to the clock of `now_ms`.
+    pub(crate) fn resolve(&self, deadline: u64) -> u64 {
+        resolve(deadline, self.day_offset_ms)
+    }
+
+    /// Converts a deadline, or `now_ms`, to the time of day.
+    pub(crate) fn day_ms(&self, time: u64) -> u64 {
+        let convert = || time.saturating_add_signed(self.day_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
+        time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
+    }
+
+    /// The time from which a key has expired.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.earliest().map(|(deadline, ..)| self.resolve(deadline) + 1)
+    }
+
+    /// Finds the key with the earliest deadline.
+    pub(crate) fn first<T: Expiring>(&self, tables: &[Table<T>]) -> Option<(u8, Place)> {
+        self.earliest().map(|slot| find(tables, slot))
+    }
+
+    /// Like [`Self::first`], if that key has expired.
+    pub(crate) fn first_expired<T: Expiring>(&self, tables: &[Table<T>], now_ms: u64) -> Option<(u8, Place)> {
+        self.next_expiry().filter(|&due_ms| due_ms <= now_ms).and_then(|_| self.first(tables))
+    }
+
+    /// Iterates over the deadlines, tables and hashes of the keys that have expired, table by table.
+    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = Slot> {
+        let all = || self.ranges(0..now_ms).into_iter().flat_map(|range| self.within(range));
+        self.next_expiry().is_some_and(|at| at <= now_ms).then(all).into_iter().flatten()
+    }
+
+    /// Iterates over a range of deadlines, table by table.
+    pub(crate) fn within(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = Slot> {
+        let tables = self.tables.iter().zip(0..);
+        tables.flat_map(move |(index, table)| {
+            index.range((start, 0)..(end, 0)).map(move |(&(at, hash), _)| (at, table, hash))
+        })
+    }
+
+    /// Iterates over the deadlines and hashes of a table: the `count` earliest of each kind.
+    pub(crate) fn of_table(&self, table: u8, count: usize) -> impl Iterator<Item = (u64, u32)> {
+        let tables = self.tables.get(usize::from(table)).into_iter();
+        tables
+            .flat_map(move |index| {
+                index.range(..(ABSOLUTE, 0)).take(count).chain(index.range((ABSOLUTE, 0)..).take(count))
+            })
+            .map(|(key, _)| *key)
+    }
+
+    /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
+    pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
+        let of_day = |time| ABSOLUTE | self.day_ms(time);
+        let first_of_day = if span.start == 0 { ABSOLUTE } else { of_day(span.start) };
+        [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
+    }
+
+    pub(crate) fn earliest(&self) -> Option<Slot> {
+        let firsts = self.first_relative.into_iter().chain(self.first_absolute);
+        firsts.min_by_key(|(deadline, ..)| self.resolve(*deadline)).map(|(at, ranked, hash)| (at, rank(ranked), hash))
+    }
+
+    fn find_first(&mut self) {
+        let first_from = |start: u64| {
+            let first = |(index, table): (&Index, u8)| {
+                index.range((start, 0)..).next().map(|(&(deadline, hash), _)| (deadline, rank(table), hash))
+            };
+            self.tables.iter().zip(0..).filter_map(first).min()
+        };
+        let (relative, absolute) = (first_from(0).filter(|first| first.0 < ABSOLUTE), first_from(ABSOLUTE));
+        (self.first_relative, self.first_absolute) = (relative, absolute);
+    }
+}
+
+/// Converts a deadline to the clock of `now_ms`.
+pub(crate) fn resolve(deadline: u64, day_offset_ms: Option<i64>) -> u64 {
+    match deadline.checked_sub(ABSOLUTE) {
+        Some(day_ms) => day_ms.saturating_sub_signed(day_offset_ms.unwrap_or(0)).min(!ABSOLUTE),
+        None => deadline,
+    }
+}
+
+pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): Slot) -> (u8, Place) {
+    let place =
+        tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));
+    (table, place.expect("every deadline belongs to an item"))
+}
+
+/// The order of expiry is part of the log's format, and receipts (table 17) expire before the keys of clients.
+fn rank(table: u8) -> u8 {
+    table ^ 16
+}

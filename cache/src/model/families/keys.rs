@@ -1,0 +1,156 @@
+//! Commands on keys of any type, and on whole databases.
+
+use super::args::{exactly, int_within, keyword, leading};
+use super::common::Scan;
+use super::{Args, Context};
+use crate::model::classes::DATABASES;
+use crate::model::error::{Error, Result};
+use crate::model::glob::glob_match;
+use crate::model::keyspace::Entry;
+use crate::model::resp::Writer;
+use crate::model::table::Item;
+
+pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
+    cx.out.count(keys.iter().filter(|key| cx.db.delete(key)).count());
+    Ok(())
+}
+
+/// `EXISTS` is never a use of its keys. `TOUCH` always is, even after `CLIENT NO-TOUCH`.
+pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
+    cx.db.counts_uses = cx.command.name == "touch";
+    cx.out.count(keys.iter().filter(|key| cx.db.entry(key).is_some()).count());
+    Ok(())
+}
+
+pub(crate) fn type_name(cx: &mut Context, args: Args) -> Result {
+    let [key] = exactly(args)?;
+    cx.out.simple(cx.db.peek(key).map_or("none", Entry::type_name));
+    Ok(())
+}
+
+pub(crate) fn rename(cx: &mut Context, args: Args) -> Result {
+    let [from, to] = exactly(args)?;
+    cx.db.entry(from).ok_or(Error::NO_SUCH_KEY)?;
+    if from != to {
+        cx.db.rename(from, cx.db.number, to);
+    }
+    cx.reply(Writer::ok)
+}
+
+pub(crate) fn renamenx(cx: &mut Context, args: Args) -> Result {
+    let [from, to] = exactly(args)?;
+    cx.db.entry(from).ok_or(Error::NO_SUCH_KEY)?;
+    rename_if_free(cx, from, cx.db.number, to)
+}
+
+pub(crate) fn move_key(cx: &mut Context, args: Args) -> Result {
+    let [key, db] = exactly(args)?;
+    let db = database(cx, int32(db)?)?;
+    cx.db.check_unbound(db, key)?;
+    if db == cx.db.number { Err(SAME_OBJECT) } else { rename_if_free(cx, key, db, key) }
+}
+
+/// `COPY source destination [DB db] [REPLACE]`
+pub(crate) fn copy(cx: &mut Context, args: Args) -> Result {
+    let ([from, to], mut options) = leading(args)?;
+    let (mut db, mut replace) = (cx.db.number, false);
+    while let Some(option) = options.keyword() {
+        match &*option {
+            b"db" => db = database(cx, int32(options.value()?)?)?,
+            b"replace" => replace = true,
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    if (db, to) == (cx.db.number, from) {
+        return Err(SAME_OBJECT);
+    }
+    cx.db.check_unbound(db, to)?;
+    let allowed = cx.db.entry(from).is_some() && (replace || cx.db.other(db).entry(to).is_none());
+    if allowed {
+        cx.db.copy(from, db, to);
+    }
+    cx.out.int(allowed.into());
+    Ok(())
+}
+
+pub(crate) fn keys(cx: &mut Context, args: Args) -> Result {
+    let [pattern] = exactly(args)?;
+    let entries = cx.db.table().iter().filter(|entry| glob_match(pattern, entry.name()) && cx.db.is_listed(entry));
+    cx.out.bulks(entries.map(Item::name).collect::<Vec<_>>());
+    Ok(())
+}
+
+pub(crate) fn randomkey(cx: &mut Context, _: Args) -> Result {
+    cx.out.optional(cx.db.table().iter_random(&mut cx.rng).find(|entry| cx.db.is_listed(entry)).map(Item::name));
+    Ok(())
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
+    let ([cursor], options) = leading(args)?;
+    let scan = Scan::at(cursor)?.with(options, "scan")?;
+    let has_type = |entry: &Entry| scan.type_name.is_none_or(|name| *keyword(name) == *entry.type_name().as_bytes());
+    let mut entries = scan.page(&mut cx.out, cx.db.table(), None);
+    entries.retain(|entry| has_type(entry) && cx.db.is_listed(entry));
+    cx.out.bulks(entries.into_iter().map(Item::name));
+    Ok(())
+}
+
+pub(crate) fn dbsize(cx: &mut Context, _: Args) -> Result {
+    cx.out.count(cx.db.count());
+    Ok(())
+}
+
+pub(crate) fn flushdb(cx: &mut Context, args: Args) -> Result {
+    check_flush_mode(args)?;
+    cx.db.clear();
+    cx.reply(Writer::ok)
+}
+
+pub(crate) fn flushall(cx: &mut Context, args: Args) -> Result {
+    check_flush_mode(args)?;
+    (0..DATABASES).for_each(|db| cx.db.other(db).clear());
+    cx.reply(Writer::ok)
+}
+
+pub(crate) fn swapdb(cx: &mut Context, args: Args) -> Result {
+    let [first, second] = exactly(args)?;
+    let first = int32(first).map_err(|_| Error::new("ERR invalid first DB index"))?;
+    let second = int32(second).map_err(|_| Error::new("ERR invalid second DB index"))?;
+    let (first, second) = (database(cx, first)?, database(cx, second)?);
+    if first != second {
+        cx.db.other(first).swap_with(second);
+    }
+    cx.reply(Writer::ok)
+}
+
+fn rename_if_free(cx: &mut Context, from: &[u8], db: u8, to: &[u8]) -> Result {
+    let allowed = cx.db.entry(from).is_some() && cx.db.other(db).entry(to).is_none();
+    if allowed {
+        cx.db.rename(from, db, to);
+    }
+    cx.out.int(allowed.into());
+    Ok(())
+}
+
+/// Both modes free the memory at once.
+fn check_flush_mode(args: Args) -> Result {
+    match args {
+        [] => Ok(()),
+        [mode] if matches!(&*keyword(mode), b"sync" | b"async") => Ok(()),
+        _ => Err(Error::SYNTAX),
+    }
+}
+
+fn int32(arg: &[u8]) -> Result<i64> {
+    int_within(arg, i32::MIN.into()..=i32::MAX.into())
+}
+
+fn database(cx: &mut Context, number: i64) -> Result<u8> {
+    let db = u8::try_from(number).ok().filter(|&db| db < DATABASES).ok_or(Error::NO_SUCH_DB)?;
+    if cx.db.other(db).class() == cx.db.class() { Ok(db) } else { Err(OTHER_CLASS) }
+}
+
+const SAME_OBJECT: Error = Error::new("ERR source and destination objects are the same");
+const OTHER_CLASS: Error =
+    Error::new("ERR a command cannot use both memory databases (--cache-memory-databases) and durable databases");

@@ -1,0 +1,210 @@
+//! List commands, including the blocking ones.
+
+use super::args::{absolute, exactly, index_range, int, key_and_count, keyword, leading, timeout_ms, upper_bound};
+use super::common::{self, MultiPop};
+use super::{Args, Context};
+use crate::model::error::{Error, Result};
+use crate::model::resp::Writer;
+use crate::model::value::{Collection, List, Side};
+
+pub(crate) fn push(cx: &mut Context, args: Args, side: Side) -> Result {
+    let ([key], elements) = leading(args)?;
+    cx.db.edit::<List, _>(key, |list| {
+        elements.0.iter().for_each(|element| list.push(side, element));
+        cx.out.count(list.len());
+    })
+}
+
+pub(crate) fn pushx(cx: &mut Context, args: Args, side: Side) -> Result {
+    let ([key], _) = leading(args)?;
+    if cx.db.peek(key).is_some() { push(cx, args, side) } else { cx.reply(|out| out.int(0)) }
+}
+
+pub(crate) fn pop(cx: &mut Context, args: Args, side: Side) -> Result {
+    if args.len() > 2 {
+        return Err(Error::arity(cx.command.name));
+    }
+    let (key, count) = key_and_count(args)?;
+    pop_elements(cx, key, side, count)
+}
+
+pub(crate) fn bpop(cx: &mut Context, args: Args, side: Side) -> Result {
+    MultiPop::single(args, side)?.run::<List>(cx, |cx, key| pop_with_key(cx, key, side, None))
+}
+
+/// `LMPOP` and `BLMPOP`.
+pub(crate) fn lmpop(cx: &mut Context, args: Args) -> Result {
+    let pop = MultiPop::counted(cx, args, parse_side)?;
+    pop.run::<List>(cx, |cx, key| pop_with_key(cx, key, pop.side, Some(pop.count)))
+}
+
+/// `LMOVE` and `BLMOVE`.
+pub(crate) fn lmove(cx: &mut Context, args: Args) -> Result {
+    let ([source, destination, from, to], timeout) = leading(args)?;
+    transfer(cx, (source, parse_side(from)?), (destination, parse_side(to)?), timeout.0)
+}
+
+/// `RPOPLPUSH` and `BRPOPLPUSH`.
+pub(crate) fn rpoplpush(cx: &mut Context, args: Args) -> Result {
+    let ([source, destination], timeout) = leading(args)?;
+    transfer(cx, (source, Side::Right), (destination, Side::Left), timeout.0)
+}
+
+pub(crate) fn llen(cx: &mut Context, args: Args) -> Result {
+    common::len::<List>(cx, args)
+}
+
+pub(crate) fn lindex(cx: &mut Context, args: Args) -> Result {
+    let [key, index] = exactly(args)?;
+    let Some(list) = cx.db.get::<List>(key)? else { return cx.reply(Writer::null) };
+    let index = int(index)?;
+    cx.out.optional(list.range(index_range(index, index, list.len())).next());
+    Ok(())
+}
+
+pub(crate) fn lset(cx: &mut Context, args: Args) -> Result {
+    let [key, index, element] = exactly(args)?;
+    let len = cx.db.get::<List>(key)?.ok_or(Error::NO_SUCH_KEY)?.len();
+    let index = usize::try_from(absolute(int(index)?, len)).ok().filter(|&index| index < len);
+    let index = index.ok_or(Error::new("ERR index out of range"))?;
+    cx.db.edit::<List, _>(key, |list| list.replace(index, element))?;
+    cx.reply(Writer::ok)
+}
+
+pub(crate) fn linsert(cx: &mut Context, args: Args) -> Result {
+    let [key, place, pivot, element] = exactly(args)?;
+    let offset = match &*keyword(place) {
+        b"before" => 0,
+        b"after" => 1,
+        _ => return Err(Error::SYNTAX),
+    };
+    cx.db.edit::<List, _>(key, |list| {
+        let Some(index) = list.positions(pivot, Side::Left, usize::MAX).next() else {
+            return cx.out.int(if list.len() == 0 { 0 } else { -1 });
+        };
+        list.insert(index + offset, element);
+        cx.out.count(list.len());
+    })
+}
+
+pub(crate) fn lrange(cx: &mut Context, args: Args) -> Result {
+    let [key, first, last] = exactly(args)?;
+    let (first, last) = (int(first)?, int(last)?);
+    match cx.db.get::<List>(key)? {
+        Some(list) => cx.out.bulks(list.range(index_range(first, last, list.len()))),
+        None => cx.out.array(0),
+    }
+    Ok(())
+}
+
+pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
+    let [key, first, last] = exactly(args)?;
+    let (first, last) = (int(first)?, int(last)?);
+    // Redis reports it even if nothing is removed.
+    if cx.db.get::<List>(key)?.is_some_and(|list| index_range(first, last, list.len()).len() == list.len()) {
+        cx.db.notify(('l', "ltrim"), key);
+    }
+    let len = cx.db.get::<List>(key)?.map_or(0, List::len);
+    let kept = index_range(first, last, len);
+    if cx.db.prefers_rebuild(len - kept.len(), len) {
+        cx.db.rebuild::<List>(key, |old, new| old.range(kept).for_each(|element| new.push(Side::Right, element)));
+        return cx.reply(Writer::ok);
+    }
+    cx.db.edit::<List, _>(key, |list| {
+        list.remove_range(kept.end..list.len());
+        list.remove_range(0..kept.start);
+        cx.out.ok();
+    })
+}
+
+pub(crate) fn lrem(cx: &mut Context, args: Args) -> Result {
+    let [key, count, element] = exactly(args)?;
+    let (side, count) = directed(int(count)?);
+    let count = if count == 0 { usize::MAX } else { count };
+    cx.db.edit::<List, _>(key, |list| {
+        let mut indexes: Vec<_> = list.positions(element, side, usize::MAX).take(count).collect();
+        indexes.sort_unstable();
+        list.remove_all(&indexes);
+        cx.out.count(indexes.len());
+    })
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN len]`
+pub(crate) fn lpos(cx: &mut Context, args: Args) -> Result {
+    let ([key, element], mut options) = leading(args)?;
+    let (mut side, mut rank, mut count, mut limit) = (Side::Left, 1, None, usize::MAX);
+    while let Some(option) = options.keyword() {
+        match (&*option, options.value()?) {
+            (b"rank", b"0") => return Err(RANK_ZERO),
+            (b"rank", value) => (side, rank) = directed(int(value)?),
+            (b"count", value) => count = Some(upper_bound(value, "ERR COUNT can't be negative")?),
+            (b"maxlen", value) => limit = upper_bound(value, "ERR MAXLEN can't be negative")?,
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    let list = cx.db.get::<List>(key)?;
+    let mut indexes = list.into_iter().flat_map(|list| list.positions(element, side, limit)).skip(rank - 1);
+    if let Some(count) = count {
+        let indexes: Vec<_> = indexes.take(count).collect();
+        cx.out.array(indexes.len());
+        indexes.into_iter().for_each(|index| cx.out.count(index));
+    } else {
+        cx.out.or_null(indexes.next(), Writer::count);
+    }
+    Ok(())
+}
+
+fn pop_with_key(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) -> Result {
+    cx.out.array(2);
+    cx.out.bulk(key);
+    pop_elements(cx, key, side, count)
+}
+
+/// With a count, the reply is an array.
+fn pop_elements(cx: &mut Context, key: &[u8], side: Side, count: Option<usize>) -> Result {
+    cx.db.report_as(('l', if side == Side::Left { "lpop" } else { "rpop" }));
+    cx.db.edit::<List, _>(key, |list| {
+        let range = side.outermost(count.unwrap_or(1), list.len());
+        match (list.len(), count) {
+            (0, None) => cx.out.null(),
+            (0, Some(_)) => cx.out.null_array(),
+            (_, Some(_)) => cx.out.array(range.len()),
+            (_, None) => {}
+        }
+        side.walk(list.range(range.clone())).for_each(|element| cx.out.bulk(element));
+        list.remove_range(range);
+    })
+}
+
+fn transfer(
+    cx: &mut Context,
+    (source, from): (&[u8], Side),
+    (destination, to): (&[u8], Side),
+    timeout: Args,
+) -> Result {
+    let timeout_ms = timeout.first().copied().map(timeout_ms).transpose()?;
+    let element = cx.db.awaited::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());
+    let Some(element) = element.map(<[u8]>::to_vec) else { return cx.block_or(timeout_ms, Writer::null) };
+    cx.db.report_as(('l', if to == Side::Left { "lpush" } else { "rpush" }));
+    // Pushing first checks the destination's type, and keeps the expiry when a list of one element is rotated.
+    cx.db.edit::<List, _>(destination, |list| list.push(to, &element))?;
+    pop_elements(cx, source, from, None)
+}
+
+/// A negative number counts from the right.
+fn directed(number: i64) -> (Side, usize) {
+    (if number < 0 { Side::Right } else { Side::Left }, number.unsigned_abs() as usize)
+}
+
+fn parse_side(arg: &[u8]) -> Result<Side> {
+    match &*keyword(arg) {
+        b"left" => Ok(Side::Left),
+        b"right" => Ok(Side::Right),
+        _ => Err(Error::SYNTAX),
+    }
+}
+
+const RANK_ZERO: Error = Error::new(
+    "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to start from \
+     the end of the list",
+);

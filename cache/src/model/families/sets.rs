@@ -1,0 +1,163 @@
+//! Set commands.
+
+use std::collections::BTreeSet;
+
+use super::args::{at_least, exactly, key_and_count, leading, upper_bound};
+use super::common::{self, Draw};
+use super::{Args, Context};
+use crate::model::error::{Error, Result};
+use crate::model::keyspace::{Entry, View};
+use crate::model::table::Item;
+use crate::model::value::{Collection, Member, Set, sort_small_integers};
+
+/// How sets or sorted sets are combined.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Operator {
+    Union,
+    Intersection,
+    Difference,
+}
+
+pub(crate) fn sadd(cx: &mut Context, args: Args) -> Result {
+    let ([key], names) = leading(args)?;
+    cx.db.edit::<Set, _>(key, |set| cx.out.count(names.0.iter().filter(|name| set.insert(name)).count()))
+}
+
+pub(crate) fn srem(cx: &mut Context, args: Args) -> Result {
+    let ([key], names) = leading(args)?;
+    cx.db.edit::<Set, _>(key, |set| cx.out.count(names.0.iter().filter(|name| set.remove(name)).count()))
+}
+
+pub(crate) fn smove(cx: &mut Context, args: Args) -> Result {
+    let [source, destination, name] = exactly(args)?;
+    let Some(set) = cx.db.get::<Set>(source)? else { return cx.reply(|out| out.int(0)) };
+    let found = set.contains(name);
+    cx.db.report_as(('s', "sadd"));
+    cx.db.edit::<Set, _>(destination, |set| found && set.insert(name))?;
+    cx.db.report_as(('s', "srem"));
+    cx.db.edit::<Set, _>(source, |set| source != destination && set.remove(name))?;
+    cx.out.int(found.into());
+    Ok(())
+}
+
+pub(crate) fn scard(cx: &mut Context, args: Args) -> Result {
+    common::len::<Set>(cx, args)
+}
+
+pub(crate) fn sismember(cx: &mut Context, args: Args) -> Result {
+    let ([key], names) = leading(args)?;
+    let set = cx.db.get::<Set>(key)?;
+    names.0.iter().for_each(|name| cx.out.int(set.is_some_and(|set| set.contains(name)).into()));
+    Ok(())
+}
+
+pub(crate) fn smismember(cx: &mut Context, args: Args) -> Result {
+    cx.out.array(args.len() - 1);
+    sismember(cx, args)
+}
+
+pub(crate) fn spop(cx: &mut Context, args: Args) -> Result {
+    let (key, count) = key_and_count(args)?;
+    cx.db.edit::<Set, _>(key, |set| {
+        let members = match count {
+            None => set.table().iter_random(&mut cx.rng).take(1).collect(),
+            Some(count) if count >= set.len() => set.ordered(),
+            Some(count) => set.table().sample(count, &mut cx.rng),
+        };
+        match count {
+            Some(_) => cx.out.set(members.len()),
+            None if members.is_empty() => cx.out.null(),
+            None => {}
+        }
+        for name in owned(&members) {
+            cx.out.bulk(&name);
+            set.remove(&name);
+        }
+    })
+}
+
+pub(crate) fn srandmember(cx: &mut Context, args: Args) -> Result {
+    let ([key], count) = leading(args)?;
+    if count.0.len() > 1 {
+        return Err(Error::SYNTAX);
+    }
+    let draw = Draw::parse(count.0, b"")?;
+    let Some(set) = cx.db.get::<Set>(key)? else { return cx.reply(|out| draw.reply_missing(out)) };
+    draw.reply(&mut cx.out, &draw.pick(set.table(), &mut cx.rng, || set.ordered())?, |_, _| {})
+}
+
+pub(crate) fn sscan(cx: &mut Context, args: Args) -> Result {
+    common::scan::<Set>(cx, args, |out, set, scan| {
+        let members = scan.page(out, set.table(), set.is_small().then(|| set.ordered()));
+        out.bulks(members.into_iter().map(Item::name));
+    })
+}
+
+pub(crate) fn combine(cx: &mut Context, keys: Args, operator: Operator) -> Result {
+    let members = sort_small_integers(evaluate(inputs(&mut cx.db, keys)?, operator));
+    cx.out.set(members.len());
+    members.iter().for_each(|member| cx.out.bulk(member.name()));
+    Ok(())
+}
+
+pub(crate) fn store(cx: &mut Context, args: Args, operator: Operator) -> Result {
+    let ([destination], keys) = leading(args)?;
+    let names = owned(&evaluate(inputs(&mut cx.db, keys.0)?, operator));
+    let len = cx.db.store::<Set>(destination, |set| {
+        for name in names {
+            set.insert(&name);
+        }
+    })?;
+    cx.out.count(len);
+    Ok(())
+}
+
+/// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
+pub(crate) fn sintercard(cx: &mut Context, args: Args) -> Result {
+    let ([key_count], mut options) = leading(args)?;
+    let keys = options.values(at_least(1, key_count, "ERR numkeys should be greater than 0")?);
+    let keys = keys.map_err(|_| Error::new("ERR Number of keys can't be greater than number of args"))?;
+    let mut limit = usize::MAX;
+    while let Some(option) = options.keyword() {
+        let b"limit" = &*option else { return Err(Error::SYNTAX) };
+        limit = upper_bound(options.value()?, "ERR LIMIT can't be negative")?;
+    }
+    cx.out.count(intersection(inputs(&mut cx.db, keys)?).take(limit).count());
+    Ok(())
+}
+
+fn inputs<'a>(db: &'a mut View, keys: Args) -> Result<Vec<Option<&'a Set>>> {
+    db.entries(common::limit_repeats(keys)?).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
+}
+
+fn evaluate(sets: Vec<Option<&Set>>, operator: Operator) -> Vec<&Member> {
+    match (operator, sets.as_slice()) {
+        (Operator::Intersection, _) => intersection(sets).collect(),
+        (Operator::Union, _) => {
+            // A repeated key must not multiply the memory.
+            let mut seen = BTreeSet::new();
+            let distinct = sets.into_iter().flatten().filter(|&set| seen.insert(std::ptr::from_ref(set)));
+            // All sets of a keyspace iterate in this order, so the sort only merges.
+            let mut members: Vec<_> = distinct.flat_map(|set| set.table().iter()).collect();
+            members.sort_by_key(|&member| (member.hash(), member.name()));
+            members.dedup_by_key(|&mut member| (member.hash(), member.name()));
+            members
+        }
+        (Operator::Difference, [Some(first), rest @ ..]) => first
+            .table()
+            .iter()
+            .filter(|member| !rest.iter().flatten().any(|set| set.contains(member.name())))
+            .collect(),
+        (Operator::Difference, _) => Vec::new(),
+    }
+}
+
+fn intersection(mut sets: Vec<Option<&Set>>) -> impl Iterator<Item = &Member> {
+    sets.sort_by_key(|set| set.map(Set::len));
+    let smallest = sets.first().copied().flatten().into_iter().flat_map(|set| set.table().iter());
+    smallest.filter(move |member| sets.iter().skip(1).flatten().all(|set| set.contains(member.name())))
+}
+
+fn owned(members: &[&Member]) -> Vec<Vec<u8>> {
+    members.iter().map(|member| member.name().to_vec()).collect()
+}

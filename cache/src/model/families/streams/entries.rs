@@ -1,0 +1,255 @@
+//! Adds, lists and trims the entries of a stream.
+
+use super::{COUNTED_MAX, id, range_end, range_start, write_entries, write_id};
+use crate::model::error::{Error, Result};
+use crate::model::families::args::{Options, exactly, int, keyword, leading};
+use crate::model::families::{Args, CommandKind, Context};
+use crate::model::resp::{Writer, encode_request};
+use crate::model::value::{Collection, Edit, Header, Id, Side, Stream};
+
+/// The arguments of `XADD` and `XTRIM`:
+/// `key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] [id field value ...]`
+#[derive(Default)]
+struct Change<'a> {
+    key: &'a [u8],
+    must_exist: bool,
+    threshold: Option<Threshold>,
+    approximate: bool,
+    limit: Option<usize>,
+    id: NewId,
+    fields: Args<'a>,
+}
+
+#[derive(Clone, Copy)]
+enum Threshold {
+    Length(usize),
+    Id(Id),
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+enum NewId {
+    #[default]
+    Now,
+    /// `ms-*`
+    NextIn(u64),
+    Exact(Id),
+}
+
+/// `key from to [COUNT count]`
+struct Range<'a> {
+    key: &'a [u8],
+    first: Id,
+    last: Id,
+    side: Side,
+    count: usize,
+}
+
+pub(crate) fn xadd(cx: &mut Context, args: Args) -> Result {
+    let change = Change::parse(cx.command, args)?;
+    if change.fields.is_empty() || !change.fields.len().is_multiple_of(2) {
+        return Err(Error::arity("xadd"));
+    }
+    if change.id == NewId::Exact(Id::MIN) {
+        return Err(Error::new("ERR The ID specified in XADD must be greater than 0-0"));
+    }
+    let last_id = cx.db.get::<Stream>(change.key)?.map(|stream| stream.header().last_id);
+    if last_id.is_none() && change.must_exist {
+        return cx.reply(Writer::null);
+    }
+    let (id, mut fields) =
+        (change.id.after(last_id.unwrap_or_default(), cx.db.clocks().day_ms(cx.db.now_ms))?, Vec::new());
+    encode_request(change.fields, &mut fields);
+    write_id(&mut cx.out, &id);
+    let node_entries = cx.db.stream_node_entries();
+    let trimmed = cx.db.edit::<Stream, _>(change.key, |stream| {
+        stream.append(id, fields);
+        change.trim(stream, node_entries)
+    })?;
+    if trimmed > 0 {
+        cx.db.notify(('t', "xtrim"), change.key);
+    }
+    Ok(())
+}
+
+pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
+    let change = Change::parse(cx.command, args)?;
+    let node_entries = cx.db.stream_node_entries();
+    let stream = cx.db.get::<Stream>(change.key)?;
+    let (count, len) = stream.map_or((0, 0), |stream| (change.trim_count(stream, node_entries), stream.len()));
+    if cx.db.prefers_rebuild(count, len) {
+        cx.db.rebuild::<Stream>(change.key, |old, new| new.copy_without_first(old, count));
+        return cx.reply(|out| out.count(count));
+    }
+    cx.db.edit(change.key, |stream| cx.out.count(change.trim(stream, node_entries)))
+}
+
+pub(crate) fn xlen(cx: &mut Context, args: Args) -> Result {
+    let [key] = exactly(args)?;
+    cx.out.count(cx.db.get::<Stream>(key)?.map_or(0, |stream| stream.entries().len()));
+    Ok(())
+}
+
+/// `XRANGE` and `XREVRANGE`.
+pub(crate) fn xrange(cx: &mut Context, args: Args) -> Result {
+    let range = Range::parse(cx.command, args)?;
+    match cx.db.get(range.key)? {
+        None => cx.out.array(0),
+        Some(_) if range.count == 0 => cx.out.null_array(),
+        Some(stream) => write_entries(&mut cx.out, stream, &range.ids(stream).collect::<Vec<_>>()),
+    }
+    Ok(())
+}
+
+/// `XSETID key id [ENTRIESADDED count] [MAXDELETEDID id]`
+pub(crate) fn xsetid(cx: &mut Context, args: Args) -> Result {
+    let too_small = |what, bound| Err(format!("ERR The {what} specified in XSETID is smaller than the {bound}").into());
+    let ([key, last_id], mut options) = leading(args)?;
+    let (last_id, mut added, mut deleted_id) = (id(last_id)?, None, None);
+    while let Some(option) = options.keyword() {
+        match (&*option, options.value()?) {
+            (b"entriesadded", count) if int(count)? < 0 => {
+                return Err(Error::new("ERR entries_added must be positive"));
+            }
+            (b"entriesadded", count) => added = Some(int(count)?),
+            (b"maxdeletedid", arg) if id(arg)? > last_id => return too_small("ID", "provided max_deleted_entry_id"),
+            (b"maxdeletedid", arg) => deleted_id = Some(id(arg)?).filter(|id| *id > Id::MIN),
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    let follows_redis_7_0 = cx.db.follows_redis_7_0();
+    let stream = cx.db.get::<Stream>(key)?.ok_or(Error::NO_SUCH_KEY)?;
+    let old = stream.header();
+    if last_id < old.deleted_id && !follows_redis_7_0 {
+        return Err(Error::new("ERR The ID specified in XSETID is smaller than current max_deleted_entry_id"));
+    }
+    let header =
+        Header { last_id, deleted_id: deleted_id.unwrap_or(old.deleted_id), added: added.unwrap_or(old.added) };
+    if stream.entries().keys().next_back() > Some(&last_id) {
+        return too_small("ID", "target stream top item");
+    }
+    if header.added < stream.entries().len() as i64 {
+        return too_small("entries_added", "target stream length");
+    }
+    cx.db.edit::<Stream, _>(key, |stream| stream.set_header(header))?;
+    cx.reply(Writer::ok)
+}
+
+pub(super) fn trimmed(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
+    Some(Change::parse(command, args).ok()?.excess(stream, COUNTED_MAX))
+}
+
+pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
+    Some(Range::parse(command, args).ok()?.ids(stream).take(COUNTED_MAX).count())
+}
+
+impl<'a> Change<'a> {
+    fn parse(command: CommandKind, args: Args<'a>) -> Result<Self> {
+        let (([key], mut options), adds) = (leading(args)?, command.name == "xadd");
+        let mut change = Self { key, ..Self::default() };
+        while let Ok(arg) = options.value() {
+            match (&*keyword(arg), options.0) {
+                (name @ (b"maxlen" | b"minid"), [_, ..]) => change.parse_threshold(name, &mut options)?,
+                (b"limit", [_, ..]) => change.limit = Some(not_negative("LIMIT", options.value()?)?),
+                _ if !adds => return Err(Error::SYNTAX),
+                (b"nomkstream", _) => change.must_exist = true,
+                _ => (change.id, change.fields) = (NewId::parse(arg)?, std::mem::take(&mut options.0)),
+            }
+        }
+        let problem = match (change.threshold, change.limit) {
+            (None, Some(1..)) => "LIMIT cannot be used without specifying a trimming strategy",
+            (None, _) if !adds => "XTRIM must be called with a trimming strategy",
+            (_, Some(_)) if !change.approximate => "LIMIT cannot be used without the special ~ option",
+            _ => return Ok(change),
+        };
+        Err(format!("ERR syntax error, {problem}").into())
+    }
+
+    fn parse_threshold(&mut self, name: &[u8], options: &mut Options) -> Result {
+        if self.threshold.is_some() {
+            return Err(Error::new("ERR syntax error, MAXLEN and MINID options at the same time are not compatible"));
+        }
+        self.approximate = matches!(options.0, [b"~" | b"=", _, ..]) && options.value()? == b"~";
+        self.threshold = Some(match (name, options.value()?) {
+            (b"minid", arg) => Threshold::Id(id(arg)?),
+            (_, arg) => Threshold::Length(not_negative("MAXLEN", arg)?),
+        });
+        Ok(())
+    }
+
+    /// Counts the entries beyond the threshold, up to `max`.
+    fn excess(&self, stream: &Stream, max: usize) -> usize {
+        match self.threshold {
+            None => 0,
+            Some(Threshold::Length(len)) => stream.entries().len().saturating_sub(len).min(max),
+            Some(Threshold::Id(id)) => stream.entries().range(..id).take(max).count(),
+        }
+    }
+
+    /// Returns the number of entries removed.
+    fn trim(&self, stream: &mut Edit<'_, Stream>, node_entries: usize) -> usize {
+        let count = self.trim_count(stream, node_entries);
+        for _ in 0..count {
+            stream.remove(stream.first_id());
+        }
+        count
+    }
+
+    fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
+        // Entries that are gone have left the first node incomplete.
+        let gone = (stream.header().added as usize).saturating_sub(stream.entries().len());
+        let (node_entries, gone) = if node_entries == 0 { (NODE_ENTRIES, 0) } else { (node_entries, gone) };
+        let limit = Some(self.limit.unwrap_or(100 * node_entries)).filter(|limit| self.approximate && *limit > 0);
+        let mut count = self.excess(stream, limit.unwrap_or(usize::MAX));
+        if self.approximate && count < stream.entries().len() {
+            count = count.saturating_sub((gone + count) % node_entries);
+        }
+        count
+    }
+}
+
+impl NewId {
+    fn parse(arg: &[u8]) -> Result<Self> {
+        match arg {
+            b"*" => Ok(Self::Now),
+            [ms @ .., b'-', b'*'] if !ms.contains(&b'-') => Ok(Self::NextIn(id(ms)?.ms())),
+            _ => id(arg).map(Self::Exact),
+        }
+    }
+
+    fn after(self, last_id: Id, now_ms: u64) -> Result<Id> {
+        let next = last_id.0.checked_add(1).map(Id).ok_or(EXHAUSTED)?;
+        match self {
+            Self::Now => Ok(next.max(Id::new(now_ms, 0))),
+            Self::NextIn(ms) if ms >= next.ms() => Ok(next.max(Id::new(ms, 0))),
+            Self::Exact(id) if id >= next => Ok(id),
+            _ => Err(Error::new("ERR The ID specified in XADD is equal or smaller than the target stream top item")),
+        }
+    }
+}
+
+impl<'a> Range<'a> {
+    fn parse(command: CommandKind, args: Args<'a>) -> Result<Self> {
+        let ([key, from, to], mut options) = leading(args)?;
+        let (side, first, last) =
+            if command.name == "xrange" { (Side::Left, from, to) } else { (Side::Right, to, from) };
+        let mut range = Self { key, first: range_start(first)?, last: range_end(last)?, side, count: usize::MAX };
+        while let Some(option) = options.keyword() {
+            let b"count" = &*option else { return Err(Error::SYNTAX) };
+            range.count = int(options.value()?)?.max(0) as usize;
+        }
+        Ok(range)
+    }
+
+    fn ids(&self, stream: &Stream) -> impl Iterator<Item = Id> {
+        let entries = (self.first <= self.last).then(|| stream.entries().range(self.first..=self.last));
+        self.side.walk(entries.unwrap_or_default()).take(self.count).map(|(id, _)| *id)
+    }
+}
+
+fn not_negative(name: &str, arg: &[u8]) -> Result<usize> {
+    int(arg)?.try_into().map_err(|_| format!("ERR The {name} argument must be >= 0.").into())
+}
+
+/// With `~`, Redis removes only whole nodes, which have this many entries by default.
+pub(super) const NODE_ENTRIES: usize = 100;
+const EXHAUSTED: Error = Error::new("ERR The stream has exhausted the last possible ID, unable to add more items");

@@ -1,0 +1,103 @@
+//! `XGROUP`. The first argument is the subcommand.
+
+use super::{bound, edit_group, group_of, id, subcommand_syntax};
+use crate::model::error::{Error, Result};
+use crate::model::families::args::{Options, exactly, int, leading};
+use crate::model::families::object::lines;
+use crate::model::families::{Args, Context};
+use crate::model::resp::Writer;
+use crate::model::value::{Cursor, Id, Stream, short_name};
+
+/// `CREATE key group id|$ [MKSTREAM] [ENTRIESREAD count]`
+pub(crate) fn create(cx: &mut Context, args: Args) -> Result {
+    let ([subcommand, key, name, start], options) = leading(args)?;
+    let (creates_stream, read) = parse_options(subcommand, options, true)?;
+    let (empty, is_clamped) = (Stream::default(), !cx.db.follows_redis_7_0());
+    let stream = cx.db.get(key)?.or(creates_stream.then_some(&empty)).ok_or(NO_KEY)?;
+    let (name, header) = (short_name(name)?, stream.header());
+    let last_id = if start == b"$" { header.last_id } else { id(start)? };
+    if stream.groups().contains_key(name) {
+        return Err(Error::new("BUSYGROUP Consumer Group name already exists"));
+    }
+    cx.db.edit::<Stream, _>(key, |stream| {
+        stream.set_header(header);
+        stream.set_cursor(name, cursor(stream, last_id, read, is_clamped));
+    })?;
+    cx.reply(Writer::ok)
+}
+
+/// `SETID key group id|$ [ENTRIESREAD count]`
+pub(crate) fn setid(cx: &mut Context, args: Args) -> Result {
+    let ([subcommand, key, name, start], options) = leading(args)?;
+    let (_, read) = parse_options(subcommand, options, false)?;
+    let is_clamped = !cx.db.follows_redis_7_0();
+    let stream = cx.db.get(key)?.ok_or(NO_KEY)?;
+    group_of(stream, key, name)?;
+    let last_id = if start == b"$" { stream.header().last_id } else { bound(start, 0)? };
+    cx.db.edit::<Stream, _>(key, |stream| stream.set_cursor(name, cursor(stream, last_id, read, is_clamped)))?;
+    cx.reply(Writer::ok)
+}
+
+pub(crate) fn destroy(cx: &mut Context, args: Args) -> Result {
+    let [_, key, name] = exactly(args)?;
+    cx.db.get::<Stream>(key)?.ok_or(NO_KEY)?;
+    cx.db.edit::<Stream, _>(key, |stream| cx.out.int(stream.remove_group(name).is_some().into()))
+}
+
+pub(crate) fn createconsumer(cx: &mut Context, args: Args) -> Result {
+    let ([_, key, group, name], now_ms) = (exactly(args)?, cx.db.now_ms);
+    let is_new = !group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?.consumers.contains_key(short_name(name)?);
+    if is_new {
+        edit_group(&mut cx.db, key, group, |stream| stream.touch_consumer(group, name, now_ms, None))?;
+    }
+    cx.reply(|out| out.int(is_new.into()))
+}
+
+pub(crate) fn delconsumer(cx: &mut Context, args: Args) -> Result {
+    let [_, key, group, name] = exactly(args)?;
+    group_of(cx.db.get(key)?.ok_or(NO_KEY)?, key, group)?;
+    cx.db.edit::<Stream, _>(key, |stream| cx.out.count(stream.remove_consumer(group, name).unwrap_or(0)))
+}
+
+pub(crate) fn help(cx: &mut Context, _: Args) -> Result {
+    lines(cx, HELP)
+}
+
+/// A group cannot have read more than was added.
+fn cursor(stream: &Stream, last_id: Id, read: Option<i64>, is_clamped: bool) -> Cursor {
+    Cursor { last_id, read: read.map(|read| if is_clamped { read.min(stream.header().added) } else { read }) }
+}
+
+/// Returns `MKSTREAM` and `ENTRIESREAD`.
+fn parse_options(subcommand: &[u8], mut options: Options, may_create: bool) -> Result<(bool, Option<i64>)> {
+    let (mut creates_stream, mut read) = (false, None);
+    while let Some(option) = options.keyword() {
+        match &*option {
+            b"mkstream" if may_create => creates_stream = true,
+            b"entriesread" if !options.0.is_empty() => match int(options.value()?)? {
+                ..-1 => return Err(Error::new("ERR value for ENTRIESREAD must be positive or -1")),
+                count => read = (count >= 0).then_some(count),
+            },
+            _ => return Err(subcommand_syntax("XGROUP", subcommand)),
+        }
+    }
+    Ok((creates_stream, read))
+}
+
+const NO_KEY: Error = Error::new(
+    "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM option \
+     to create an empty stream automatically.",
+);
+
+const HELP: &str = "\
+XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CREATE <key> <group> <id|$> [MKSTREAM] [ENTRIESREAD <count>]
+    Add a group that reads the entries after <id>.
+SETID <key> <group> <id|$> [ENTRIESREAD <count>]
+    Make the group continue after <id>.
+DESTROY <key> <group>
+    Remove the group with its consumers.
+CREATECONSUMER <key> <group> <consumer>
+    Add a consumer.
+DELCONSUMER <key> <group> <consumer>
+    Remove the consumer and forget its pending entries.";

@@ -1,0 +1,123 @@
+//! Stream commands, and what they share: the syntax of IDs, and the replies for entries and missing groups.
+
+pub(crate) mod entries;
+pub(crate) mod groups;
+pub(crate) mod pending;
+pub(crate) mod read;
+pub(crate) mod removal;
+pub(crate) mod xinfo;
+
+use super::{Args, CommandKind};
+use crate::model::error::{Error, Result};
+use crate::model::keyspace::View;
+use crate::model::resp::Writer;
+use crate::model::value::{Edit, Group, Id, Stream};
+
+/// An upper bound for the rows that a request reads or changes, if one is cheap to find.
+pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream) -> Option<usize> {
+    let args = request.get(1..)?;
+    let count = match command.name {
+        "xadd" | "xtrim" => entries::trimmed(command, args, stream)?,
+        "xrange" | "xrevrange" => entries::selected(command, args, stream)?,
+        "xread" | "xreadgroup" => return read::selected(command, args, stream),
+        "xlen" | "xdel" | "xdelex" | "xackdel" | "xack" | "xclaim" | "xsetid" => args.len(),
+        "xgroup|create" | "xgroup|createconsumer" | "xgroup|setid" => args.len(),
+        "xinfo|stream" if args.len() == 2 => 2,
+        "xinfo|groups" => stream.groups().len(),
+        "xinfo|consumers" => stream.groups().get(*args.get(2)?)?.consumers.len(),
+        "xpending" | "xautoclaim" => {
+            stream.groups().get(*args.get(1)?).map(|group| group.pending.len() + group.consumers.len())?
+        }
+        _ => return None,
+    };
+    (count < COUNTED_MAX).then_some(count)
+}
+
+/// Parses `ms-sequence`, or `ms` with the given sequence number.
+fn id_or(arg: &[u8], sequence: u64) -> Result<Id> {
+    let parse = || match str::from_utf8(arg).ok().map(|text| (text, text.split_once('-')))? {
+        (_, Some((ms, sequence))) => Some(Id::new(ms.parse().ok()?, sequence.parse().ok()?)),
+        (ms, None) => Some(Id::new(ms.parse().ok()?, sequence)),
+    };
+    parse().ok_or(INVALID_ID)
+}
+
+fn id(arg: &[u8]) -> Result<Id> {
+    id_or(arg, 0)
+}
+
+fn ids(args: Args) -> Result<Vec<Id>> {
+    args.iter().map(|arg| id(arg)).collect()
+}
+
+/// Also accepts `-` and `+`.
+fn bound(arg: &[u8], sequence: u64) -> Result<Id> {
+    match arg {
+        b"-" => Ok(Id::MIN),
+        b"+" => Ok(Id::MAX),
+        _ => id_or(arg, sequence),
+    }
+}
+
+/// The first ID of a range. `(` excludes the ID that follows it.
+fn range_start(arg: &[u8]) -> Result<Id> {
+    let Some(excluded) = arg.strip_prefix(b"(") else { return bound(arg, 0) };
+    id(excluded)?.0.checked_add(1).map(Id).ok_or(Error::new("ERR invalid start ID for the interval"))
+}
+
+fn range_end(arg: &[u8]) -> Result<Id> {
+    let Some(excluded) = arg.strip_prefix(b"(") else { return bound(arg, u64::MAX) };
+    id_or(excluded, u64::MAX)?.0.checked_sub(1).map(Id).ok_or(Error::new("ERR invalid end ID for the interval"))
+}
+
+/// Changes a stream, and reports it if that adds a consumer to the group.
+fn edit_group<R>(db: &mut View, key: &[u8], group: &[u8], change: impl FnOnce(&mut Edit<'_, Stream>) -> R) -> Result {
+    let consumers = |stream: &Stream| stream.groups().get(group).map(|group| group.consumers.len());
+    let has_grown = db.edit::<Stream, _>(key, |stream| {
+        let before = consumers(stream);
+        change(stream);
+        consumers(stream) > before
+    })?;
+    if has_grown {
+        db.notify(('t', "xgroup-createconsumer"), key);
+    }
+    Ok(())
+}
+
+fn find_group<'s>(stream: Option<&'s Stream>, key: &[u8], name: &[u8]) -> Result<&'s Group> {
+    let group = stream.and_then(|stream| stream.groups().get(name));
+    group.ok_or_else(|| Error::join(&[b"NOGROUP No such key '", key, b"' or consumer group '", name, b"'"]))
+}
+
+/// Like [`find_group`], with the error of `XGROUP` and `XINFO`.
+fn group_of<'s>(stream: &'s Stream, key: &[u8], name: &[u8]) -> Result<&'s Group> {
+    let group = stream.groups().get(name);
+    group.ok_or_else(|| Error::join(&[b"NOGROUP No such consumer group '", name, b"' for key name '", key, b"'"]))
+}
+
+fn subcommand_syntax(command: &str, subcommand: &[u8]) -> Error {
+    let start = b"ERR unknown subcommand or wrong number of arguments for '";
+    Error::join(&[start, subcommand, b"'. Try ", command.as_bytes(), b" HELP."])
+}
+
+fn write_id(out: &mut Writer, id: &Id) {
+    out.bulk(id.to_string().as_bytes());
+}
+
+fn write_entry(out: &mut Writer, stream: &Stream, id: &Id) {
+    out.array(2);
+    write_id(out, id);
+    match stream.entries().get(id) {
+        Some(fields) => out.raw(fields),
+        None => out.null_array(),
+    }
+}
+
+fn write_entries(out: &mut Writer, stream: &Stream, ids: &[Id]) {
+    out.array(ids.len());
+    ids.iter().for_each(|id| write_entry(out, stream, id));
+}
+
+/// An estimate stops counting here.
+const COUNTED_MAX: usize = 20_000;
+const INVALID_ID: Error = Error::new("ERR Invalid stream ID specified as stream command argument");

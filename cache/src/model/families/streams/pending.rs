@@ -1,0 +1,206 @@
+//! Commands on the entries that a group has delivered and that are not acknowledged yet.
+
+use std::sync::Arc;
+
+use super::{edit_group, find_group, id, ids, range_end, range_start, write_entries, write_id};
+use crate::model::error::{Error, Result};
+use crate::model::families::args::{Options, int, keyword, leading};
+use crate::model::families::common::limit_repeats;
+use crate::model::families::{Args, Context};
+use crate::model::number::parse_int;
+use crate::model::resp::Writer;
+use crate::model::value::{Cursor, Delivery, Edit, Group, Id, Stream, short_name};
+
+/// Moves pending entries to another consumer.
+#[derive(Default)]
+struct Claim<'a> {
+    group: &'a [u8],
+    consumer: Arc<[u8]>,
+    idle_ms_min: i64,
+    now_ms: u64,
+    /// Replaces the time of the delivery.
+    at_ms: Option<i64>,
+    /// Replaces the number of deliveries.
+    count: Option<i64>,
+    /// Also claims entries that are not pending.
+    force: bool,
+    only_ids: bool,
+    /// The consumer is seen even if it gets nothing, and active only if it gets something.
+    notes_attempt: bool,
+    claimed: Vec<Id>,
+    /// IDs that were pending although their entries are gone.
+    dropped: Vec<Id>,
+}
+
+pub(crate) fn xack(cx: &mut Context, args: Args) -> Result {
+    let ([key, group], rest) = leading(args)?;
+    let ids = if find_group(cx.db.get(key)?, key, group).is_ok() { ids(rest.0)? } else { Vec::new() };
+    cx.db.edit::<Stream, _>(key, |stream| {
+        cx.out.count(ids.iter().filter_map(|id| stream.acknowledge(group, *id)).count())
+    })
+}
+
+/// `XPENDING key group [[IDLE ms] first last count [consumer]]`
+pub(crate) fn xpending(cx: &mut Context, args: Args) -> Result {
+    let (([key, name], Options(options)), now_ms) = (leading(args)?, cx.db.now_ms);
+    let (idle_ms_min, options) = match options {
+        [] => return find_group(cx.db.get(key)?, key, name).map(|group| write_summary(&mut cx.out, group)),
+        _ if !(3..=6).contains(&options.len()) => return Err(Error::SYNTAX),
+        [option, ms, rest @ ..] if *keyword(option) == *b"idle" => (int(ms)?, rest),
+        _ => (0, options),
+    };
+    let ([first, last, count], Options(consumer)) = leading(options)?;
+    let (count, first, last) = (int(count)?.max(0) as usize, range_start(first)?, range_end(last)?);
+    let group = find_group(cx.db.get(key)?, key, name)?;
+    let ids: &mut dyn Iterator<Item = &Id> = match consumer.first() {
+        Some(name) => &mut group.consumers.get(*name).into_iter().flat_map(|consumer| consumer.pending.range(first..)),
+        None => &mut group.pending.range(first..).map(|(id, _)| id),
+    };
+    let pending = ids.take_while(|id| **id <= last).filter_map(|id| group.pending.get_key_value(id));
+    let pending: Vec<_> =
+        pending.filter(|(_, delivery)| idle_ms(delivery, now_ms) >= idle_ms_min).take(count).collect();
+    cx.out.array(pending.len());
+    for (id, delivery) in pending {
+        cx.out.array(4);
+        write_id(&mut cx.out, id);
+        cx.out.bulk(&delivery.consumer);
+        cx.out.int(idle_ms(delivery, now_ms));
+        cx.out.int(delivery.count);
+    }
+    Ok(())
+}
+
+/// `XCLAIM key group consumer min-idle-ms id ... [IDLE ms] [TIME ms] [RETRYCOUNT n] [FORCE] [JUSTID] [LASTID id]`
+pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
+    let ([key, group, consumer, idle], mut options) = leading(args)?;
+    let cursor = find_group(cx.db.get(key)?, key, group)?.cursor;
+    let (mut claim, mut last_id) = (Claim::new(cx, [group, consumer, idle])?, Id::MIN);
+    let ids: Vec<_> = options.0.iter().map_while(|arg| id(arg).ok()).collect();
+    options.values(limit_repeats(&ids)?.len())?;
+    while let Ok(option) = options.value() {
+        let has_value = !options.0.is_empty();
+        let mut value = |name| number(cx, name, options.value()?);
+        match &*keyword(option) {
+            b"force" => claim.force = true,
+            b"justid" => claim.only_ids = true,
+            b"idle" if has_value => claim.at_ms = (claim.now_ms as i64).checked_sub(value("IDLE option")?),
+            b"time" if has_value => {
+                claim.at_ms = value("TIME option")?.checked_sub(cx.db.clocks().day_offset_ms().unwrap_or(0))
+            }
+            b"retrycount" if has_value => claim.count = Some(value("RETRYCOUNT option")?).filter(|count| *count >= 0),
+            b"lastid" if has_value => last_id = id(options.value()?)?,
+            _ => return Err(Error::join(&[b"ERR Unrecognized XCLAIM option '", option, b"'"])),
+        }
+    }
+    edit_group(&mut cx.db, key, group, |stream| {
+        if last_id > cursor.last_id {
+            stream.set_cursor(group, Cursor { last_id, ..cursor });
+        }
+        claim.begin(stream);
+        ids.into_iter().for_each(|id| claim.attempt(stream, id));
+        claim.write_claimed(&mut cx.out, stream);
+    })
+}
+
+/// `XAUTOCLAIM key group consumer min-idle-ms first [COUNT count] [JUSTID]`
+pub(crate) fn xautoclaim(cx: &mut Context, args: Args) -> Result {
+    let ([key, group, consumer, idle, first], mut options) = leading(args)?;
+    let (mut claim, first, mut count) = (Claim::new(cx, [group, consumer, idle])?, range_start(first)?, 100);
+    while let Some(option) = options.keyword() {
+        match &*option {
+            b"justid" => claim.only_ids = true,
+            b"count" => match parse_int(options.value()?) {
+                Some(number @ 1..=COUNT_MAX) => count = number as usize,
+                _ => return Err(Error::new("ERR COUNT must be > 0")),
+            },
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    let (pending, attempts) = (&find_group(cx.db.get(key)?, key, group)?.pending, count * ATTEMPTS_PER_ENTRY);
+    let mut ids = pending.range(first..).take(attempts + 1).map(|(id, _)| *id).collect::<Vec<_>>().into_iter();
+    edit_group(&mut cx.db, key, group, |stream| {
+        claim.begin(stream);
+        for id in ids.by_ref().take(attempts) {
+            claim.attempt(stream, id);
+            if claim.claimed.len() + claim.dropped.len() == count {
+                break;
+            }
+        }
+        cx.out.array(3);
+        write_id(&mut cx.out, &ids.next().unwrap_or_default());
+        claim.write_claimed(&mut cx.out, stream);
+        cx.out.bulks(claim.dropped.iter().map(Id::to_string));
+    })
+}
+
+impl<'a> Claim<'a> {
+    fn new(cx: &Context, [group, consumer, idle]: [&'a [u8]; 3]) -> Result<Self> {
+        let (consumer, idle_ms_min) = (short_name(consumer)?.into(), number(cx, "min-idle-time", idle)?);
+        Ok(Self {
+            group,
+            consumer,
+            idle_ms_min,
+            now_ms: cx.db.now_ms,
+            notes_attempt: !cx.db.follows_redis_7_0(),
+            ..Self::default()
+        })
+    }
+
+    fn begin(&self, stream: &mut Edit<'_, Stream>) {
+        if self.notes_attempt {
+            stream.touch_consumer(self.group, &self.consumer, self.now_ms, None);
+        }
+    }
+
+    fn attempt(&mut self, stream: &mut Edit<'_, Stream>, id: Id) {
+        if !stream.entries().contains_key(&id) {
+            return self.dropped.extend(stream.acknowledge(self.group, id).map(|()| id));
+        }
+        let earlier = match stream.groups().get(self.group).and_then(|group| group.pending.get(&id)) {
+            Some(delivery) if idle_ms(delivery, self.now_ms) >= self.idle_ms_min => delivery.count,
+            None if self.force => 1,
+            _ => return,
+        };
+        if self.claimed.is_empty() {
+            stream.touch_consumer(self.group, &self.consumer, self.now_ms, self.notes_attempt.then_some(self.now_ms));
+        }
+        // A client's clock may be ahead, so a time in the future is not an error.
+        let at_ms = self.at_ms.and_then(|ms| u64::try_from(ms).ok()).unwrap_or(u64::MAX).min(self.now_ms);
+        let count = self.count.unwrap_or(earlier.saturating_add((!self.only_ids).into()));
+        stream.deliver(self.group, id, Delivery { consumer: Arc::clone(&self.consumer), at_ms, count });
+        self.claimed.push(id);
+    }
+
+    fn write_claimed(&self, out: &mut Writer, stream: &Stream) {
+        if self.only_ids {
+            out.bulks(self.claimed.iter().map(Id::to_string));
+        } else {
+            write_entries(out, stream, &self.claimed);
+        }
+    }
+}
+
+fn write_summary(out: &mut Writer, group: &Group) {
+    out.array(4);
+    out.count(group.pending.len());
+    out.or_null(group.pending.keys().next(), write_id);
+    out.or_null(group.pending.keys().next_back(), write_id);
+    if group.pending.is_empty() {
+        return out.null_array();
+    }
+    let busy = group.consumers.iter().filter(|(_, consumer)| !consumer.pending.is_empty());
+    out.array(busy.clone().count());
+    busy.for_each(|(name, consumer)| out.bulks([&**name, consumer.pending.len().to_string().as_bytes()]));
+}
+
+fn idle_ms(delivery: &Delivery, now_ms: u64) -> i64 {
+    now_ms.saturating_sub(delivery.at_ms) as i64
+}
+
+fn number(cx: &Context, what: &str, arg: &[u8]) -> Result<i64> {
+    parse_int(arg).ok_or_else(|| format!("ERR Invalid {what} argument for {}", cx.command.name.to_uppercase()).into())
+}
+
+// Both as in Redis.
+const ATTEMPTS_PER_ENTRY: usize = 10;
+const COUNT_MAX: i64 = i64::MAX / 16;

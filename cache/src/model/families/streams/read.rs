@@ -1,0 +1,225 @@
+//! `XREAD` and `XREADGROUP`.
+//!
+//! `$` means the last ID at the first attempt. A read that blocks therefore writes the request for its later attempts,
+//! with that ID in place of `$`. The same holds for `+`, the ID before the last entry.
+
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use super::{COUNTED_MAX, INVALID_ID, edit_group, find_group, id, write_entries, write_id};
+use crate::model::error::{Error, Result};
+use crate::model::families::args::{int, keyword};
+use crate::model::families::common::limit_repeats;
+use crate::model::families::{Args, CommandKind, Context};
+use crate::model::number::parse_int;
+use crate::model::resp::{BULK_BYTES_MAX, Protocol, Writer};
+use crate::model::value::{Delivery, Edit, Id, Stream, short_name};
+
+/// `[GROUP group consumer] [COUNT count] [BLOCK ms] [NOACK] STREAMS key ... id ...`
+#[derive(Default)]
+pub(crate) struct Read<'a, 'b> {
+    pub(crate) keys: &'b [&'a [u8]],
+    pub(crate) group: Option<&'a [u8]>,
+    pub(crate) timeout_ms: Option<u64>,
+    ids: &'b [&'a [u8]],
+    consumer: &'a [u8],
+    count: Option<usize>,
+    no_ack: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    After(Id),
+    /// `>`: entries that the group has not delivered yet.
+    Undelivered,
+    /// The consumer's own pending entries after this ID.
+    Pending(Id),
+}
+
+pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
+    let read = Read::parse(args, cx.command.is_write)?;
+    if cx.db.follows_redis_7_0() && read.ids.contains(&b"+".as_slice()) {
+        return Err(INVALID_ID);
+    }
+    if let Some(group) = read.group.filter(|_| cx.db.has_blocked()) {
+        for key in read.keys {
+            cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
+        }
+    }
+    let starts =
+        limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
+    let starts = starts.collect::<Result<Vec<_>>>()?;
+    let (mut body, mut served, is_7_0) = (Vec::new(), 0, cx.db.follows_redis_7_0());
+    let (out, now_ms) = (&mut Writer::new(&mut body, cx.out.protocol()), cx.db.now_ms);
+    for (key, &start) in read.keys.iter().zip(&starts) {
+        // The remaining streams keep their entries for the next read.
+        if out.buffer.len() > BULK_BYTES_MAX {
+            break;
+        }
+        let Some(stream) = cx.db.peek(key).and_then(|entry| entry.downcast().ok()) else { continue };
+        let ids = read.select(stream, start, usize::MAX).unwrap_or_default();
+        let is_served = !ids.is_empty() || matches!(start, Start::Pending(_));
+        if is_served {
+            served += 1;
+            if out.protocol() == Protocol::Resp2 {
+                out.array(2);
+            }
+            out.bulk(key);
+            write_entries(out, stream, &ids);
+        }
+        // Waking up in vain is no new attempt.
+        if let Some(group) = read.group.filter(|_| is_served || !is_7_0 && !cx.db.has_blocked()) {
+            edit_group(&mut cx.db, key, group, |stream| read.record(stream, start, &ids, (now_ms, is_7_0)))?;
+        }
+    }
+    match (served, cx.out.protocol()) {
+        (0, _) => return read.block(cx, args, &starts),
+        (_, Protocol::Resp2) => cx.out.array(served),
+        (_, Protocol::Resp3) => cx.out.map(served),
+    }
+    cx.reply(|out| out.raw(&body))
+}
+
+/// It does not know which of the keys holds `stream`, so it tries each ID.
+pub(super) fn selected(command: CommandKind, args: Args, stream: &Stream) -> Option<usize> {
+    // A request that fails reads nothing, and its client must see the reason, such as `NOGROUP`.
+    let Ok(read) = Read::parse(args, command.is_write) else { return Some(0) };
+    let mut ids = read.ids.to_vec();
+    ids.dedup();
+    if ids.len() > 8 {
+        return read.count;
+    }
+    let max = if command.is_write { DELIVERIES_COUNTED_MAX } else { COUNTED_MAX };
+    let count = |id: &&[u8]| Some(read.select(stream, read.start(Some(stream), b"", id).ok()?, max)?.len());
+    Some(ids.iter().filter_map(count).max().unwrap_or(0)).filter(|most| *most < max).or(read.count)
+}
+
+impl<'a, 'b> Read<'a, 'b> {
+    pub(crate) fn parse(args: &'b [&'a [u8]], for_group: bool) -> Result<Self> {
+        let (mut read, mut rest) = (Self::default(), args);
+        let needs_group =
+            |option| format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead.");
+        while read.keys.is_empty() {
+            let option = keyword(rest.split_off_first().ok_or(Error::SYNTAX)?);
+            match (&*option, rest) {
+                (b"block", [ms, tail @ ..]) => (read.timeout_ms, rest) = (Some(timeout_ms(ms)?), tail),
+                (b"count", [count, tail @ ..]) => {
+                    (read.count, rest) = (int(count)?.try_into().ok().filter(|count| *count > 0), tail);
+                }
+                (b"group", [_, _, ..]) if !for_group => return Err(needs_group("GROUP").into()),
+                (b"group", [group, consumer, tail @ ..]) => {
+                    (read.group, read.consumer, rest) = (Some(*group), short_name(consumer)?, tail);
+                }
+                (b"noack", _) if !for_group => return Err(needs_group("NOACK").into()),
+                (b"noack", _) => read.no_ack = true,
+                (b"streams", _) if rest.len() % 2 == 1 => return Err(unbalanced(for_group)),
+                (b"streams", _) => (read.keys, read.ids) = rest.split_at(rest.len() / 2),
+                _ => return Err(Error::SYNTAX),
+            }
+        }
+        if for_group && read.group.is_none() {
+            Err(Error::new("ERR Missing GROUP option for XREADGROUP"))
+        } else {
+            Ok(read)
+        }
+    }
+
+    fn start(&self, stream: Option<&Stream>, key: &[u8], arg: &[u8]) -> Result<Start> {
+        if let Some(Err(error)) = self.group.map(|name| find_group(stream, key, name)) {
+            return Err(Error::join(&[error.as_ref(), b" in XREADGROUP with GROUP option"]));
+        }
+        match (self.group, arg) {
+            (None, b"$") => Ok(Start::After(stream.map_or(Id::MIN, |stream| stream.header().last_id))),
+            (None, b"+") => {
+                let last = stream.and_then(|stream| stream.entries().keys().next_back());
+                Ok(Start::After(last.map_or(Id::MIN, |id| Id(id.0 - 1))))
+            }
+            (None, b">") => Err(UNDELIVERED_WITHOUT_GROUP),
+            (None, _) => id(arg).map(Start::After),
+            (Some(_), b"$") => Err(meaningless_with_group("$")),
+            (Some(_), b"+") => Err(meaningless_with_group("+")),
+            (Some(_), _) if arg == b">" || id(arg)? == Id::MAX => Ok(Start::Undelivered),
+            (Some(_), _) => id(arg).map(Start::Pending),
+        }
+    }
+
+    fn select(&self, stream: &Stream, start: Start, max: usize) -> Option<Vec<Id>> {
+        let (group, count) = (|| stream.groups().get(self.group?), self.count.unwrap_or(max).min(max));
+        let after = match start {
+            Start::After(id) => id,
+            Start::Undelivered => group()?.cursor.last_id,
+            Start::Pending(id) => {
+                let pending = &group()?.consumers.get(self.consumer)?.pending;
+                return Some(pending.range((Excluded(id), Unbounded)).take(count).copied().collect());
+            }
+        };
+        Some(stream.entries().range((Excluded(after), Unbounded)).take(count).map(|(id, _)| *id).collect())
+    }
+
+    /// Notes in the group that the consumer has received these entries.
+    fn record(
+        &self,
+        stream: &mut Edit<'_, Stream>,
+        start: Start,
+        ids: &[Id],
+        (at_ms, is_7_0): (u64, bool),
+    ) -> Option<()> {
+        let (group, consumer) = (self.group?, Arc::from(self.consumer));
+        let has_news = start == Start::Undelivered && !ids.is_empty();
+        stream.touch_consumer(group, self.consumer, at_ms, (has_news && !self.no_ack && !is_7_0).then_some(at_ms))?;
+        if has_news {
+            let advance = if is_7_0 { Stream::advanced_as_in_redis_7_0 } else { Stream::advanced };
+            let cursor = ids.iter().fold(stream.groups().get(group)?.cursor, |cursor, id| advance(stream, cursor, *id));
+            stream.set_cursor(group, cursor);
+        }
+        for id in ids {
+            let count = match start {
+                Start::Undelivered if !self.no_ack => 1,
+                Start::Pending(_) if stream.entries().contains_key(id) => {
+                    stream.groups().get(group)?.pending.get(id)?.count.saturating_add(1)
+                }
+                _ => continue,
+            };
+            stream.deliver(group, *id, Delivery { consumer: Arc::clone(&consumer), at_ms, count });
+        }
+        Some(())
+    }
+
+    fn block(&self, cx: &mut Context, args: Args, starts: &[Start]) -> Result {
+        if cx.may_block && self.timeout_ms.is_some() && self.ids.iter().any(|id| matches!(*id, b"$" | b"+")) {
+            cx.out.array(1 + args.len());
+            cx.out.bulk(b"xread");
+            args.iter().take(args.len() - starts.len()).for_each(|arg| cx.out.bulk(arg));
+            for start in starts {
+                let Start::After(id) = start else { unreachable!("a group does not accept `$`") };
+                write_id(&mut cx.out, id);
+            }
+        }
+        cx.block_or(self.timeout_ms, Writer::null_array)
+    }
+}
+
+fn meaningless_with_group(id: &str) -> Error {
+    let text = format!(
+        "ERR The {id} ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
+         specifying a proper ID, or use the > ID to get new messages. The {id} ID would just return an empty result set."
+    );
+    text.into()
+}
+
+fn unbalanced(for_group: bool) -> Error {
+    let (name, ids) = if for_group { ("xreadgroup", "an ID or '>'") } else { ("xread", "an ID, '+', or '$'") };
+    format!("ERR Unbalanced '{name}' list of streams: for each stream key {ids} must be specified.").into()
+}
+
+fn timeout_ms(arg: &[u8]) -> Result<u64> {
+    let ms = parse_int(arg).ok_or(Error::new("ERR timeout is not an integer or out of range"))?;
+    ms.try_into().or(Err(Error::new("ERR timeout is negative")))
+}
+
+/// More than the default limit on work allows. A backlog must not be refused for the length of its whole stream.
+const DELIVERIES_COUNTED_MAX: usize = 1 << 19;
+const KEY_GONE: Error = Error::new("UNBLOCKED the stream key no longer exists");
+const GROUP_GONE: Error = Error::new("NOGROUP the consumer group this client was blocked on no longer exists");
+const UNDELIVERED_WITHOUT_GROUP: Error =
+    Error::new("ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.");

@@ -1,0 +1,110 @@
+//! Deletes single entries of a stream, with or without regard to the groups that still need them.
+
+use super::{find_group, ids};
+use crate::model::error::{Error, Result};
+use crate::model::families::args::{Options, at_least, leading};
+use crate::model::families::{Args, Context};
+use crate::model::value::{Edit, Header, Id, Stream};
+
+/// What becomes of an entry that a group has not acknowledged.
+#[derive(Clone, Copy, PartialEq)]
+enum Policy {
+    /// `KEEPREF`: it is deleted, and its ID stays pending.
+    KeepPending,
+    /// `DELREF`: it is deleted, and is no longer pending in any group.
+    DropPending,
+    /// `ACKED`: it stays.
+    Wait,
+}
+
+pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
+    let ([key], rest) = leading(args)?;
+    let mut ids = if cx.db.get::<Stream>(key)?.is_some() { ids(rest.0)? } else { Vec::new() };
+    cx.db.edit::<Stream, _>(key, |stream| {
+        ids.retain(|id| stream.remove(*id));
+        cx.out.count(ids.len());
+        note_deleted(stream, ids);
+    })
+}
+
+/// `XDELEX key [KEEPREF | DELREF | ACKED] IDS count id ...`
+pub(crate) fn xdelex(cx: &mut Context, args: Args) -> Result {
+    let ([key], options) = leading(args)?;
+    delete(cx, key, None, options)
+}
+
+/// `XACKDEL key group [KEEPREF | DELREF | ACKED] IDS count id ...`
+pub(crate) fn xackdel(cx: &mut Context, args: Args) -> Result {
+    let ([key, group], options) = leading(args)?;
+    delete(cx, key, Some(group), options)
+}
+
+/// With a group, it acknowledges each entry first, and skips one that is not pending there.
+fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) -> Result {
+    let stream = cx.db.get::<Stream>(key)?;
+    let (policy, args) = parse_options(options)?;
+    cx.out.array(args.len());
+    let Some(stream) = stream.filter(|_| group.is_none_or(|name| find_group(stream, key, name).is_ok())) else {
+        return cx.reply(|out| args.iter().for_each(|_| out.int(MISSING)));
+    };
+    let ids = ids(args)?;
+    let groups: Vec<_> = stream.groups().keys().filter(|_| policy != Policy::KeepPending).cloned().collect();
+    let lookups = ids.len() as u64 * groups.len() as u64;
+    if lookups > LOOKUPS_MAX {
+        return Err(Error::new("ERR too many IDs for a stream with this many groups"));
+    }
+    cx.db.spend(lookups * WORK_PER_LOOKUP)?;
+    let mut deleted = Vec::new();
+    cx.db.edit::<Stream, _>(key, |stream| {
+        for id in ids {
+            cx.out.int(if group.is_some_and(|group| stream.acknowledge(group, id).is_none()) {
+                MISSING
+            } else if policy == Policy::Wait && stream.groups().values().any(|it| it.needs(id)) {
+                KEPT
+            } else {
+                groups.iter().for_each(|group| _ = stream.acknowledge(group, id));
+                let existed = stream.remove(id);
+                deleted.extend(existed.then_some(id));
+                if existed || group.is_some() { DELETED } else { MISSING }
+            });
+        }
+        note_deleted(stream, deleted.iter().copied());
+    })?;
+    if !deleted.is_empty() {
+        cx.db.notify(('t', "xdel"), key);
+    }
+    Ok(())
+}
+
+fn parse_options(mut options: Options<'_>) -> Result<(Policy, Args<'_>)> {
+    let (mut policy, mut ids) = (None, None);
+    while let Some(option) = options.keyword() {
+        match (&*option, policy) {
+            (b"keepref", None) => policy = Some(Policy::KeepPending),
+            (b"delref", None) => policy = Some(Policy::DropPending),
+            (b"acked", None) => policy = Some(Policy::Wait),
+            (b"ids", _) => {
+                let count = at_least(1, options.value()?, "ERR Number of IDs must be a positive integer")?;
+                ids = Some(options.values(count).or(Err(WRONG_COUNT))?);
+            }
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    Ok((policy.unwrap_or(Policy::KeepPending), ids.ok_or(Error::new("ERR IDS option is required"))?))
+}
+
+fn note_deleted(stream: &mut Edit<'_, Stream>, ids: impl IntoIterator<Item = Id>) {
+    if let Some(deleted_id) = ids.into_iter().max().filter(|id| *id > stream.header().deleted_id) {
+        stream.set_header(Header { deleted_id, ..stream.header() });
+    }
+}
+
+// The reply for an ID.
+const MISSING: i64 = -1;
+const DELETED: i64 = 1;
+const KEPT: i64 = 2;
+
+/// A few seconds of work.
+const LOOKUPS_MAX: u64 = 1 << 24;
+const WORK_PER_LOOKUP: u64 = 200;
+const WRONG_COUNT: Error = Error::new("ERR The `numids` parameter must match the number of arguments");

@@ -1,0 +1,256 @@
+//! A key with its value: 32 bytes in the table, and for a short string one allocation.
+
+use std::mem;
+
+use super::defragmentation::BLOCK_BYTES_MAX;
+use super::marks::Marks;
+use crate::model::deadlines::Expiring;
+use crate::model::error::{Error, Result};
+use crate::model::s3fifo::{Usage, Weighted};
+use crate::model::table::Item;
+use crate::model::value::{Collection, Value, Variant};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    body: Body,
+    pub(super) marks: Marks,
+    hash: u32,
+    pub(super) usage: Usage,
+    /// This field and [`Marks::has_deadline`] describe a packed body.
+    key_len: u8,
+}
+
+#[derive(Clone, Debug)]
+enum Body {
+    /// The key, the string, and 8 bytes of deadline if there is one.
+    Packed(Box<[u8]>),
+    Boxed(Box<Boxed>),
+}
+
+#[derive(Clone, Debug)]
+struct Boxed {
+    key: Box<[u8]>,
+    deadline: Option<u64>,
+    /// Names a collection's element rows, so that `RENAME` leaves them alone.
+    id: u64,
+    value: Value,
+}
+
+/// A key with its hash.
+#[derive(Clone, Copy)]
+pub(super) struct Key<'a> {
+    pub(super) name: &'a [u8],
+    pub(super) hash: u32,
+}
+
+impl Entry {
+    pub(super) fn with_string(key: Key<'_>, string: &[u8], deadline: Option<u64>) -> Self {
+        // The form depends only on the lengths, so that `bytes` is the same after a restart.
+        let (Ok(key_len), 0..=PACKED_STRING_MAX) = (u8::try_from(key.name.len()), string.len()) else {
+            return Self::with_value(key, Value::String(string.to_vec()), 0, deadline);
+        };
+        let trailer = deadline.map(u64::to_le_bytes);
+        let body = Body::Packed([key.name, string, trailer.as_slice().as_flattened()].concat().into());
+        let marks = Marks::UNUSED.with_deadline(deadline.is_some());
+        Self { body, marks, hash: key.hash, usage: Usage::default(), key_len }
+    }
+
+    pub(super) fn with_value(key: Key<'_>, value: Value, id: u64, deadline: Option<u64>) -> Self {
+        let body = Body::Boxed(Box::new(Boxed { key: key.name.into(), deadline, id, value }));
+        Self { body, marks: Marks::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
+    }
+
+    /// For a key that a command creates.
+    pub(super) fn used_at(mut self, now_ms: u64) -> Self {
+        self.marks.touch(now_ms);
+        self
+    }
+
+    /// The keyspace's change counter at the last write.
+    pub(super) fn version(&self) -> u64 {
+        self.marks.version()
+    }
+
+    /// The last millisecond since 1970 in which the key exists.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        match &self.body {
+            Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
+            Body::Packed(_) => None,
+            Body::Boxed(boxed) => boxed.deadline,
+        }
+    }
+
+    /// See [`Hash::first_deadlines`](crate::model::value::Hash::first_deadlines). Other types have none.
+    #[inline]
+    pub(crate) fn field_deadlines(&self) -> [Option<u64>; 2] {
+        if let Some(Value::Hash(hash)) = self.value() { hash.first_deadlines() } else { [None; 2] }
+    }
+
+    pub(crate) fn string(&self) -> Result<&[u8]> {
+        match (&self.body, self.value()) {
+            (Body::Packed(bytes), _) => {
+                let end = bytes.len() - 8 * usize::from(self.marks.has_deadline());
+                Ok(bytes.get(self.key_len.into()..end).unwrap_or_default())
+            }
+            (_, Some(Value::String(string))) => Ok(string),
+            _ => Err(Error::WRONG_TYPE),
+        }
+    }
+
+    /// `None` for a packed string.
+    pub(crate) fn value(&self) -> Option<&Value> {
+        if let Body::Boxed(boxed) = &self.body { Some(&boxed.value) } else { None }
+    }
+
+    pub(crate) fn downcast<T: Variant>(&self) -> Result<&T> {
+        self.value().and_then(T::of).ok_or(Error::WRONG_TYPE)
+    }
+
+    pub(crate) fn collection(&self) -> Option<&dyn Collection> {
+        self.value()?.collection()
+    }
+
+    pub(crate) fn type_name(&self) -> &'static str {
+        self.value().map_or("string", Value::type_name)
+    }
+
+    /// An estimate of the memory. It decides when the durable class answers OOM, so it is equal on all platforms.
+    pub(crate) fn bytes(&self) -> u64 {
+        let body = match &self.body {
+            Body::Packed(bytes) => bytes.len().next_multiple_of(16),
+            Body::Boxed(boxed) => BOXED_OVERHEAD + boxed.key.len() + boxed.value.bytes(),
+        };
+        (SLOT_OVERHEAD + body + self.deadline().map_or(0, |_| DEADLINE_OVERHEAD)) as u64
+    }
+
+    /// Recent uses, at most 3.
+    pub(crate) fn hits(&self) -> u16 {
+        self.usage.hits()
+    }
+
+    /// The allocation that holds a string, unless it is empty or too large to be worth moving.
+    #[inline]
+    pub(super) fn block(&self) -> Option<&[u8]> {
+        let block: &[u8] = match (&self.body, self.value()) {
+            (Body::Packed(bytes), _) => bytes,
+            (_, Some(Value::String(string))) => string,
+            _ => return None,
+        };
+        (1..=BLOCK_BYTES_MAX).contains(&block.len()).then_some(block)
+    }
+
+    /// Puts a copy in place of the [block](Self::block), and returns the original.
+    pub(super) fn replace_block(&mut self, copy: impl FnOnce(&[u8]) -> Vec<u8>) -> Vec<u8> {
+        match &mut self.body {
+            Body::Packed(bytes) => {
+                let copy = copy(bytes);
+                mem::replace(bytes, copy.into()).into()
+            }
+            Body::Boxed(boxed) => match &mut boxed.value {
+                Value::String(string) => {
+                    let copy = copy(string);
+                    mem::replace(string, copy)
+                }
+                _ => Vec::new(),
+            },
+        }
+    }
+
+    pub(super) fn id(&self) -> u64 {
+        if let Body::Boxed(boxed) = &self.body { boxed.id } else { 0 }
+    }
+
+    pub(super) fn value_mut(&mut self) -> Option<&mut Value> {
+        if let Body::Boxed(boxed) = &mut self.body { Some(&mut boxed.value) } else { None }
+    }
+
+    pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
+        if let Body::Packed(bytes) = &mut self.body
+            && self.marks.has_deadline() == deadline.is_some()
+            && bytes.len() == usize::from(self.key_len) + string.len() + 8 * usize::from(self.marks.has_deadline())
+        {
+            let (old, trailer) = bytes.split_at_mut(self.key_len.into()).1.split_at_mut(string.len());
+            old.copy_from_slice(string);
+            if let Some(deadline) = deadline {
+                trailer.copy_from_slice(&deadline.to_le_bytes());
+            }
+        } else {
+            *self = self.rebuilt(string, deadline);
+        }
+    }
+
+    /// Overwrites part of a string, which is padded with zeros as needed. A long string changes in place.
+    pub(super) fn write_at(&mut self, offset: usize, bytes: &[u8]) {
+        let write = |string: &mut Vec<u8>| {
+            string.resize(string.len().max(offset + bytes.len()), 0);
+            string.split_at_mut(offset).1.split_at_mut(bytes.len()).0.copy_from_slice(bytes);
+        };
+        if let Some(Value::String(string)) = self.value_mut() {
+            return write(string);
+        }
+        let mut string = self.string().unwrap_or_default().to_vec();
+        write(&mut string);
+        self.set_string(&string, self.deadline());
+    }
+
+    pub(super) fn set_deadline(&mut self, deadline: Option<u64>) {
+        match &mut self.body {
+            Body::Boxed(boxed) => boxed.deadline = deadline,
+            Body::Packed(_) => *self = self.rebuilt(self.string().unwrap_or_default(), deadline),
+        }
+    }
+
+    pub(super) fn renamed(self, key: Key<'_>, id: u64) -> Self {
+        match self.body {
+            Body::Boxed(boxed) if boxed.value.collection().is_some() => {
+                Self::with_value(key, boxed.value, id, boxed.deadline)
+            }
+            _ => Self::with_string(key, self.string().unwrap_or_default(), self.deadline()),
+        }
+    }
+
+    fn rebuilt(&self, string: &[u8], deadline: Option<u64>) -> Self {
+        let new = Self::with_string(Key { name: self.name(), hash: self.hash }, string, deadline);
+        Self { usage: self.usage, marks: self.marks.with_deadline(new.marks.has_deadline()), ..new }
+    }
+}
+
+impl Item for Entry {
+    fn hash(&self) -> u32 {
+        self.hash
+    }
+
+    fn name(&self) -> &[u8] {
+        match &self.body {
+            Body::Packed(bytes) => bytes.split_at(self.key_len.into()).0,
+            Body::Boxed(boxed) => &boxed.key,
+        }
+    }
+}
+
+impl Weighted for Entry {
+    fn weight(&self) -> u64 {
+        self.bytes()
+    }
+
+    fn usage(&self) -> Usage {
+        self.usage
+    }
+
+    fn usage_mut(&mut self) -> &mut Usage {
+        &mut self.usage
+    }
+}
+
+impl Expiring for Entry {
+    fn deadline(&self) -> Option<u64> {
+        self.deadline()
+    }
+}
+
+const PACKED_STRING_MAX: usize = 4096;
+/// A slot of a table that is three quarters full.
+const SLOT_OVERHEAD: usize = 44;
+const BOXED_OVERHEAD: usize = 224;
+const DEADLINE_OVERHEAD: usize = 32;
+const _: () = assert!(size_of::<Option<Entry>>() <= 32);

@@ -1,0 +1,91 @@
+//! Deleted values and databases of the durable class, whose memory and rows are freed later.
+//!
+//! A deletion only makes rows *dead*, which takes constant time:
+//!
+//! 1. An element's row is dead if no key has its collection's id. An id is never used again.
+//! 2. A key's row is dead if its version is not above the one at which its database was last emptied.
+//!
+//! Loading skips dead rows and lists them for deletion. Replicas may therefore delete them at different times.
+
+use super::entry::Entry;
+use super::journal::{element_row, key_row};
+use crate::model::deadlines::Index;
+use crate::model::table::{Item, Table};
+use crate::model::value::Value;
+
+/// What was deleted and still holds memory.
+#[derive(Debug, Default)]
+pub struct Garbage {
+    /// Each with its id.
+    pub(super) collections: Vec<(u64, Value)>,
+    pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
+    rows: Vec<Vec<u8>>,
+    pub(super) bytes: u64,
+}
+
+/// The keys of rows that wait for their deletion.
+#[derive(Debug, Default)]
+pub struct DeadRows(Vec<Vec<Vec<u8>>>);
+
+impl Garbage {
+    /// Frees the memory. O(elements), so it belongs on another thread.
+    pub fn free(self) -> DeadRows {
+        let Self { collections, databases, mut rows, .. } = self;
+        let list = |rows: &mut Vec<_>, id, value: Option<&Value>| {
+            if let Some(collection) = value.and_then(Value::collection) {
+                collection.rows(&mut |row| rows.push(element_row(id, &row.name)));
+            }
+        };
+        collections.into_iter().for_each(|(id, value)| list(&mut rows, id, Some(&value)));
+        for (db, table, _) in databases {
+            for entry in table.into_items() {
+                rows.push(key_row(db, entry.name()));
+                list(&mut rows, entry.id(), entry.value());
+            }
+        }
+        // A flush that deletes neighbours writes few pages.
+        rows.sort_unstable();
+        DeadRows(if rows.is_empty() { Vec::new() } else { vec![rows] })
+    }
+
+    pub(super) fn add_row(&mut self, key: &[u8]) {
+        self.bytes += key.len() as u64 + 64;
+        self.rows.push(key.to_vec());
+    }
+
+    pub(super) fn is_small(&self) -> bool {
+        self.bytes <= SMALL_BYTES
+    }
+}
+
+impl DeadRows {
+    /// Adds the rows of `other`.
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Whether no row is left.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn into_keys(self) -> impl Iterator<Item = Vec<u8>> {
+        self.0.into_iter().flatten()
+    }
+
+    /// Takes the rows for one flush. The slice grows with the backlog, so that deletions cannot outrun it.
+    pub(super) fn take_slice(&mut self) -> Self {
+        let mut left = (self.0.iter().map(Vec::len).sum::<usize>() / 64).max(SLICE_ROWS);
+        let mut slice = Vec::new();
+        while let Some(last) = self.0.pop_if(|last| last.len() <= left) {
+            left -= last.len();
+            slice.push(last);
+        }
+        slice.extend(self.0.last_mut().map(|last| last.split_off(last.len() - left)));
+        Self(slice)
+    }
+}
+
+/// A few milliseconds of work.
+const SMALL_BYTES: u64 = 512 << 10;
+const SLICE_ROWS: usize = 1 << 15;

@@ -1,0 +1,222 @@
+//! Everything that must follow a change to an entry: bytes, deadlines, versions, eviction queues and rows.
+
+use std::mem;
+
+use super::PerDatabase;
+use super::changes::ChangedKeys;
+use super::defragmentation::Holes;
+use super::entry::Entry;
+use super::eviction::{Eviction, Policy};
+use super::garbage::Garbage;
+use super::journal::Journal;
+use super::loading::{Loading, fill_key};
+use super::outflow::Outflow;
+use super::ready::ReadyKeys;
+use crate::model::classes::{DATABASES, stored_number};
+use crate::model::deadlines::Deadlines;
+use crate::model::table::Item;
+use crate::model::value::Value;
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    pub(super) bytes: u64,
+    pub(super) database_bytes: PerDatabase<u64>,
+    pub(super) holes: Holes,
+    /// Counts changes. It supplies versions and collection ids.
+    pub(super) counter: u64,
+    pub(super) deadlines: Deadlines,
+    /// The [first deadlines](Entry::field_deadlines) of each hash.
+    pub(super) field_deadlines: Deadlines,
+    pub(super) volatile: PerDatabase<u64>,
+    /// For each bucket of keys, the highest version of a removed entry. Empty until the first removal.
+    tombstones: Vec<u64>,
+    pub(super) eviction: Eviction,
+    /// `None` while nobody needs them.
+    pub(super) changes: Option<ChangedKeys>,
+    pub(super) loading: Loading,
+    /// Keys that a blocked client may wait for. `None` while they are not tracked.
+    pub(super) ready: Option<ReadyKeys>,
+    /// `None` in the memory class.
+    pub(super) journal: Option<Journal>,
+    /// Whether deleted collections go to `garbage`. The log turns this on, and it stays on.
+    pub(super) frees_lazily: bool,
+    pub(super) garbage: Garbage,
+    /// The rows of keys up to this version are dead.
+    pub(super) cleared_at: PerDatabase<u64>,
+    /// The policy of the durable class. `eviction` is for the memory class.
+    pub(super) logged_policy: Policy,
+    /// The hash at which the leader's next sample begins. It is not replicated.
+    pub(super) victim_hand: u32,
+    /// Set while keys are copied to another keyspace.
+    pub(super) outflow: Option<Box<Outflow>>,
+}
+
+/// What the ledger has recorded about an entry. The default stands for a missing entry.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Footprint {
+    bytes: u64,
+    block_len: usize,
+    deadline: Option<u64>,
+    field_deadlines: [Option<u64>; 2],
+}
+
+impl Footprint {
+    pub(super) fn of(entry: &Entry) -> Self {
+        Self {
+            bytes: entry.bytes(),
+            block_len: entry.block().map_or(0, <[u8]>::len),
+            deadline: entry.deadline(),
+            field_deadlines: entry.field_deadlines(),
+        }
+    }
+}
+
+impl Ledger {
+    pub(super) fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    pub(super) fn added(&mut self, db: u8, entry: &mut Entry) {
+        self.changed(db, entry, Footprint::default());
+        if let Some(Value::List(_) | Value::SortedSet(_) | Value::Stream(_)) = entry.value() {
+            self.mark_ready(db, entry);
+        }
+    }
+
+    /// The key loses its value. Clients that wait in a group of that stream must learn that the group is gone.
+    pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
+        if matches!(entry.value(), Some(Value::Stream(stream)) if !stream.groups().is_empty()) {
+            self.mark_ready(db, entry);
+        }
+    }
+
+    pub(super) fn mark_ready(&mut self, db: u8, entry: &Entry) {
+        self.mark_key_ready(db, entry.name());
+    }
+
+    pub(super) fn mark_key_ready(&mut self, db: u8, key: &[u8]) {
+        if let Some(ready) = &mut self.ready {
+            ready.add(db, key);
+        }
+    }
+
+    pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
+        entry.marks.set_version(self.next_number());
+        self.note_change(db, entry.name());
+        self.account(db, entry.hash(), before, Footprint::of(entry));
+        self.eviction.update(db, entry, before.bytes);
+        if let Some(outflow) = &mut self.outflow {
+            outflow.key_changed(db, entry);
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.key_changed(db, entry, true);
+        }
+    }
+
+    /// The entry has left its table. Unless it moves to another key, [`Self::discarded`] must follow.
+    pub(super) fn removed(&mut self, db: u8, entry: &mut Entry) {
+        let (before, bucket) = (Footprint::of(entry), bucket(db, entry.hash()));
+        self.account(db, entry.hash(), before, Footprint::default());
+        self.eviction.queues.forget(entry, before.bytes);
+        self.note_change(db, entry.name());
+        self.raise_tombstone(bucket, entry.version());
+        self.vacated(db, entry);
+        if let Some(outflow) = &mut self.outflow {
+            outflow.key_changed(db, entry);
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.key_changed(db, entry, false);
+            journal.buckets.insert(bucket);
+        }
+    }
+
+    /// Gives every missing key a new version, and returns it.
+    pub(super) fn change_all_versions(&mut self) -> u64 {
+        let version = self.next_number();
+        (0..BUCKETS).for_each(|bucket| self.raise_tombstone(bucket, version));
+        self.journal.iter_mut().for_each(|journal| journal.buckets.extend(0..BUCKETS));
+        version
+    }
+
+    pub(super) fn tombstone(&self, bucket: u16) -> u64 {
+        self.tombstones.get(usize::from(bucket)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn raise_tombstone(&mut self, bucket: u16, version: u64) {
+        self.tombstones.resize(BUCKETS.into(), 0);
+        if let Some(tombstone) = self.tombstones.get_mut(usize::from(bucket)) {
+            *tombstone = version.max(*tombstone);
+        }
+    }
+
+    pub(super) fn account(&mut self, db: u8, hash: u32, before: Footprint, after: Footprint) {
+        self.bytes = self.bytes - before.bytes + after.bytes;
+        self.database_bytes[db] = self.database_bytes[db] - before.bytes + after.bytes;
+        self.holes.update(before.block_len, after.block_len);
+        if before.deadline != after.deadline {
+            self.volatile[db] += u64::from(after.deadline.is_some());
+            self.volatile[db] -= u64::from(before.deadline.is_some());
+            self.deadlines.update(db, hash, before.deadline, after.deadline);
+        }
+        for (before, after) in before.field_deadlines.into_iter().zip(after.field_deadlines) {
+            if before != after {
+                self.field_deadlines.update(db, hash, before, after);
+            }
+        }
+    }
+
+    #[inline]
+    pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
+        self.written(db, key);
+        if let Some(changes @ ChangedKeys { all: false, .. }) = &mut self.changes
+            && db < DATABASES
+        {
+            changes.add(key);
+        }
+    }
+
+    /// The last change was an expiry or an eviction, so even a client with `NOLOOP` must hear of it.
+    pub(super) fn note_no_writer(&mut self) {
+        if let Some((_, is_written)) = self.changes.as_mut().and_then(|changes| changes.keys.last_mut()) {
+            *is_written = false;
+        }
+    }
+
+    #[inline]
+    pub(super) fn written(&mut self, db: u8, key: &[u8]) {
+        if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
+            self.end_loading(db, key);
+        }
+    }
+
+    #[cold]
+    fn end_loading(&mut self, db: u8, key: &[u8]) {
+        if self.loading.bindings.binds(db, key) {
+            self.loading.unload(key);
+        }
+        if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
+            self.mark_key_ready(db, key);
+        }
+    }
+
+    /// The entry's value is gone. Deletes the rows of its elements, or moves it to the garbage.
+    pub(super) fn discarded(&mut self, entry: &mut Entry) {
+        let (id, bytes) = (entry.id(), entry.bytes());
+        match &mut self.journal {
+            Some(journal) if !self.frees_lazily => journal.all_elements_changed(entry, false),
+            Some(_) if entry.collection().is_some_and(|collection| collection.len() > 0) => {
+                let value = entry.value_mut().map(|value| mem::replace(value, Value::String(Vec::new())));
+                self.garbage.collections.extend(value.map(|value| (id, value)));
+                self.garbage.bytes += bytes;
+            }
+            _ => {}
+        }
+    }
+}
+
+pub(super) fn bucket(db: u8, hash: u32) -> u16 {
+    (hash as u16 ^ u16::from(stored_number(db))) % BUCKETS
+}
+
+pub(super) const BUCKETS: u16 = 4096;

@@ -1,0 +1,549 @@
+//! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
+//!
+//! 1. Every change to an entry is reported to the ledger.
+//! 2. No collection is empty.
+//! 3. A key or a field past its deadline is invisible, whether or not it has been removed yet. As in Redis, such a
+//!    field still counts in the length of its hash, and keeps the key in existence.
+//! 4. In the durable class a read changes nothing that a later write can observe.
+
+mod changes;
+mod copies;
+mod defragmentation;
+mod entry;
+mod eviction;
+mod garbage;
+mod journal;
+mod ledger;
+mod loading;
+mod marks;
+mod notices;
+mod outflow;
+mod ready;
+mod record;
+mod saved;
+mod share;
+mod time;
+mod transfer;
+mod victims;
+mod view;
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::hint::black_box;
+use std::mem;
+use std::ops::{Index, IndexMut, Range};
+
+use bytes::Bytes;
+
+pub use changes::ChangedKeys;
+pub(crate) use copies::KeyCopy;
+use defragmentation::Pass;
+pub(crate) use entry::Entry;
+use entry::Key;
+use eviction::Victims;
+pub use eviction::{Policy, UnknownPolicy};
+pub use garbage::{DeadRows, Garbage};
+pub(crate) use journal::{element_row, key_row};
+use ledger::{BUCKETS, Ledger};
+pub use notices::EventClasses;
+use notices::Notices;
+pub(crate) use notices::{Event, Notice};
+pub(crate) use saved::{Figures, RowLoader};
+pub(crate) use share::Intake;
+use share::Share;
+pub(crate) use view::{LiveHash, View};
+
+use crate::model::classes::{Classes, DATABASES, TABLES};
+use crate::model::deadlines::Slot;
+use crate::model::hash::{Hasher, Rng};
+use crate::model::table::{Item, Place, Table};
+use crate::model::value::Hash;
+
+/// Redis' default `stream-node-max-entries`.
+pub(crate) const STREAM_NODE_ENTRIES: u32 = 100;
+
+/// Keys and their values.
+///
+/// Times are milliseconds on a clock that never steps: see [`Keyspace::set_day_offset`].
+/// Methods panic if a database number is not below [`DATABASES`].
+#[derive(Debug)]
+pub struct Keyspace {
+    databases: Databases,
+    ledger: Ledger,
+    pub(crate) share: Share,
+    /// Only the databases of this keyspace's own class have keys.
+    pub(crate) classes: Classes,
+    hasher: Hasher,
+    notices: Notices,
+    /// See [`Batch::stream_node_entries`](crate::Batch::stream_node_entries).
+    pub(crate) stream_node_entries: u32,
+    /// See [`Batch::has_blocked`](crate::Batch::has_blocked).
+    pub(crate) has_blocked: bool,
+    /// See [`Batch::no_touch`](crate::Batch::no_touch).
+    pub(crate) no_touch: bool,
+    /// The time of the first command after keys were last loaded or imported. Such keys are idle since then.
+    pub(crate) loaded_at_ms: Option<u64>,
+    /// The running command was logged before [revision](crate::Batch::REVISION) 5, and must do what it did then.
+    pub(crate) follows_redis_7_0: bool,
+    pub(crate) rng: Rng,
+    /// A script has called the running command.
+    pub(crate) in_script: bool,
+    bytes_max: u64,
+    /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget).
+    pub(crate) work_max: u64,
+    /// What is left for work that no estimate can foresee. See [`View::spend`].
+    pub(crate) spare_work: Cell<u64>,
+    pass: Option<Box<Pass>>,
+    /// Only the event counters are kept here. `stats` adds the rest.
+    counters: Stats,
+    /// The latest deadline of a key or a field that was hidden because it had expired.
+    pub(crate) hidden_deadline: Cell<Option<u64>>,
+}
+
+/// Figures for `INFO`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
+pub struct Stats {
+    /// An estimate of the memory of keys and values. The limit applies to this figure.
+    pub used_bytes: u64,
+    /// Lookups by read commands that found their key.
+    pub hits: u64,
+    /// Lookups by read commands that did not.
+    pub misses: u64,
+    /// Keys removed after their deadline.
+    pub expired: u64,
+    /// Keys removed to make room.
+    pub evicted: u64,
+    /// Indexed by database number.
+    pub databases: [DatabaseStats; DATABASES as usize],
+}
+
+/// The size of one database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "server", derive(serde::Serialize))]
+pub struct DatabaseStats {
+    /// Includes expired keys that are not removed yet.
+    pub keys: u64,
+    /// Keys that have a deadline.
+    pub expires: u64,
+}
+
+/// A key as `WATCH` saw it.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Watch {
+    /// It may differ from the batch's database.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// It need not exist.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// See [`Keyspace::version`].
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+#[derive(Clone, Debug, Default)]
+struct PerDatabase<T>([T; TABLES as usize]);
+
+type Databases = PerDatabase<Table<Entry>>;
+
+impl Keyspace {
+    /// About as many reads as a core can have in flight.
+    pub(crate) const PREFETCH_KEYS: usize = 16;
+
+    /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
+    pub fn new(seed: u64) -> Self {
+        Self {
+            databases: PerDatabase(std::array::from_fn(|_| Table::new())),
+            ledger: Ledger::default(),
+            share: Share::default(),
+            classes: Classes::default(),
+            hasher: Hasher(seed),
+            notices: Notices::default(),
+            stream_node_entries: STREAM_NODE_ENTRIES,
+            has_blocked: false,
+            no_touch: false,
+            loaded_at_ms: None,
+            follows_redis_7_0: false,
+            rng: Rng(Hasher(seed).long(b"random")),
+            in_script: false,
+            bytes_max: 0,
+            work_max: u64::MAX,
+            spare_work: Cell::new(u64::MAX),
+            pass: None,
+            counters: Stats::default(),
+            hidden_deadline: Cell::new(None),
+        }
+    }
+
+    /// Sets `maxmemory` (0: no limit) and its policy. Changing the policy is O(keys).
+    pub fn set_limit(&mut self, bytes_max: u64, policy: Policy) {
+        self.bytes_max = bytes_max;
+        self.ledger.eviction.set_policy(policy, &mut self.databases);
+    }
+
+    /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
+    ///
+    /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
+    /// by much, each call does only a part of the work.
+    #[inline]
+    pub fn make_room(&mut self) -> bool {
+        !self.is_full() || self.evict_to(self.bytes_max)
+    }
+
+    /// Like [`Self::make_room`], for another limit.
+    pub(crate) fn evict_to(&mut self, bytes_max: u64) -> bool {
+        for _ in 0..EVICTIONS_MAX {
+            if !self.exceeds(bytes_max) {
+                break;
+            }
+            let victim = match self.ledger.eviction.policy.victims {
+                Victims::NextToExpire => self.ledger.deadlines.first(&self.databases.0),
+                _ => self.ledger.eviction.queues.victim(&mut self.databases.0),
+            };
+            let Some((db, place)) = victim else { return false };
+            self.discard_as(('e', "evicted"), db, place);
+            self.counters.evicted += 1;
+            self.ledger.note_no_writer();
+        }
+        true
+    }
+
+    /// Removes up to `keys_max` expired keys, and as many expired fields, earliest deadline first.
+    pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
+        for _ in 0..keys_max {
+            let Some((db, place)) = self.ledger.deadlines.first_expired(&self.databases.0, now_ms) else { break };
+            self.discard_expired(db, place);
+        }
+        let mut fields_left = keys_max;
+        while fields_left > 0
+            && self.has_expired_fields(now_ms)
+            && let Some(slot) = self.ledger.field_deadlines.earliest()
+        {
+            fields_left -= self.expire_fields_at(slot, self.ledger.deadlines.ranges(0..now_ms), fields_left).max(1);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
+        self.ledger.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
+    }
+
+    /// Removes up to `fields_max` fields with these deadlines from a hash in the index, and returns their number.
+    fn expire_fields_at(
+        &mut self,
+        (deadline, db, hash): Slot,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+        fields_max: usize,
+    ) -> usize {
+        let table = &self.databases[db];
+        let place = table.find(hash, |entry| entry.field_deadlines().contains(&Some(deadline)));
+        let entry = &table[place.expect("every deadline belongs to a hash")];
+        let (key, names) = (entry.name().to_vec(), field_names(entry, ranges, fields_max));
+        // At time 0 the key itself has not expired.
+        self.view(db, 0, Access::Write).remove_expired_fields(&key, &names);
+        names.len()
+    }
+
+    /// Removes the key if it has expired, and otherwise some of its fields that have.
+    pub(crate) fn expire_key(&mut self, db: u8, key: &[u8], now_ms: u64) {
+        if let Ok(place) = self.databases[db].search(self.hasher.short(key), key)
+            && self.is_expired(&self.databases[db][place], now_ms)
+        {
+            self.discard_expired(db, place);
+        } else if let Some(entry) = self.stored(db, key) {
+            let names = field_names(entry, self.ledger.deadlines.ranges(0..now_ms), SETTLED_FIELDS_MAX);
+            self.view(db, now_ms, Access::Write).remove_expired_fields(key, &names);
+        }
+    }
+
+    fn discard_expired(&mut self, db: u8, place: Place) {
+        self.discard_as(('x', "expired"), db, place);
+        self.counters.expired += 1;
+        self.ledger.note_no_writer();
+    }
+
+    /// The time from which [`Self::expire`] has work.
+    pub fn next_expiry(&self) -> Option<u64> {
+        self.ledger.deadlines.next_expiry().into_iter().chain(self.ledger.field_deadlines.next_expiry()).min()
+    }
+
+    /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
+    pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
+        let hash = self.hasher.short(key);
+        let tombstone = self.ledger.tombstone(ledger::bucket(db, hash));
+        match self.databases[db].lookup(hash, key) {
+            Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
+            // Removing an expired key must not count as another change.
+            Some(entry) => tombstone.max(entry.version()) << 1,
+            None => tombstone << 1,
+        }
+    }
+
+    /// Iterates over the keys of a database in the order of `SCAN`.
+    pub fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
+        self.databases[db]
+            .iter()
+            .filter(move |entry| !self.is_stray(db, entry) && self.is_visible(entry, now_ms))
+            .map(Item::name)
+    }
+
+    /// Returns current sizes, and event counts since the last reset.
+    pub fn stats(&self) -> Stats {
+        let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.ledger.volatile[db] };
+        Stats { used_bytes: self.used_bytes(), databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
+    }
+
+    /// Sets the event counts to 0.
+    pub fn reset_stats(&mut self) {
+        self.counters = Stats::default();
+    }
+
+    /// Checks the counts of bytes and deadlines against the keys. It is meant for tests. O(keys).
+    ///
+    /// # Panics
+    /// If an invariant is broken, which is a bug in this crate.
+    pub fn check_invariants(&self) {
+        for db in 0..TABLES {
+            let (mut bytes, mut volatile, mut firsts) = (0, 0, BTreeSet::new());
+            for entry in self.databases[db].iter() {
+                assert!(entry.collection().is_none_or(|collection| collection.len() > 0), "a collection is empty");
+                assert!(entry.version() <= self.ledger.counter, "a later change could repeat a key's version");
+                bytes += entry.bytes();
+                volatile += u64::from(entry.deadline().is_some());
+                firsts.extend(entry.field_deadlines().into_iter().flatten().map(|at| (at, entry.hash())));
+            }
+            assert!(self.ledger.field_deadlines.of_table(db, usize::MAX).eq(firsts), "the index of fields is wrong");
+            assert_eq!(self.ledger.database_bytes[db], bytes, "the bytes of database {db} are miscounted");
+            assert_eq!(self.ledger.volatile[db], volatile, "the deadlines of database {db} are miscounted");
+        }
+        assert_eq!(self.ledger.bytes, self.ledger.database_bytes.0.iter().sum::<u64>(), "the total is miscounted");
+    }
+
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.ledger.bytes + self.ledger.eviction.queues.bytes()
+    }
+
+    /// Keys that have expired count until they are removed.
+    pub(crate) fn has_keys(&self, db: u8) -> bool {
+        self.databases[db].len() > 0
+    }
+
+    pub(crate) fn database_bytes(&self, db: u8) -> u64 {
+        self.ledger.database_bytes[db]
+    }
+
+    pub(crate) fn database_len(&self, db: u8) -> u64 {
+        self.databases[db].len() as u64
+    }
+
+    /// The length of the next `count` keys from this cursor of `SCAN`.
+    pub(crate) fn name_bytes(&self, db: u8, cursor: u32, count: usize) -> u64 {
+        self.databases[db].iter_from(cursor).take(count).map(|entry| entry.name().len() as u64).sum()
+    }
+
+    pub(crate) fn logged_policy(&self) -> Policy {
+        self.ledger.logged_policy
+    }
+
+    pub(crate) fn set_logged_policy(&mut self, policy: Policy) {
+        self.ledger.logged_policy = policy;
+    }
+
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.bytes_max
+    }
+
+    pub(crate) fn exceeds(&self, bytes_max: u64) -> bool {
+        bytes_max != 0 && self.used_bytes() > bytes_max
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.exceeds(self.bytes_max)
+    }
+
+    /// Looks a key up without counting a use.
+    pub(crate) fn peek(&self, db: u8, key: &[u8], now_ms: u64) -> Option<&Entry> {
+        self.stored(db, key).filter(|entry| self.is_visible(entry, now_ms))
+    }
+
+    /// Like [`Self::peek`], but also finds a key that has expired.
+    pub(crate) fn stored(&self, db: u8, key: &[u8]) -> Option<&Entry> {
+        self.databases[db].lookup(self.hasher.short(key), key)
+    }
+
+    /// Whether a database is unlikely to fit into the processor's own caches.
+    pub(crate) fn is_large(&self, db: u8) -> bool {
+        self.databases[db].len() > 8192
+    }
+
+    pub(crate) fn hash(&self, key: &[u8]) -> u32 {
+        self.hasher.short(key)
+    }
+
+    /// Reads the slots of these keys, and then their strings. The reads of each loop are independent, so they overlap.
+    pub(crate) fn prefetch(&self, db: u8, hashes: &[u32]) {
+        let table = &self.databases[db];
+        black_box(hashes.iter().fold(false, |sum, hash| sum ^ table.prefetch(*hash)));
+        let mut blocks: [&[u8]; Self::PREFETCH_KEYS] = Default::default();
+        for (block, hash) in blocks.iter_mut().zip(hashes) {
+            *block = table.find(*hash, |_| true).and_then(|place| table[place].block()).unwrap_or_default();
+        }
+        let ends = |block: &[u8]| block.first().unwrap_or(&0) ^ block.last().unwrap_or(&0);
+        black_box(blocks.into_iter().fold(0, |sum, block| sum ^ ends(block)));
+    }
+
+    /// Iterates over what [`Self::expire`] would remove.
+    pub(crate) fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
+        self.ledger.deadlines.expired(now_ms).filter_map(|(deadline, db, hash)| {
+            let table = &self.databases[db];
+            Some(&table[table.find(hash, |entry| entry.deadline() == Some(deadline))?])
+        })
+    }
+
+    /// Iterates over the hashes from which [`Self::expire`] would remove fields, and perhaps some neighbours.
+    pub(crate) fn with_expired_fields(&self, now_ms: u64) -> impl Iterator<Item = &Entry> {
+        self.ledger.field_deadlines.expired(now_ms).flat_map(|(_, db, hash)| self.databases[db].scan(hash, 1).0)
+    }
+
+    pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
+        View { counts_uses: !self.no_touch, keyspace: self, number: db, now_ms, access }
+    }
+
+    /// Starts or stops collecting keys for [`Self::take_changes`].
+    pub(crate) fn report_changes(&mut self, on: bool) {
+        self.ledger.changes = on.then(|| self.ledger.changes.take().unwrap_or_default());
+    }
+
+    #[inline]
+    pub(crate) fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
+        let changes = self.ledger.changes.as_mut().filter(|changes| changes.all || !changes.keys.is_empty())?;
+        Some(ChangedKeys { by, ..mem::take(changes) })
+    }
+
+    /// Reports that any key may have changed, and ends all fill tokens.
+    pub(crate) fn invalidate_all(&mut self) {
+        self.ledger.changes.iter_mut().for_each(|changes| *changes = ChangedKeys::everything());
+        self.expire_fills(u64::MAX);
+    }
+
+    /// Starts or stops collecting keys for [`Self::take_ready`].
+    pub fn track_ready(&mut self, on: bool) {
+        self.ledger.ready = on.then(|| self.ledger.ready.take().unwrap_or_default());
+    }
+
+    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
+    /// `None` means that there are too many to list, so any key may be ready.
+    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
+        self.ledger.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
+    }
+
+    /// Entries from before this existed put every deleted element into the digest, and must still do so.
+    pub(crate) fn frees_lazily(&self) -> bool {
+        self.ledger.frees_lazily
+    }
+
+    pub(crate) fn begin_freeing_lazily(&mut self) {
+        self.ledger.frees_lazily = true;
+    }
+
+    /// Strays must stay. In a small database, `WATCH` can tell exactly which keys have changed.
+    pub(crate) fn clears_lazily(&self, db: u8) -> bool {
+        self.frees_lazily() && self.share.strays_from.is_none() && self.databases[db].len() > BUCKETS.into()
+    }
+
+    /// Returns the garbage if it is too large to be freed when the rows are taken.
+    pub(crate) fn take_garbage(&mut self) -> Option<Garbage> {
+        (!self.ledger.garbage.is_small()).then(|| mem::take(&mut self.ledger.garbage))
+    }
+
+    fn is_visible(&self, entry: &Entry, now_ms: u64) -> bool {
+        self.is_live(entry.deadline(), now_ms)
+    }
+
+    fn key<'a>(&self, name: &'a [u8]) -> Key<'a> {
+        Key { name, hash: self.hasher.short(name) }
+    }
+
+    fn insert(&mut self, db: u8, place: Place, mut entry: Entry) {
+        self.ledger.eviction.queues.compact(&self.databases.0);
+        self.ledger.added(db, &mut entry);
+        self.databases[db].insert(place, entry);
+    }
+
+    /// Inserts an entry in place of any other with its key.
+    fn replace(&mut self, db: u8, entry: Entry) {
+        loop {
+            match self.databases[db].search(entry.hash(), entry.name()) {
+                Ok(place) => self.discard(db, place),
+                Err(place) => return self.insert(db, place, entry),
+            }
+        }
+    }
+
+    fn take(&mut self, db: u8, place: Place) -> Entry {
+        let mut entry = self.databases[db].remove(place);
+        self.ledger.removed(db, &mut entry);
+        entry
+    }
+
+    fn discard_as(&mut self, event: Event, db: u8, place: Place) {
+        let mut entry = self.take(db, place);
+        self.ledger.discarded(&mut entry);
+        if !self.is_stray(db, &entry) {
+            self.notify(event, db, entry.name());
+        }
+    }
+
+    fn discard(&mut self, db: u8, place: Place) {
+        let mut entry = self.take(db, place);
+        self.ledger.discarded(&mut entry);
+    }
+}
+
+impl Stats {
+    /// Adds the figures of another group.
+    pub(crate) fn plus(mut self, other: Self) -> Self {
+        self.used_bytes += other.used_bytes;
+        self.hits += other.hits;
+        self.misses += other.misses;
+        self.expired += other.expired;
+        self.evicted += other.evicted;
+        for (sum, db) in self.databases.iter_mut().zip(other.databases) {
+            sum.keys += db.keys;
+            sum.expires += db.expires;
+        }
+        self
+    }
+}
+
+impl<T> Index<u8> for PerDatabase<T> {
+    type Output = T;
+
+    fn index(&self, db: u8) -> &T {
+        self.0.get(usize::from(db)).expect("the caller has checked the database number")
+    }
+}
+
+impl<T> IndexMut<u8> for PerDatabase<T> {
+    fn index_mut(&mut self, db: u8) -> &mut T {
+        self.0.get_mut(usize::from(db)).expect("the caller has checked the database number")
+    }
+}
+
+/// Returns up to `count` fields whose deadlines are in these ranges.
+fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, count: usize) -> Vec<Vec<u8>> {
+    let Ok(hash) = entry.downcast::<Hash>() else { return Vec::new() };
+    ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
+}
+
+/// A few milliseconds of work.
+const EVICTIONS_MAX: usize = 16_384;
+/// Any further ones stay hidden until a sweep.
+const SETTLED_FIELDS_MAX: usize = 1024;

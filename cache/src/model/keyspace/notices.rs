@@ -1,0 +1,137 @@
+//! Collects Redis' keyspace notifications. They never influence what a command does.
+//!
+//! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
+//! events names them itself.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+
+use super::Keyspace;
+use crate::model::classes::DATABASES;
+
+/// The value of `notify-keyspace-events`. It parses from and prints as Redis' letters. The default is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EventClasses(u16);
+
+/// Something has happened to a key.
+#[derive(Debug)]
+pub(crate) struct Notice {
+    /// An [`Event`]. Its name is owned if it comes from the log.
+    pub(crate) event: (char, Cow<'static, str>),
+    pub(crate) db: u8,
+    pub(crate) key: Bytes,
+}
+
+/// The letter of its class, and its name.
+pub(crate) type Event = (char, &'static str);
+
+#[derive(Debug, Default)]
+pub(super) struct Notices {
+    pub(super) wanted: EventClasses,
+    list: Vec<Notice>,
+    bytes: usize,
+    /// What a change of a value is reported as.
+    pub(super) current: Option<Event>,
+}
+
+impl EventClasses {
+    /// A replica cannot know what will be wanted. Misses are left out, because only one replica runs a read.
+    pub(super) const DURABLE: Self = Self((1 << (LETTERS.len() - 1)) - 1);
+
+    pub(crate) fn has(self, letter: char) -> bool {
+        LETTERS.find(letter).is_some_and(|bit| self.0 >> bit & 1 == 1)
+    }
+}
+
+impl Keyspace {
+    pub(crate) fn report_events(&mut self, wanted: EventClasses) {
+        self.notices.wanted = if wanted.has('K') || wanted.has('E') { wanted } else { EventClasses(0) };
+    }
+
+    pub(crate) fn reported_events(&self) -> EventClasses {
+        self.notices.wanted
+    }
+
+    #[inline]
+    pub(crate) fn has_notices(&self) -> bool {
+        !self.notices.list.is_empty()
+    }
+
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        self.notices.bytes = 0;
+        std::mem::take(&mut self.notices.list)
+    }
+
+    /// Names the event that the following changes of values are reported as.
+    pub(crate) fn begin_notices(&mut self, event: Option<Event>) {
+        self.notices.current = event;
+    }
+
+    #[inline]
+    pub(crate) fn wants_notices(&self) -> bool {
+        self.notices.wanted.0 != 0
+    }
+
+    #[inline]
+    pub(super) fn notify(&mut self, event: Event, db: u8, key: &[u8]) {
+        if self.wants_notices() {
+            self.add_notice(event, db, key);
+        }
+    }
+
+    #[inline(never)]
+    fn add_notice(&mut self, event: Event, db: u8, key: &[u8]) {
+        if db < DATABASES && self.notices.wanted.has(event.0) {
+            self.push_notice(Notice { event: (event.0, event.1.into()), db, key: Bytes::copy_from_slice(key) });
+        }
+        // `BITFIELD` writes several times, but has one event.
+        self.notices.current.take_if(|_| event.1 == "setbit");
+    }
+
+    pub(crate) fn push_notice(&mut self, notice: Notice) {
+        if self.notices.bytes < BYTES_MAX {
+            self.notices.bytes += notice.key.len() + size_of::<Notice>();
+            self.notices.list.push(notice);
+        }
+    }
+}
+
+impl FromStr for EventClasses {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let bits = text.replace('A', ALL).chars().try_fold(0, |bits, letter| Some(bits | 1 << LETTERS.find(letter)?));
+        bits.map(Self).ok_or("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")
+    }
+}
+
+impl fmt::Display for EventClasses {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&LETTERS.chars().filter(|letter| self.has(*letter)).collect::<String>().replace(ALL, "A"))
+    }
+}
+
+/// By bit number.
+const LETTERS: &str = "g$lshzxetdnKEm";
+/// What `A` stands for.
+const ALL: &str = "g$lshzxetd";
+/// Further events of the same command, script or log entry are dropped.
+const BYTES_MAX: usize = 8 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notices_that_nobody_takes_do_not_pile_up() {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.report_events("EA".parse().unwrap());
+        for _ in 0..2 {
+            (0..20).for_each(|_| keyspace.notify(('g', "del"), 0, &vec![0; 1 << 20]));
+            assert_eq!(keyspace.take_notices().len(), 8);
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The keys that a copy to another keyspace still has to send. `transfer.rs` describes the passes.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::Entry;
+use super::share::Position;
+use crate::model::classes::DATABASES;
+use crate::model::partition::SlotSet;
+use crate::model::table::Item;
+
+/// The sending end of a stream. It is not replicated.
+#[derive(Debug, Default)]
+pub(super) struct Outflow {
+    pub(super) stream: u64,
+    pub(super) chunks: u64,
+    pub(super) slots: SlotSet,
+    /// `None` after the first pass.
+    pub(super) scan_from: Option<Position>,
+    pub(super) passes: u32,
+    /// The keys to send in this pass, and those for the next.
+    pub(super) queue: BTreeSet<(u8, Vec<u8>)>,
+    pub(super) changed: BTreeSet<(u8, Vec<u8>)>,
+    /// A stream that falls this far behind fails.
+    pub(super) changed_max: usize,
+    /// Encoded keys that did not fit into the last chunk.
+    pub(super) unsent: Bytes,
+    pub(super) is_ending: bool,
+}
+
+impl Outflow {
+    #[cold]
+    pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
+        let is_scanned = self.scan_from.is_none_or(|from| (u64::from(db) << 32 | u64::from(entry.hash())) < from);
+        if is_scanned && !self.has_failed() && db < DATABASES && self.slots.contains_key(entry.name()) {
+            self.changed.insert((db, entry.name().to_vec()));
+        }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.changed.len() > self.changed_max
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.scan_from.is_none() && self.queue.is_empty() && self.changed.is_empty() && self.unsent.is_empty()
+    }
+}

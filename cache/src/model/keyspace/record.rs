@@ -1,0 +1,58 @@
+//! The row of a key.
+
+use prost::Message;
+
+use super::entry::{Entry, Key};
+use super::marks::VERSION_MAX;
+use crate::model::error::FormatError;
+use crate::model::hash::Hasher;
+use crate::model::value::Value;
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Record {
+    #[prost(string, tag = "1")]
+    pub(super) type_name: String,
+    #[prost(uint64, tag = "2")]
+    pub(super) version: u64,
+    #[prost(uint64, optional, tag = "3")]
+    pub(super) deadline: Option<u64>,
+    #[prost(bytes = "vec", tag = "4")]
+    pub(super) string: Vec<u8>,
+    #[prost(uint64, tag = "5")]
+    pub(super) id: u64,
+    #[prost(uint64, tag = "6")]
+    pub(super) sequence: u64,
+}
+
+impl Record {
+    pub(super) fn of(entry: &Entry) -> Self {
+        let mut record = Self::default();
+        record.set_to(entry);
+        record
+    }
+
+    /// Like [`Self::of`], but reuses the buffers.
+    pub(super) fn set_to(&mut self, entry: &Entry) {
+        entry.type_name().clone_into(&mut self.type_name);
+        entry.string().unwrap_or_default().clone_into(&mut self.string);
+        (self.version, self.deadline, self.id) = (entry.version(), entry.deadline(), entry.id());
+        self.sequence = if let Some(Value::Hash(hash)) = entry.value() { hash.sequence } else { 0 };
+    }
+
+    pub(super) fn to_entry(&self, hasher: Hasher, name: &[u8]) -> Result<Entry, FormatError> {
+        let key = Key { name, hash: hasher.short(name) };
+        let mut entry = match Value::empty_collection(&self.type_name, hasher) {
+            Some(value) => Entry::with_value(key, value, self.id, self.deadline),
+            None if self.type_name == "string" => Entry::with_string(key, &self.string, self.deadline),
+            None => return Err(FormatError("value type")),
+        };
+        if let Some(Value::Hash(hash)) = entry.value_mut() {
+            hash.sequence = self.sequence;
+        }
+        if self.version > VERSION_MAX {
+            return Err(FormatError("key version"));
+        }
+        entry.marks.set_version(self.version);
+        Ok(entry)
+    }
+}

@@ -1,0 +1,227 @@
+//! The rows of a durable keyspace. `docs/internals/formats-cache.md` describes them.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::entry::Entry;
+use super::garbage::DeadRows;
+use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
+use super::ledger::Footprint;
+use super::record::Record;
+use super::{Keyspace, PerDatabase};
+use crate::model::classes::{TABLES, stored_number};
+use crate::model::error::FormatError;
+use crate::model::table::Item;
+use crate::model::value::Row;
+
+#[derive(Clone, PartialEq, Message)]
+struct Header {
+    #[prost(fixed64, tag = "1")]
+    seed: u64,
+    #[prost(uint64, tag = "2")]
+    counter: u64,
+    #[prost(uint64, tag = "3")]
+    clock_ms: u64,
+    #[prost(fixed64, tag = "4")]
+    digest: u64,
+    #[prost(bool, tag = "20")]
+    frees_lazily: bool,
+    /// One for each database, or none.
+    #[prost(uint64, repeated, tag = "21")]
+    cleared_at: Vec<u64>,
+    /// Missing for `noeviction`.
+    #[prost(string, optional, tag = "22")]
+    policy: Option<String>,
+}
+
+/// What a keyspace that was loaded from only some of the rows must report like the whole one.
+#[derive(Clone, Debug)]
+pub(crate) struct Figures {
+    database_bytes: PerDatabase<u64>,
+    volatile: PerDatabase<u64>,
+    work_max: u64,
+    day_offset_ms: Option<i64>,
+}
+
+/// Rebuilds a durable keyspace from its rows in ascending order.
+#[derive(Debug, Default)]
+pub(crate) struct RowLoader {
+    /// The keyspace and its clock, once the header is read.
+    state: Option<(Keyspace, u64)>,
+    /// Collections that wait for their elements, by id.
+    collections: BTreeMap<u64, (u8, Entry)>,
+}
+
+impl Keyspace {
+    pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
+        let mut keyspace = Self::new(seed);
+        keyspace.ledger.journal = Some(Journal::new(digest, 0));
+        keyspace.track_ready(true);
+        keyspace.report_events(super::EventClasses::DURABLE);
+        keyspace
+    }
+
+    pub(crate) fn digest(&self) -> u64 {
+        self.ledger.journal.as_ref().map_or(0, |journal| journal.digest)
+    }
+
+    pub(crate) fn has_many_rows(&self) -> bool {
+        self.ledger.journal.as_ref().is_some_and(Journal::is_filling)
+    }
+
+    pub(crate) fn take_rows(&mut self, clock_ms: u64, mut take: impl FnMut(Bytes, Option<Bytes>)) {
+        let digest = self.digest();
+        let Some(journal) = &mut self.ledger.journal else { return };
+        let garbage = self.ledger.garbage.is_small().then(|| mem::take(&mut self.ledger.garbage));
+        for row in garbage.unwrap_or_default().free().into_keys() {
+            match row.as_slice() {
+                [KEY, db, key @ ..] => _ = journal.keys.insert((stored_number(*db), key.to_vec())),
+                row => {
+                    let (id, name) = split_element_row(row).expect("garbage has two kinds of rows");
+                    journal.put(id, Row { name: name.to_vec(), value: None });
+                }
+            }
+        }
+        let journal = mem::replace(journal, Journal::new(digest, self.ledger.counter));
+        let header = Header {
+            seed: self.hasher.0,
+            counter: self.ledger.counter,
+            clock_ms,
+            digest,
+            frees_lazily: self.ledger.frees_lazily,
+            cleared_at: if self.ledger.frees_lazily { self.ledger.cleared_at.0.into() } else { Vec::new() },
+            policy: self.logged_policy().evicts().then(|| self.logged_policy().to_string()),
+        };
+        journal.rows.into_iter().for_each(|(key, value)| take(key, value));
+        let mut put = |key: Vec<u8>, value: Option<Vec<u8>>| take(key.into(), value.map(Bytes::from));
+        put(vec![HEADER], Some(header.encode_to_vec()));
+        for bucket in journal.buckets {
+            let [high, low] = bucket.to_be_bytes();
+            put(vec![TOMBSTONE, high, low], Some(self.ledger.tombstone(bucket).to_be_bytes().to_vec()));
+        }
+        for (db, key) in journal.keys {
+            let entry = self.databases[db].lookup(self.hasher.short(&key), &key);
+            put(key_row(db, &key), entry.map(|entry| Record::of(entry).encode_to_vec()));
+        }
+        for ((id, name), value) in journal.elements {
+            put(element_row(id, &name), value);
+        }
+    }
+
+    /// A key that exists again has a new row in place of the dead one.
+    pub(crate) fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
+        let is_live = |row: &[u8]| matches!(row, [KEY, db, key @ ..] if self.stored(stored_number(*db), key).is_some());
+        rows.take_slice().into_keys().filter(move |row| !is_live(row))
+    }
+
+    pub(crate) fn figures(&self) -> Figures {
+        let (database_bytes, volatile) = (self.ledger.database_bytes.clone(), self.ledger.volatile.clone());
+        Figures { database_bytes, volatile, work_max: self.work_max, day_offset_ms: self.day_offset_ms() }
+    }
+
+    /// No write may follow.
+    pub(crate) fn adopt_figures(&mut self, figures: &Figures) {
+        Figures {
+            database_bytes: self.ledger.database_bytes,
+            volatile: self.ledger.volatile,
+            work_max: self.work_max,
+            day_offset_ms: self.ledger.deadlines.day_offset_ms,
+        } = figures.clone();
+        self.ledger.field_deadlines.day_offset_ms = figures.day_offset_ms;
+        self.ledger.bytes = self.ledger.database_bytes.0.iter().sum();
+    }
+
+    /// Inserts an entry with its saved version, and without a trace in the journal.
+    fn restore(&mut self, db: u8, entry: Entry) -> Result<(), FormatError> {
+        let place = self.databases[db].search(entry.hash(), entry.name()).err().ok_or(FormatError("repeated key"))?;
+        self.ledger.account(db, entry.hash(), Footprint::default(), Footprint::of(&entry));
+        self.databases[db].insert(place, entry);
+        Ok(())
+    }
+}
+
+impl RowLoader {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        match (key, &mut self.state) {
+            ([HEADER], None) => {
+                let header = Header::decode(value).map_err(|_| FormatError("header"))?;
+                let mut keyspace = Keyspace::with_journal(header.seed, header.digest);
+                keyspace.ledger.counter = header.counter;
+                keyspace.ledger.journal.iter_mut().for_each(|journal| journal.taken_id = header.counter);
+                keyspace.ledger.frees_lazily = header.frees_lazily;
+                keyspace.ledger.cleared_at.0.iter_mut().zip(&header.cleared_at).for_each(|(at, saved)| *at = *saved);
+                let policy = header.policy.as_deref().map(str::parse).transpose().map_err(|_| FormatError("policy"))?;
+                keyspace.set_logged_policy(policy.unwrap_or_default());
+                self.state = Some((keyspace, header.clock_ms));
+            }
+            (&[TOMBSTONE, high, low], Some((keyspace, _))) => {
+                let version = value.try_into().map_err(|_| FormatError("tombstone"))?;
+                keyspace.ledger.raise_tombstone(u16::from_be_bytes([high, low]), u64::from_be_bytes(version));
+            }
+            ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
+                let entry =
+                    Record::decode(value).map_err(|_| FormatError("record"))?.to_entry(keyspace.hasher, name)?;
+                if (1..=keyspace.ledger.cleared_at[stored_number(*db)]).contains(&entry.version()) {
+                    keyspace.ledger.garbage.add_row(key);
+                } else if entry.collection().is_none() {
+                    keyspace.restore(stored_number(*db), entry)?;
+                } else if self.collections.insert(entry.id(), (stored_number(*db), entry)).is_some() {
+                    return Err(FormatError("collection id"));
+                }
+            }
+            ([ELEMENT, ..], Some((keyspace, _))) => {
+                let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
+                match self.collections.get_mut(&id) {
+                    Some((_, entry)) => load_element(entry, name, value)?,
+                    None if keyspace.frees_lazily() && id <= keyspace.ledger.counter => {
+                        keyspace.ledger.garbage.add_row(key)
+                    }
+                    None => return Err(FormatError("collection id")),
+                }
+            }
+            _ => return Err(FormatError("row key")),
+        }
+        Ok(())
+    }
+
+    /// Adds a key with an empty value. Returns false if the row is of another kind.
+    pub(crate) fn add_outline(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
+        let ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) = (key, &mut self.state) else {
+            return Ok(false);
+        };
+        let record = Record { string: Vec::new(), ..Record::decode(value).map_err(|_| FormatError("record"))? };
+        if record.version > keyspace.ledger.cleared_at[stored_number(*db)] {
+            keyspace.restore(stored_number(*db), record.to_entry(keyspace.hasher, name)?)?;
+        }
+        Ok(true)
+    }
+
+    /// The collections that wait for their elements.
+    pub(crate) fn collection_ids(&self) -> Vec<u64> {
+        self.collections.keys().copied().collect()
+    }
+
+    /// Returns the keyspace and its clock, or `None` if there were no rows.
+    pub(crate) fn finish(mut self) -> Result<Option<(Keyspace, u64)>, FormatError> {
+        if let Some((keyspace, _)) = &mut self.state {
+            self.collections
+                .into_values()
+                .try_for_each(|(db, entry)| keyspace.restore(validate(db, &entry)?, entry))?;
+        }
+        Ok(self.state)
+    }
+}
+
+pub(super) fn load_element(entry: &mut Entry, name: &[u8], value: &[u8]) -> Result<(), FormatError> {
+    entry.value_mut().and_then(|target| target.collection_mut()?.load(name, value)).ok_or(FormatError("element"))
+}
+
+pub(super) fn validate(db: u8, entry: &Entry) -> Result<u8, FormatError> {
+    if entry.collection().is_some_and(|collection| collection.len() == 0) {
+        return Err(FormatError("empty collection"));
+    }
+    Some(db).filter(|&db| db < TABLES).ok_or(FormatError("database number"))
+}

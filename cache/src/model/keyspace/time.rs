@@ -1,0 +1,102 @@
+//! The two clocks of a keyspace. `now_ms` measures elapsed time. The time of day differs from it by an offset.
+
+use std::ops::Range;
+
+use super::{Entry, Keyspace};
+use crate::model::deadlines::{ABSOLUTE, find};
+use crate::model::value::Hash;
+
+impl Keyspace {
+    /// Sets the time of day minus `now_ms`. If it goes back, the keys that would return are removed first.
+    #[inline]
+    pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
+        if self.ledger.deadlines.day_offset_ms != Some(offset_ms) {
+            self.step_day(now_ms, offset_ms);
+        }
+    }
+
+    #[cold]
+    fn step_day(&mut self, now_ms: u64, offset_ms: i64) {
+        let before = ABSOLUTE | self.day_ms(now_ms);
+        let is_first = self.ledger.deadlines.day_offset_ms.replace(offset_ms).is_none();
+        self.ledger.field_deadlines.day_offset_ms = Some(offset_ms);
+        let after = ABSOLUTE | self.day_ms(now_ms);
+        while let Some(slot) =
+            (!is_first && after < before).then(|| self.ledger.deadlines.within(after..before).next()).flatten()
+        {
+            let (db, place) = find(&self.databases.0, slot);
+            self.discard_expired(db, place);
+        }
+        while !is_first
+            && after < before
+            && let Some(slot) = { self.ledger.field_deadlines.within(ABSOLUTE..before).next() }
+        {
+            self.expire_fields_at(slot, Some(ABSOLUTE..before), usize::MAX);
+        }
+    }
+
+    pub(crate) const fn day_offset_ms(&self) -> Option<i64> {
+        self.ledger.deadlines.day_offset_ms
+    }
+
+    /// Converts a deadline, or `now_ms`, to milliseconds since 1970.
+    pub(crate) fn day_ms(&self, time: u64) -> u64 {
+        self.ledger.deadlines.day_ms(time)
+    }
+
+    /// Returns the deadline for a time of day, which must be below 2^63.
+    pub(crate) const fn absolute(&self, day_ms: u64) -> u64 {
+        if self.day_offset_ms().is_some() { day_ms | ABSOLUTE } else { day_ms }
+    }
+
+    /// Converts a deadline to the clock of `now_ms`. Deadlines can be compared only after this.
+    pub(crate) fn resolve(&self, deadline: u64) -> u64 {
+        self.ledger.deadlines.resolve(deadline)
+    }
+
+    /// The last `now_ms` at which the entry exists.
+    pub(crate) fn expiry(&self, entry: &Entry) -> Option<u64> {
+        entry.deadline().map(|deadline| self.resolve(deadline))
+    }
+
+    /// The last `now_ms` at which the entry exists with all its fields.
+    pub(crate) fn first_expiry(&self, entry: &Entry) -> Option<u64> {
+        entry.field_deadlines().into_iter().chain([entry.deadline()]).flatten().map(|at| self.resolve(at)).min()
+    }
+
+    /// Whether the last `now_ms` of the entry, or of one of its fields, is in `span`.
+    pub(crate) fn expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
+        self.expiry(entry).is_some_and(|at| span.contains(&at)) || self.field_expires_within(entry, span)
+    }
+
+    pub(crate) fn field_expires_within(&self, entry: &Entry, span: &Range<u64>) -> bool {
+        let ranges = self.ledger.deadlines.ranges(span.clone());
+        entry.downcast().is_ok_and(|hash: &Hash| ranges.into_iter().any(|range| hash.expiring(range).next().is_some()))
+    }
+
+    /// Whether a client may see something with this deadline. If not, it notes that the reply depends on the time.
+    #[inline]
+    pub(crate) fn is_live(&self, deadline: Option<u64>, now_ms: u64) -> bool {
+        let passed = deadline.map(|deadline| self.resolve(deadline)).filter(|expiry| *expiry < now_ms);
+        if passed.is_some() {
+            self.hidden_deadline.update(|latest| latest.max(passed));
+        }
+        passed.is_none()
+    }
+
+    pub(crate) fn is_expired(&self, entry: &Entry, now_ms: u64) -> bool {
+        self.expiry(entry).is_some_and(|expiry| expiry < now_ms)
+    }
+
+    /// Moves the deadlines that follow elapsed time. O(keys with a deadline).
+    pub(crate) fn postpone_deadlines(&mut self, by_ms: u64) {
+        let slots: Vec<_> = self.ledger.deadlines.within(0..!ABSOLUTE).collect();
+        // The latest first, so that no key moves twice. A slot can hold several keys.
+        for (deadline, db, hash) in slots.into_iter().rev().filter(|_| by_ms > 0) {
+            let later = deadline.saturating_add(by_ms).min(!ABSOLUTE);
+            while let Some(place) = self.databases[db].find(hash, |entry| entry.deadline() == Some(deadline)) {
+                self.view(db, 0, super::Access::Write).modify(place, |entry| entry.set_deadline(Some(later)));
+            }
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Copies keys to another keyspace while commands go on.
+//!
+//! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
+//! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
+//! Virtual Machines" (2005). A key always travels whole, with its deadline: all groups and members share one clock.
+
+use std::mem;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::outflow::Outflow;
+use super::record::Record;
+use super::saved::{load_element, validate};
+use super::share::Intake;
+use super::{Entry, Keyspace};
+use crate::model::classes::DATABASES;
+use crate::model::partition::{Chunk, SlotSet, StepResult};
+use crate::model::table::Item;
+use crate::model::value::{Field, Value};
+
+/// A stream is a sequence of these, each with its length.
+#[derive(Clone, PartialEq, Message)]
+struct Transferred {
+    #[prost(uint32, tag = "1")]
+    db: u32,
+    #[prost(bytes = "vec", tag = "2")]
+    key: Vec<u8>,
+    /// `None` deletes the key.
+    #[prost(message, optional, tag = "3")]
+    record: Option<Record>,
+    /// The name and the value of each row, in the order of the names.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    elements: Vec<Vec<u8>>,
+}
+
+impl Keyspace {
+    /// Replaces any earlier stream, and returns chunk 0.
+    pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
+        let scan_from = (slots.count() > 0).then_some(0);
+        let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
+        self.ledger.outflow = Some(Box::new(Outflow { stream, slots, scan_from, changed_max, ..Outflow::default() }));
+        Chunk { stream, ..Chunk::default() }
+    }
+
+    pub(crate) fn end_export(&mut self) {
+        self.ledger.outflow = None;
+    }
+
+    /// Whether every change so far has been put into a chunk.
+    pub(crate) fn is_exported(&self) -> bool {
+        self.ledger.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
+    }
+
+    /// Whether changes pile up, or several passes have not shrunk them to one chunk.
+    pub(crate) fn is_export_behind(&self) -> bool {
+        self.ledger.outflow.as_ref().is_some_and(|outflow| {
+            outflow.changed.len() > outflow.changed_max / 8
+                || outflow.passes > USUAL_PASSES && !outflow.queue.is_empty()
+        })
+    }
+
+    /// Returns the next chunk, or `None` if the stream has failed or was replaced. `is_ending` promises that no command
+    /// uses its keys any more.
+    pub(crate) fn export(&mut self, stream: u64, now_ms: u64, is_ending: bool) -> Option<Chunk> {
+        let (count, _) = self.plan_export(now_ms, is_ending);
+        let mut outflow =
+            self.ledger.outflow.take_if(|outflow| outflow.stream == stream).filter(|outflow| !outflow.has_failed())?;
+        if count > 0 {
+            let mut bytes = Vec::new();
+            for (db, key) in std::iter::from_fn(|| outflow.queue.pop_first()).take(count) {
+                self.pack(db, key, now_ms).encode_length_delimited(&mut bytes).expect("the buffer grows");
+            }
+            outflow.unsent = bytes.into();
+        }
+        outflow.chunks += 1;
+        let bytes = outflow.unsent.split_to(outflow.unsent.len().min(CHUNK_BYTES_MAX));
+        let chunk = Chunk {
+            stream,
+            number: outflow.chunks,
+            bytes,
+            is_partial: !outflow.unsent.is_empty(),
+            has_caught_up: outflow.is_drained() || outflow.passes > PASSES_MAX,
+            is_last: is_ending && outflow.is_drained(),
+        };
+        self.ledger.outflow = (!chunk.is_last).then_some(outflow);
+        Some(chunk)
+    }
+
+    /// Chooses the keys that the next chunk encodes. Returns their number and their size in memory.
+    pub(crate) fn plan_export(&mut self, now_ms: u64, is_ending: bool) -> (usize, u64) {
+        let Some(mut outflow) = self.ledger.outflow.take_if(|outflow| outflow.unsent.is_empty()) else { return (0, 0) };
+        if is_ending && !mem::replace(&mut outflow.is_ending, true) {
+            // A client may have seen these keys as expired. A slower clock at the target must not bring them back.
+            for (_, db, hash) in
+                self.ledger.deadlines.expired(now_ms).chain(self.ledger.field_deadlines.expired(now_ms))
+            {
+                self.databases[db].scan(hash, 1).0.into_iter().for_each(|entry| outflow.key_changed(db, entry));
+            }
+        }
+        if outflow.queue.is_empty() && !outflow.has_failed() {
+            self.refill(&mut outflow);
+        }
+        let (mut count, mut bytes) = (0, 0);
+        for (db, key) in &outflow.queue {
+            count += 1;
+            bytes += self.stored(*db, key).map_or(key.len() as u64 + 64, Entry::bytes);
+            if bytes >= SLICE_BYTES {
+                break;
+            }
+        }
+        self.ledger.outflow = Some(outflow);
+        (count, bytes)
+    }
+
+    /// Stores the keys of the next chunk. Before a stream opens, all strays are deleted.
+    pub(crate) fn import(&mut self, chunk: &Chunk) -> StepResult {
+        match self.share.intake.as_mut().filter(|intake| intake.stream == chunk.stream) {
+            Some(intake) if chunk.number <= intake.number => StepResult::Done,
+            Some(intake) if chunk.number - 1 == intake.number => {
+                intake.number = chunk.number;
+                intake.parts.push(chunk.bytes.clone());
+                let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
+                if self.unpack(&complete).is_none() {
+                    self.share.intake = None;
+                    return StepResult::Refused;
+                }
+                StepResult::Done
+            }
+            None if chunk.number == 0 => {
+                self.share.intake = None;
+                self.sweep();
+                if self.needs_sweep() {
+                    return StepResult::Again;
+                }
+                self.share.intake = Some(Intake { stream: chunk.stream, number: 0, parts: Vec::new() });
+                self.share.strays_from = Some(0);
+                StepResult::Done
+            }
+            _ => StepResult::Refused,
+        }
+    }
+
+    /// Deletes the key in every database.
+    pub(crate) fn remove_everywhere(&mut self, key: &[u8]) {
+        (0..DATABASES).for_each(|db| self.remove_stored(db, key));
+    }
+
+    fn refill(&self, outflow: &mut Outflow) {
+        if let Some(position) = outflow.scan_from {
+            let (db, entries, next) = self.page_at(position);
+            let keys = entries.into_iter().map(Item::name).filter(|key| outflow.slots.contains_key(key));
+            (outflow.queue, outflow.scan_from) = (keys.map(|key| (db, key.to_vec())).collect(), next);
+        } else {
+            outflow.queue = mem::take(&mut outflow.changed);
+            outflow.passes = outflow.passes.saturating_add(1);
+        }
+    }
+
+    /// Encodes these keys for [`Self::unpack`], which deletes those that are missing here.
+    pub(crate) fn pack_all<'a>(&self, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> Bytes {
+        let packed = keys.map(|(db, key)| self.pack(db, key.to_vec(), now_ms).encode_length_delimited_to_vec());
+        packed.collect::<Vec<_>>().concat().into()
+    }
+
+    fn pack(&self, db: u8, key: Vec<u8>, now_ms: u64) -> Transferred {
+        let (entry, mut rows) = (self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)), Vec::new());
+        if let Some(collection) = entry.and_then(Entry::collection) {
+            collection.rows(&mut |row| rows.push([row.name, row.value.unwrap_or_default()]));
+        }
+        if let Some(Value::Hash(hash)) = entry.and_then(Entry::value).filter(|_| self.has_expired_fields(now_ms)) {
+            rows.retain(|[name, _]| self.is_live(hash.field(name).and_then(Field::deadline), now_ms));
+        }
+        let entry = entry.filter(|entry| entry.collection().is_none() || !rows.is_empty());
+        rows.sort_unstable();
+        Transferred { db: db.into(), key, record: entry.map(Record::of), elements: rows.into_flattened() }
+    }
+
+    /// Returns `None` if the bytes are malformed.
+    pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Option<()> {
+        while !bytes.is_empty() {
+            let Transferred { db, key, record, elements } = Transferred::decode_length_delimited(&mut bytes).ok()?;
+            let db = u8::try_from(db).ok().filter(|db| *db < DATABASES)?;
+            let Some(mut record) = record else {
+                self.remove_stored(db, &key);
+                continue;
+            };
+            record.id = self.ledger.next_number();
+            let mut entry = record.to_entry(self.hasher, &key).ok()?;
+            elements.as_chunks().0.iter().try_for_each(|[name, value]| load_element(&mut entry, name, value)).ok()?;
+            validate(db, &entry).ok()?;
+            self.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
+            self.replace(db, entry);
+            self.loaded_at_ms = None;
+        }
+        Some(())
+    }
+}
+
+/// The memory of the keys that are encoded at once: less than a millisecond of work.
+const SLICE_BYTES: u64 = 96 << 10;
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+const USUAL_PASSES: u32 = 3;
+/// If commands change keys faster than they are copied, further passes gain nothing.
+const PASSES_MAX: u32 = 8;
+const NEW_KEYS_MAX: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::keyspace::Access;
+
+    #[test]
+    fn a_stream_that_falls_behind_fails_instead_of_growing() {
+        let mut keyspace = Keyspace::new(1);
+        keyspace.begin_export(7, SlotSet::all());
+        assert!(keyspace.export(7, 0, false).unwrap().has_caught_up);
+        keyspace.ledger.outflow.as_mut().unwrap().changed_max = 3;
+        assert!(!keyspace.is_export_behind());
+        (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
+        assert!(keyspace.is_export_behind());
+        assert_eq!(keyspace.ledger.outflow.as_ref().unwrap().changed.len(), 4);
+        assert_eq!(keyspace.export(7, 0, true), None);
+    }
+
+    #[test]
+    fn an_imported_key_is_not_idle_since_the_start_of_its_new_owner() {
+        let (mut source, mut target) = (Keyspace::new(1), Keyspace::new(2));
+        source.view(0, 0, Access::Write).set(b"k", b"", None);
+        target.loaded_at_ms = Some(0);
+        target.import(&source.begin_export(7, SlotSet::all()));
+        target.import(&source.export(7, 0, true).unwrap());
+        let db = target.view(0, 60_000, Access::Read);
+        assert_eq!(db.idle_ms(db.peek(b"k").unwrap()), 0);
+    }
+
+    #[test]
+    fn a_key_that_expires_after_it_was_copied_is_deleted_at_the_target() {
+        let (mut source, mut target) = (Keyspace::new(1), Keyspace::new(2));
+        source.view(0, 0, Access::Write).set(b"k", b"", Some(10));
+        target.import(&source.begin_export(7, SlotSet::all()));
+        for (now_ms, is_ending) in [(5, false), (11, true)] {
+            target.import(&source.export(7, now_ms, is_ending).unwrap());
+            assert_eq!(target.stored(0, b"k").is_none(), is_ending);
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
+//!
+//! Only one replica sees a read, so no replica can run S3-FIFO for the others. The leader instead takes a sample, as
+//! Redis does, and picks the keys that it has used least since their last turn, and among those the oldest.
+
+use super::eviction::Victims;
+use super::{Entry, Keyspace, Watch};
+use crate::model::classes::DATABASES;
+use crate::model::table::Item;
+
+impl Keyspace {
+    /// How far writes may exceed the memory limit while the leader evicts.
+    pub(crate) fn headroom(&self) -> u64 {
+        let has_victims = |db| match self.ledger.logged_policy.victims {
+            Victims::None => false,
+            Victims::All => self.databases[db].len() > 0,
+            Victims::Volatile | Victims::NextToExpire => self.ledger.volatile[db] > 0,
+        };
+        if self.ledger.logged_policy.evicts() && (0..DATABASES).any(has_victims) { HEADROOM_BYTES } else { 0 }
+    }
+
+    /// Returns keys that hold about this much, or as many as one log entry should name. It changes nothing replicated.
+    pub(crate) fn pick_victims(&mut self, mut bytes: u64) -> Vec<Watch> {
+        let victims = self.ledger.logged_policy.victims;
+        let hand = self.ledger.victim_hand;
+        let (mut sample, next) = if victims == Victims::NextToExpire { (Vec::new(), hand) } else { self.sample(hand) };
+        sample.retain(|(_, entry)| victims == Victims::All || entry.deadline().is_some());
+        sample.sort_unstable_by_key(|(_, entry)| (entry.hits(), entry.version()));
+        let used: Vec<_> = sample.iter().filter(|(_, e)| e.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
+        sample.truncate(sample.len().div_ceil(4));
+        if sample.is_empty() && victims != Victims::None {
+            sample = self.next_to_expire();
+        }
+        let (mut picked, mut key_bytes) = (Vec::new(), 0);
+        for (db, entry) in sample {
+            if bytes == 0 || key_bytes > KEY_BYTES_MAX {
+                break;
+            }
+            (bytes, key_bytes) = (bytes.saturating_sub(entry.bytes()), key_bytes + entry.name().len());
+            picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
+        }
+        for (db, hash) in used {
+            if let Some(place) = self.databases[db].find(hash, |entry| entry.hits() > 0) {
+                self.databases[db][place].usage.age();
+            }
+        }
+        self.ledger.victim_hand = next;
+        picked
+    }
+
+    /// Deletes the key unless it has been written since it was picked.
+    pub(crate) fn evict(&mut self, Watch { db, key, version }: &Watch) {
+        let Some(db) = (0..DATABASES).find(|number| u32::from(*number) == *db) else { return };
+        let Ok(place) = self.databases[db].search(self.hasher.short(key), key) else { return };
+        if self.databases[db][place].version() == *version && self.holds_key(key) {
+            self.discard_as(('e', "evicted"), db, place);
+            self.counters.evicted += 1;
+            self.ledger.note_no_writer();
+        }
+    }
+
+    /// Returns the keys of all databases in a range of hashes that begins at `hand`, and where the next range begins.
+    fn sample(&self, hand: u32) -> (Vec<(u8, &Entry)>, u32) {
+        let keys: u64 = (0..DATABASES).map(|db| self.database_len(db)).sum();
+        let width = ((SAMPLE_KEYS as u64) << 32) / keys.max(1);
+        let end = u32::try_from(u64::from(hand) + width).ok();
+        let of = |db| {
+            let entries = self.databases[db].iter_from(hand).take(2 * SAMPLE_KEYS);
+            entries.take_while(move |entry| end.is_none_or(|end| entry.hash() < end)).map(move |entry| (db, entry))
+        };
+        let sample = (0..DATABASES).flat_map(of).filter(|(db, entry)| !self.is_stray(*db, entry));
+        (sample.collect(), end.unwrap_or(0))
+    }
+
+    fn next_to_expire(&self) -> Vec<(u8, &Entry)> {
+        let of = |db| {
+            let table = &self.databases[db];
+            self.ledger.deadlines.of_table(db, SAMPLE_KEYS / 4).filter_map(move |(deadline, hash)| {
+                Some((db, &table[table.find(hash, |entry| entry.deadline() == Some(deadline))?]))
+            })
+        };
+        let mut keys: Vec<_> = (0..DATABASES).flat_map(of).filter(|(db, e)| !self.is_stray(*db, e)).collect();
+        keys.sort_by_key(|(_, entry)| self.expiry(entry));
+        keys.truncate(SAMPLE_KEYS / 4);
+        keys
+    }
+}
+
+const SAMPLE_KEYS: usize = 8192;
+const KEY_BYTES_MAX: usize = 256 << 10;
+const HEADROOM_BYTES: u64 = 64 << 20;

@@ -1,0 +1,500 @@
+//! One database at one instant: the operations that commands are written with.
+
+use std::mem;
+
+use super::entry::{Entry, Key};
+use super::ledger::{Footprint, Ledger};
+use super::loading::fill_key;
+use super::{Access, Event, Keyspace};
+use crate::model::classes::Class;
+use crate::model::error::{Error, Result};
+use crate::model::fill::{Claim, FillToken};
+use crate::model::hash::Hasher;
+use crate::model::table::{Item, Place, Table};
+use crate::model::value::{Edit, Field, Hash, Value, Variant};
+
+pub(crate) struct View<'a> {
+    pub(super) keyspace: &'a mut Keyspace,
+    pub(crate) number: u8,
+    pub(crate) now_ms: u64,
+    pub(super) access: Access,
+    /// Whether a lookup counts for eviction and for the idle time.
+    pub(crate) counts_uses: bool,
+}
+
+/// A hash without the fields that have expired.
+#[derive(Clone, Copy)]
+pub(crate) struct LiveHash<'a> {
+    pub(crate) stored: &'a Hash,
+    pub(crate) clocks: &'a Keyspace,
+    now_ms: u64,
+}
+
+impl<'a> LiveHash<'a> {
+    pub(crate) fn shows(self, field: &Field) -> bool {
+        self.clocks.is_live(field.deadline(), self.now_ms)
+    }
+
+    pub(crate) fn field(self, name: &[u8]) -> Option<&'a Field> {
+        self.stored.field(name).filter(|field| self.shows(field))
+    }
+
+    pub(crate) fn get(self, name: &[u8]) -> Option<&'a [u8]> {
+        self.field(name).map(Field::value)
+    }
+
+    pub(crate) fn ordered(self) -> Vec<&'a Field> {
+        self.stored.ordered().into_iter().filter(|field| self.shows(field)).collect()
+    }
+}
+
+impl View<'_> {
+    pub(crate) fn other(&mut self, db: u8) -> View<'_> {
+        self.keyspace.view(db, self.now_ms, self.access)
+    }
+
+    pub(crate) fn class(&self) -> Class {
+        self.keyspace.classes.of(self.number)
+    }
+
+    pub(crate) fn in_script(&self) -> bool {
+        self.keyspace.in_script
+    }
+
+    pub(crate) fn hasher(&self) -> Hasher {
+        self.keyspace.hasher
+    }
+
+    pub(crate) fn stream_node_entries(&self) -> usize {
+        self.keyspace.stream_node_entries as usize
+    }
+
+    pub(crate) fn has_blocked(&self) -> bool {
+        self.keyspace.has_blocked
+    }
+
+    pub(crate) fn follows_redis_7_0(&self) -> bool {
+        self.keyspace.follows_redis_7_0
+    }
+
+    /// The limit of the keyspace, or 0.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.keyspace.bytes_max
+    }
+
+    /// Pays for work that depends on more than the sizes of the command's keys. Call it before changing anything.
+    pub(crate) fn spend(&self, work: u64) -> Result {
+        let left = self.spare_work().checked_sub(work);
+        self.keyspace.spare_work.set(left.unwrap_or(0));
+        left.map(drop).ok_or(Error::TOO_MUCH_WORK)
+    }
+
+    pub(crate) fn spare_work(&self) -> u64 {
+        self.keyspace.spare_work.get()
+    }
+
+    /// Names the event that the following changes are reported as.
+    pub(crate) fn report_as(&mut self, event: Event) {
+        self.keyspace.notices.current = Some(event);
+    }
+
+    #[inline]
+    pub(crate) fn notify(&mut self, event: Event, key: &[u8]) {
+        self.keyspace.notify(event, self.number, key);
+    }
+
+    /// Includes expired entries: see [`Self::is_visible`].
+    pub(crate) fn table(&self) -> &Table<Entry> {
+        &self.keyspace.databases[self.number]
+    }
+
+    pub(crate) fn is_visible(&self, entry: &Entry) -> bool {
+        self.keyspace.is_visible(entry, self.now_ms)
+    }
+
+    /// For commands that list keys. While slots move, the table also holds keys of other groups.
+    pub(crate) fn is_listed(&self, entry: &Entry) -> bool {
+        !self.keyspace.is_stray(self.number, entry) && self.is_visible(entry)
+    }
+
+    /// O(keys) while slots move.
+    pub(crate) fn count(&self) -> usize {
+        match self.keyspace.share.strays_from {
+            None => self.table().len(),
+            Some(_) => self.table().iter().filter(|entry| !self.keyspace.is_stray(self.number, entry)).count(),
+        }
+    }
+
+    /// Looks a key up without counting a use.
+    pub(crate) fn peek(&self, key: &[u8]) -> Option<&Entry> {
+        self.keyspace.peek(self.number, key, self.now_ms)
+    }
+
+    pub(crate) fn idle_ms(&self, entry: &Entry) -> u64 {
+        let since_load = || self.keyspace.loaded_at_ms.map_or(0, |at_ms| self.now_ms.saturating_sub(at_ms));
+        entry.marks.idle_ms(self.now_ms).unwrap_or_else(since_load)
+    }
+
+    pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
+        self.visit(key).map(|place| &self.table()[place])
+    }
+
+    pub(crate) fn hash(&mut self, key: &[u8]) -> Result<Option<LiveHash<'_>>> {
+        let stored = self.visit(key).map(|place| self.table()[place].downcast()).transpose()?;
+        Ok(stored.map(|stored| LiveHash { stored, clocks: self.keyspace, now_ms: self.now_ms }))
+    }
+
+    /// Like [`Self::edit`], for a change to the named fields. Those that have expired are removed first.
+    pub(crate) fn edit_fields<'n, R>(
+        &mut self,
+        key: &[u8],
+        names: impl IntoIterator<Item = &'n [u8]>,
+        change: impl FnOnce(&mut Edit<'_, Hash>) -> R,
+    ) -> Result<R> {
+        if self.keyspace.has_expired_fields(self.now_ms)
+            && let Some(hash) = self.hash(key)?
+        {
+            let has_expired = |name: &&[u8]| hash.stored.field(name).is_some_and(|field| !hash.shows(field));
+            let expired: Vec<_> = names.into_iter().filter(has_expired).collect();
+            self.remove_expired_fields(key, &expired);
+        }
+        self.edit(key, change)
+    }
+
+    pub(super) fn remove_expired_fields(&mut self, key: &[u8], names: &[impl AsRef<[u8]>]) {
+        let Some(entry) = self.peek(key).filter(|_| !names.is_empty()) else { return };
+        let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
+        let running = mem::replace(&mut self.keyspace.notices.current, event);
+        let counted_uses = mem::take(&mut self.counts_uses);
+        let removed = self.edit::<Hash, _>(key, |hash| names.iter().for_each(|name| _ = hash.remove(name.as_ref())));
+        debug_assert!(removed.is_ok(), "only a hash has fields");
+        (self.keyspace.notices.current, self.counts_uses) = (running, counted_uses);
+        self.keyspace.ledger.note_no_writer();
+    }
+
+    /// Finds a key for a command, and counts the hit or the miss.
+    #[inline]
+    fn visit(&mut self, key: &[u8]) -> Option<Place> {
+        let place = self.find(key);
+        if self.access == Access::Read {
+            self.keyspace.counters.hits += u64::from(place.is_some());
+            self.keyspace.counters.misses += u64::from(place.is_none());
+            if place.is_none() {
+                self.notify(('m', "keymiss"), key);
+            }
+        }
+        place
+    }
+
+    pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
+        for key in keys {
+            self.entry(key);
+        }
+        keys.iter().map(|key| self.peek(key)).collect()
+    }
+
+    pub(crate) fn string(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
+        self.entry(key).map(Entry::string).transpose()
+    }
+
+    pub(crate) fn get<T: Variant>(&mut self, key: &[u8]) -> Result<Option<&T>> {
+        self.entry(key).map(Entry::downcast).transpose()
+    }
+
+    /// Like [`Self::get`], but a command that has blocked goes on waiting if the value has another type.
+    pub(crate) fn awaited<T: Variant>(&mut self, key: &[u8]) -> Result<Option<&T>> {
+        if self.has_blocked() { Ok(self.get(key).unwrap_or(None)) } else { self.get(key) }
+    }
+
+    /// Stores a string in place of any value.
+    pub(crate) fn set(&mut self, key: &[u8], string: &[u8], deadline: Option<u64>) {
+        let key = self.keyspace.key(key);
+        let found = self.search(key);
+        self.notify_change(key.name, found.is_err());
+        match found {
+            Ok(place) => {
+                let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
+                ledger.eviction.queues.compact(&databases.0);
+                let entry = &mut databases[self.number][place];
+                let before = Footprint::of(entry);
+                ledger.vacated(self.number, entry);
+                ledger.discarded(entry);
+                entry.set_string(string, deadline);
+                ledger.changed(self.number, entry, before);
+            }
+            Err(place) => {
+                self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline).used_at(self.now_ms))
+            }
+        }
+    }
+
+    /// Overwrites part of a string or of a missing key.
+    pub(crate) fn write_at(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
+        let key = self.keyspace.key(key);
+        let found = self.search(key);
+        self.notify_change(key.name, found.is_err());
+        match found {
+            Ok(place) => self.modify(place, |entry| entry.write_at(offset, bytes)),
+            Err(place) => {
+                let mut entry = Entry::with_string(key, b"", None).used_at(self.now_ms);
+                entry.write_at(offset, bytes);
+                self.keyspace.insert(self.number, place, entry);
+            }
+        }
+    }
+
+    /// Gives access to the conversions between the two clocks.
+    pub(crate) fn clocks(&self) -> &Keyspace {
+        self.keyspace
+    }
+
+    /// Deletes the key if the deadline is not in the future.
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline: Option<u64>) {
+        let Some(place) = self.find(key) else { return };
+        match deadline {
+            Some(deadline) if self.keyspace.resolve(deadline) <= self.now_ms => {
+                self.keyspace.discard_as(DELETED, self.number, place)
+            }
+            None if self.table()[place].deadline().is_none() => {}
+            _ => {
+                self.modify(place, |entry| entry.set_deadline(deadline));
+                self.notify(('g', if deadline.is_some() { "expire" } else { "persist" }), key);
+            }
+        }
+    }
+
+    /// Changes a collection. A missing key counts as an empty collection, and an empty collection is deleted.
+    pub(crate) fn edit<T: Variant, R>(&mut self, key: &[u8], change: impl FnOnce(&mut Edit<'_, T>) -> R) -> Result<R> {
+        let (db, key) = (self.number, self.keyspace.key(key));
+        let found = self.search(key);
+        let Keyspace { databases, ledger, hasher, .. } = &mut *self.keyspace;
+        let mut created = None;
+        let entry = match found {
+            Ok(place) => &mut databases[db][place],
+            Err(_) => created.insert(Entry::with_value(key, T::empty(*hasher), ledger.next_number(), None)),
+        };
+        let (id, before) = (entry.id(), Footprint::of(entry));
+        let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
+        let mut edit = Edit::new(collection, ledger.journal.is_some());
+        let result = change(&mut edit);
+        let (is_empty, changes) = (edit.len() == 0, edit.changes);
+        if let (Some(journal), Some(rows)) = (&mut ledger.journal, changes.rows) {
+            rows.into_iter().for_each(|row| journal.element_changed(id, row));
+        }
+        if found.is_ok() && changes.any {
+            ledger.changed(db, entry, before);
+        }
+        if changes.wakes_readers {
+            ledger.mark_ready(db, entry);
+        }
+        if changes.any {
+            self.notify_change(key.name, found.is_err());
+        }
+        match (found, created) {
+            (Ok(place), _) if is_empty => self.keyspace.discard_as(DELETED, db, place),
+            (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry.used_at(self.now_ms)),
+            _ => {}
+        }
+        Ok(result)
+    }
+
+    /// Whether [`Self::rebuild`] is the faster way to remove `removed` of `len` elements.
+    pub(crate) fn prefers_rebuild(&self, removed: usize, len: usize) -> bool {
+        self.keyspace.frees_lazily() && removed > 1024 && removed > len / 2
+    }
+
+    /// Removes most of a collection by copying the rest to a new one. The old one is freed like a deleted value.
+    pub(crate) fn rebuild<T: Variant>(&mut self, key: &[u8], copy: impl FnOnce(&T, &mut Edit<'_, T>)) {
+        let Some(place) = self.find(key) else { return };
+        let (db, name) = (self.number, self.keyspace.key(key));
+        let (mut old, mut value) = (self.keyspace.take(db, place), T::empty(self.hasher()));
+        if let (Ok(old), Some(new)) = (old.downcast(), T::of_mut(&mut value)) {
+            copy(old, &mut Edit::new(new, false));
+        }
+        self.keyspace.ledger.discarded(&mut old);
+        self.notify_change(key, false);
+        if value.collection().is_none_or(|kept| kept.len() == 0) {
+            return self.notify(DELETED, key);
+        }
+        let entry = Entry::with_value(name, value, self.keyspace.ledger.next_number(), old.deadline());
+        self.keyspace.ledger.journal.iter_mut().for_each(|journal| journal.all_elements_changed(&entry, true));
+        self.keyspace.replace(db, entry.used_at(self.now_ms));
+    }
+
+    /// Stores a new collection in place of any value and returns its length.
+    pub(crate) fn store<T: Variant>(&mut self, key: &[u8], fill: impl FnOnce(&mut Edit<'_, T>)) -> Result<usize> {
+        let existed = self.find(key).inspect(|&place| self.keyspace.discard(self.number, place)).is_some();
+        let wanted = mem::take(&mut self.keyspace.notices.wanted);
+        let len = self.edit(key, |collection| {
+            fill(collection);
+            collection.len()
+        });
+        self.keyspace.notices.wanted = wanted;
+        match len {
+            Ok(1..) => self.notify_change(key, !existed),
+            _ if existed => self.notify(DELETED, key),
+            _ => {}
+        }
+        len
+    }
+
+    /// Stores a complete value in place of any other.
+    pub(crate) fn restore(&mut self, key: &[u8], value: Value, deadline: Option<u64>) {
+        let key = self.keyspace.key(key);
+        let entry = match value {
+            Value::String(string) => Entry::with_string(key, &string, deadline),
+            value => Entry::with_value(key, value, self.keyspace.ledger.next_number(), deadline),
+        };
+        if let Some(journal) = &mut self.keyspace.ledger.journal {
+            journal.all_elements_changed(&entry, true);
+        }
+        self.keyspace.replace(self.number, entry.used_at(self.now_ms));
+        self.notify_change(key.name, true);
+    }
+
+    /// Returns whether the key existed.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
+        self.find(key).inspect(|&place| self.keyspace.discard_as(DELETED, self.number, place)).is_some()
+    }
+
+    pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
+        let Some(place) = self.find(key) else { return };
+        let entry = self.keyspace.take(self.number, place);
+        let id = entry.id();
+        self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id).used_at(self.now_ms));
+        let (from, to) = if to_db == self.number { ("rename_from", "rename_to") } else { ("move_from", "move_to") };
+        self.keyspace.notify(CREATED, to_db, to_key);
+        self.notify(('g', from), key);
+        self.keyspace.notify(('g', to), to_db, to_key);
+    }
+
+    pub(crate) fn copy(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
+        let Some(entry) = self.peek(key).cloned() else { return };
+        let entry = entry.renamed(self.keyspace.key(to_key), self.keyspace.ledger.next_number());
+        if let Some(journal) = &mut self.keyspace.ledger.journal {
+            journal.all_elements_changed(&entry, true);
+        }
+        self.keyspace.replace(to_db, entry.used_at(self.now_ms));
+        self.keyspace.notify(CREATED, to_db, to_key);
+        self.keyspace.notify(('g', "copy_to"), to_db, to_key);
+    }
+
+    /// O(keys), except in a large durable database.
+    pub(crate) fn clear(&mut self) {
+        if self.keyspace.clears_lazily(self.number) {
+            return self.clear_lazily();
+        }
+        self.drain(|ledger, mut entry| ledger.discarded(&mut entry));
+    }
+
+    /// O(keys) in both databases.
+    pub(crate) fn swap_with(&mut self, other: u8) {
+        let (this, mut moved) = (self.number, Vec::new());
+        self.drain(|_, entry| moved.push((other, entry)));
+        self.other(other).drain(|_, entry| moved.push((this, entry)));
+        moved.into_iter().for_each(|(db, entry)| self.keyspace.replace(db, entry));
+    }
+
+    fn drain(&mut self, mut receive: impl FnMut(&mut Ledger, Entry)) {
+        self.keyspace.invalidate_all();
+        for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
+            if self.keyspace.is_stray(self.number, &entry) {
+                let table = &mut self.keyspace.databases[self.number];
+                let (Ok(place) | Err(place)) = table.search(entry.hash(), entry.name());
+                table.insert(place, entry);
+                continue;
+            }
+            self.keyspace.ledger.removed(self.number, &mut entry);
+            receive(&mut self.keyspace.ledger, entry);
+        }
+    }
+
+    #[inline]
+    fn notify_change(&mut self, key: &[u8], is_new: bool) {
+        if self.keyspace.wants_notices() {
+            let events = [is_new.then_some(CREATED), self.keyspace.notices.current];
+            events.into_iter().flatten().for_each(|event| self.notify(event, key));
+        }
+    }
+
+    pub(super) fn modify(&mut self, place: Place, change: impl FnOnce(&mut Entry)) {
+        let Keyspace { databases, ledger, .. } = &mut *self.keyspace;
+        ledger.eviction.queues.compact(&databases.0);
+        let entry = &mut databases[self.number][place];
+        let before = Footprint::of(entry);
+        change(entry);
+        ledger.changed(self.number, entry, before);
+    }
+
+    fn find(&mut self, key: &[u8]) -> Option<Place> {
+        self.search(self.keyspace.key(key)).ok()
+    }
+
+    /// Counts a use of the key, or removes it if it has expired.
+    fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
+        let place = self.table().search(key.hash, key.name).inspect_err(|_| {
+            if self.access == Access::Write {
+                self.keyspace.ledger.written(self.number, key.name);
+            }
+        })?;
+        if self.is_visible(&self.table()[place]) {
+            if self.counts_uses {
+                let entry = &mut self.keyspace.databases[self.number][place];
+                entry.usage.touch();
+                entry.marks.touch(self.now_ms);
+            }
+            return Ok(place);
+        }
+        // A durable read runs on one replica only, so it must leave the entry where it is.
+        if self.access == Access::Read && self.keyspace.ledger.journal.is_some() {
+            return Err(place);
+        }
+        self.keyspace.discard_as(('x', "expired"), self.number, place);
+        self.keyspace.counters.expired += 1;
+        self.keyspace.ledger.note_no_writer();
+        self.table().search(key.hash, key.name)
+    }
+
+    /// Like [`Self::peek`], for a key that the command has not declared. A bound key is missing unless it is loaded.
+    pub(crate) fn peek_undeclared(&self, key: &[u8]) -> Option<&Entry> {
+        self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
+    }
+
+    /// For a command that writes to another database than its own.
+    pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
+        if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
+    }
+
+    pub(crate) fn claim_fill(&mut self, key: &[u8], lease_ms: u64) -> Claim {
+        self.keyspace.ledger.loading.fills.claim(&fill_key(self.number, key), self.now_ms, lease_ms)
+    }
+
+    pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
+        let ledger = &mut self.keyspace.ledger;
+        let was_live = ledger.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
+        if was_live {
+            ledger.mark_key_ready(self.number, key);
+        }
+        was_live
+    }
+
+    fn clear_lazily(&mut self) {
+        let (db, keyspace) = (self.number, &mut *self.keyspace);
+        keyspace.invalidate_all();
+        // The mover starts again.
+        keyspace.end_export();
+        let ledger = &mut keyspace.ledger;
+        let (table, bytes) = (mem::replace(&mut keyspace.databases[db], Table::new()), ledger.database_bytes[db]);
+        ledger.garbage.databases.push((db, table, ledger.deadlines.take_table(db)));
+        ledger.field_deadlines.take_table(db);
+        ledger.garbage.bytes += bytes;
+        ledger.bytes -= bytes;
+        (ledger.database_bytes[db], ledger.volatile[db]) = (0, 0);
+        ledger.cleared_at[db] = ledger.change_all_versions();
+        ledger.ready.iter_mut().for_each(|ready| ready.add_all());
+        ledger.journal.iter_mut().for_each(|journal| journal.chain(&[db]));
+    }
+}
+
+const CREATED: Event = ('n', "new");
+const DELETED: Event = ('g', "del");

@@ -1,0 +1,234 @@
+//! One part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill tokens.
+//!
+//! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than it
+//! had to, but never gets another key's value. The clock is read only if a deadline needs it.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::mem;
+use std::num::NonZeroU32;
+use std::task::Waker;
+
+use super::Stats;
+use crate::model::deadlines::{ABSOLUTE, Deadlines, Expiring};
+use crate::model::s3fifo::{S3Fifo, Usage, Weighted};
+use crate::model::table::{Item, Place, Table};
+use crate::{Claim, FillToken, Fills};
+
+pub(super) struct Shard<K, V> {
+    /// The queues and the deadlines can span several tables. Here they have one, number 0.
+    tables: [Table<Slot<K, V>>; 1],
+    queues: S3Fifo,
+    deadlines: Deadlines,
+    fills: Fills,
+    waiters: BTreeMap<u64, Vec<Waker>>,
+    /// Waiters whose token has ended. The caller wakes them.
+    pub(super) ready: Vec<Waker>,
+    weight_max: u64,
+    pub(super) stats: Stats,
+}
+
+pub(super) struct Slot<K, V> {
+    key: K,
+    value: V,
+    /// `u64::MAX` stands for none.
+    deadline: u64,
+    hash: u32,
+    weight: NonZeroU32,
+    usage: Usage,
+}
+
+impl<K, V> Shard<K, V> {
+    pub(super) fn new(weight_max: u64) -> Self {
+        Self {
+            tables: [Table::new()],
+            queues: S3Fifo::default(),
+            deadlines: Deadlines::default(),
+            fills: Fills::default(),
+            waiters: BTreeMap::new(),
+            ready: Vec::new(),
+            weight_max,
+            stats: Stats::default(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn get<Q: Eq + ?Sized>(&mut self, hash: u64, key: &Q, clock: &impl Fn() -> u64) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let place = self.find(hash, key, clock);
+        *(if place.is_some() { &mut self.stats.hits } else { &mut self.stats.misses }) += 1;
+        let slot = &mut self.tables[0][place?];
+        slot.usage.touch();
+        Some(&slot.value)
+    }
+
+    pub(super) fn insert(&mut self, hash: u64, mut slot: Slot<K, V>, clock: &impl Fn() -> u64)
+    where
+        K: Eq,
+    {
+        self.revoke(hash);
+        self.expire(clock, EXPIRED_PER_WRITE);
+        self.queues.compact(&self.tables);
+        let found = self.find(hash, &slot.key, clock);
+        if slot.weight() > self.weight_max {
+            return drop(found.map(|place| self.take(place)));
+        }
+        if let Some(place) = found {
+            let stored = &mut self.tables[0][place];
+            slot.usage = stored.usage;
+            slot.usage.touch();
+            let old = mem::replace(stored, slot);
+            self.queues.update(0, stored, old.weight());
+            self.deadlines.update(0, old.hash, old.deadline(), stored.deadline());
+            self.stats.weight = self.stats.weight - old.weight() + stored.weight();
+            self.evict_to(self.weight_max);
+        } else {
+            self.evict_to(self.weight_max - slot.weight());
+            self.queues.update(0, &mut slot, 0);
+            self.deadlines.update(0, slot.hash, None, slot.deadline());
+            self.stats.weight += slot.weight();
+            self.stats.entries += 1;
+            let (Ok(place) | Err(place)) = self.tables[0].search(slot.hash, slot.name());
+            self.tables[0].insert(place, slot);
+        }
+    }
+
+    pub(super) fn remove<Q: Eq + ?Sized>(&mut self, hash: u64, key: &Q, clock: &impl Fn() -> u64) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        self.revoke(hash);
+        self.find(hash, key, clock).map(|place| self.take(place).value)
+    }
+
+    /// Returns the entries, so that they can be dropped outside the lock.
+    pub(super) fn clear(&mut self) -> Table<Slot<K, V>> {
+        self.expire_fills(u64::MAX);
+        (self.queues, self.deadlines, self.stats.entries, self.stats.weight) = Default::default();
+        mem::replace(&mut self.tables[0], Table::new())
+    }
+
+    pub(super) fn expire(&mut self, clock: &impl Fn() -> u64, entries_max: usize) {
+        let Some(now_ms) = self.deadlines.next_expiry().map(|_| clock()) else { return };
+        for _ in 0..entries_max {
+            let Some((_, place)) = self.deadlines.first_expired(&self.tables, now_ms) else { break };
+            self.stats.expired += 1;
+            self.take(place);
+        }
+    }
+
+    /// If the token is taken, `waker` becomes ready when it ends.
+    pub(super) fn claim(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> Claim {
+        self.expire_fills(now_ms);
+        let claim = self.fills.claim(&hash.to_le_bytes(), now_ms, lease_ms);
+        if let (Claim::Taken { .. }, Some(waker)) = (claim, waker) {
+            let waiters = self.waiters.entry(hash).or_default();
+            if !waiters.last().is_some_and(|last| last.will_wake(waker)) {
+                waiters.push(waker.clone());
+            }
+        }
+        claim
+    }
+
+    /// Ends the token, and returns whether it was live.
+    pub(super) fn redeem(&mut self, hash: u64, token: FillToken, now_ms: u64) -> bool {
+        self.expire_fills(now_ms);
+        let was_live = self.fills.redeem(&hash.to_le_bytes(), token, now_ms);
+        if was_live {
+            self.wake(hash);
+        }
+        was_live
+    }
+
+    fn revoke(&mut self, hash: u64) {
+        if !self.fills.is_empty() && self.fills.revoke(&hash.to_le_bytes()) {
+            self.wake(hash);
+        }
+    }
+
+    fn expire_fills(&mut self, now_ms: u64) {
+        while let Some(key) = self.fills.pop_expired(now_ms) {
+            self.wake(u64::from_le_bytes(*key.first_chunk().expect("a token's key is a hash")));
+        }
+    }
+
+    fn wake(&mut self, hash: u64) {
+        self.ready.extend(self.waiters.remove(&hash).unwrap_or_default());
+    }
+
+    /// Removes the entry if it has expired.
+    #[inline]
+    fn find<Q: Eq + ?Sized>(&mut self, hash: u64, key: &Q, clock: &impl Fn() -> u64) -> Option<Place>
+    where
+        K: Borrow<Q>,
+    {
+        let place = self.tables[0].find(hash as u32, |slot| slot.key.borrow() == key)?;
+        if self.tables[0][place].deadline().is_some_and(|deadline| deadline < clock()) {
+            self.stats.expired += 1;
+            self.take(place);
+            return None;
+        }
+        Some(place)
+    }
+
+    fn evict_to(&mut self, weight_max: u64) {
+        while self.stats.weight > weight_max {
+            let (_, place) = self.queues.victim(&mut self.tables).expect("every entry has a ticket");
+            self.stats.evicted += 1;
+            self.take(place);
+        }
+    }
+
+    fn take(&mut self, place: Place) -> Slot<K, V> {
+        let mut slot = self.tables[0].remove(place);
+        let weight = slot.weight();
+        self.queues.forget(&mut slot, weight);
+        self.deadlines.update(0, slot.hash, slot.deadline(), None);
+        self.stats.weight -= weight;
+        self.stats.entries -= 1;
+        slot
+    }
+}
+
+impl<K, V> Slot<K, V> {
+    pub(super) fn new(hash: u64, key: K, value: V, weight: u32, deadline: Option<u64>) -> Self {
+        let weight = NonZeroU32::new(weight).unwrap_or(NonZeroU32::MIN);
+        Self { key, value, deadline: deadline.unwrap_or(u64::MAX), hash: hash as u32, weight, usage: Usage::default() }
+    }
+}
+
+impl<K, V> Item for Slot<K, V> {
+    fn hash(&self) -> u32 {
+        self.hash
+    }
+
+    /// A name only orders the items of one hash. Nothing here depends on that order.
+    fn name(&self) -> &[u8] {
+        &[]
+    }
+}
+
+impl<K, V> Weighted for Slot<K, V> {
+    fn weight(&self) -> u64 {
+        self.weight.get().into()
+    }
+
+    fn usage(&self) -> Usage {
+        self.usage
+    }
+
+    fn usage_mut(&mut self) -> &mut Usage {
+        &mut self.usage
+    }
+}
+
+impl<K, V> Expiring for Slot<K, V> {
+    fn deadline(&self) -> Option<u64> {
+        (self.deadline < ABSOLUTE).then_some(self.deadline)
+    }
+}
+
+/// More than one, so that expired entries go faster than new ones come.
+const EXPIRED_PER_WRITE: usize = 4;

@@ -1,0 +1,45 @@
+//! Redis in memory: values, the keyspace, the commands, and the formats that they read and write.
+//!
+//! Nothing here knows about logs, members or connections. The caller passes in a command and the time, and gets the
+//! reply as bytes. All other folders build on this one.
+//!
+//! | path | contents |
+//! |---|---|
+//! | `resp/` | the wire protocol: a parser for requests and a writer for replies |
+//! | `command/` | the command table: the only source of names, arity, flags and key positions |
+//! | `families/` | the data commands, one file per family |
+//! | `keyspace/` | the databases of one class, with expiry, eviction and versions |
+//! | `value/`, `table.rs` | the collections, and the hash table under them |
+//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for `local/` |
+//! | `local/` | the typed cache inside a process |
+//! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys show keys of another store |
+//! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
+//! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
+//! | `script/` | Lua with its sandbox and libraries (feature `lua`) |
+//! | `acl/` | what a user may do |
+//! | `waiters.rs`, `prefetch.rs` | the queues of blocked commands, and the look-ahead in a pipeline |
+
+pub mod acl;
+pub(crate) mod bindings;
+pub(crate) mod classes;
+pub(crate) mod command;
+mod deadlines;
+pub(crate) mod error;
+pub(crate) mod families;
+pub(crate) mod fill;
+pub(crate) mod glob;
+pub(crate) mod hash;
+pub(crate) mod keyspace;
+pub mod local;
+pub(crate) mod number;
+pub mod partition;
+pub(crate) mod prefetch;
+pub(crate) mod rdb;
+pub(crate) mod resp;
+mod s3fifo;
+#[cfg_attr(not(feature = "lua"), allow(dead_code, reason = "only the interpreter calls much of it"))]
+pub(crate) mod script;
+pub(crate) mod slot;
+pub(crate) mod table;
+pub(crate) mod value;
+pub(crate) mod waiters;

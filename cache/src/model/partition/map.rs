@@ -1,0 +1,222 @@
+//! Maps and sets of slots. Both are sorted lists of ranges.
+
+use std::ops::RangeInclusive;
+
+use triune_transport::GroupId;
+
+use crate::model::hash::Hasher;
+use crate::{SLOTS, slot};
+
+/// Only groups below this number hold slots. Every member has every group, so more would spread the load no further.
+pub const GROUPS_MAX: usize = 16;
+
+/// Assigns a group to every slot. The default assigns all to group 0.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct SlotMap {
+    /// Either empty, or all slots in order. Neighbours have different groups.
+    #[prost(message, repeated, tag = "1")]
+    spans: Vec<Span>,
+}
+
+/// Consecutive slots and their group.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Span {
+    #[prost(uint32, tag = "1")]
+    first: u32,
+    #[prost(uint32, tag = "2")]
+    last: u32,
+    #[prost(uint32, tag = "3")]
+    group: u32,
+}
+
+/// Some of the slots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SlotSet(Vec<RangeInclusive<u16>>);
+
+impl SlotMap {
+    /// O(log spans).
+    pub fn group_of(&self, slot: u16) -> GroupId {
+        self.span_of(slot.into()).unwrap_or(&EVERYTHING).group()
+    }
+
+    /// Returns the group that has all slots, if there is one.
+    #[inline]
+    pub fn sole_group(&self) -> Option<GroupId> {
+        if let [span] = self.spans() { Some(span.group()) } else { None }
+    }
+
+    /// They cover all slots, in order.
+    #[inline]
+    pub fn spans(&self) -> &[Span] {
+        if self.spans.is_empty() { &[EVERYTHING] } else { &self.spans }
+    }
+
+    /// Returns the groups that have slots, in order.
+    pub fn groups(&self) -> Vec<GroupId> {
+        let all = (0..GROUPS_MAX as u32).map(GroupId);
+        all.filter(|group| self.spans().iter().any(|span| span.group() == *group)).collect()
+    }
+
+    /// O(spans).
+    pub fn slots_of(&self, group: GroupId) -> SlotSet {
+        SlotSet(self.spans().iter().filter(|span| span.group() == group).map(Span::slots).collect())
+    }
+
+    /// The groups share `maxmemory` in proportion to their weights.
+    pub(crate) fn weight(&self, group: GroupId) -> u64 {
+        let slots = self.slots_of(group).count() as u64;
+        if slots == 0 { 0 } else { slots + BASE_WEIGHT }
+    }
+
+    /// Whether no slot was ever assigned.
+    #[inline]
+    pub(crate) fn is_initial(&self) -> bool {
+        self.spans.is_empty()
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        let follow = |next, span: &Span| (span.is_valid() && span.first == next).then(|| span.last + 1);
+        self.spans().iter().try_fold(0, follow) == Some(SLOTS.into())
+    }
+
+    pub(crate) fn with(&self, new: Span) -> Self {
+        let before = self.spans().iter().filter(|old| old.first < new.first);
+        let after = self.spans().iter().filter(|old| old.last > new.last);
+        let before = before.map(|old| Span { last: old.last.min(new.first - 1), ..*old });
+        let after = after.map(|old| Span { first: old.first.max(new.last + 1), ..*old });
+        Self::joined(before.chain([new]).chain(after).collect())
+    }
+
+    /// Gives each of the first `groups` groups an equal share, and moves as few slots as possible.
+    pub(crate) fn balanced(&self, groups: u32) -> Self {
+        let groups = groups.clamp(1, GROUPS_MAX as u32);
+        let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
+        let (mut spans, mut rest) = (Vec::new(), self.spans().to_vec());
+        let mut give = |from: &mut Span, group: u32| {
+            let Some(room) = room.get_mut(group as usize) else { return };
+            let count = (from.last + 1 - from.first).min(*room);
+            if count > 0 {
+                spans.push(Span { first: from.first, last: from.first + count - 1, group });
+                from.first += count;
+                *room -= count;
+            }
+        };
+        rest.iter_mut().for_each(|span| give(span, span.group));
+        rest.iter_mut().for_each(|span| (0..groups).for_each(|group| give(span, group)));
+        spans.sort_by_key(|span| span.first);
+        Self::joined(spans)
+    }
+
+    /// Returns the slots that `goal` gives to another group. Each span has one group here too.
+    pub fn moves_to<'a>(&'a self, goal: &'a Self) -> impl Iterator<Item = Span> + 'a {
+        let common = move |first: u32| {
+            let (now, wanted) = (self.span_of(first)?, goal.span_of(first)?);
+            Some(Span { first, last: now.last.min(wanted.last), group: wanted.group })
+        };
+        let spans = std::iter::successors(common(0), move |span| common(span.last + 1));
+        spans.filter(|span| span.group() != self.group_of(span.first as u16))
+    }
+
+    fn span_of(&self, slot: u32) -> Option<&Span> {
+        self.spans().get(self.spans().partition_point(|span| span.last < slot))
+    }
+
+    fn joined(mut spans: Vec<Span>) -> Self {
+        spans.dedup_by(|next, kept| {
+            if next.group == kept.group {
+                kept.last = next.last;
+            }
+            next.group == kept.group
+        });
+        Self { spans }
+    }
+}
+
+impl Span {
+    /// Does not check its arguments: see [`Self::is_valid`].
+    pub fn new(slots: RangeInclusive<u16>, group: GroupId) -> Self {
+        Self { first: (*slots.start()).into(), last: (*slots.end()).into(), group: group.0 }
+    }
+
+    /// Whether it has slots, and they and the group can exist.
+    pub fn is_valid(&self) -> bool {
+        self.first <= self.last && self.last < SLOTS.into() && (self.group as usize) < GROUPS_MAX
+    }
+
+    /// From the first slot to the last.
+    pub fn slots(&self) -> RangeInclusive<u16> {
+        self.first as u16..=self.last as u16
+    }
+
+    /// The group that has these slots, or is to get them.
+    pub fn group(&self) -> GroupId {
+        GroupId(self.group)
+    }
+}
+
+impl From<Span> for SlotSet {
+    fn from(span: Span) -> Self {
+        Self(vec![span.slots()])
+    }
+}
+
+impl SlotSet {
+    pub(crate) fn all() -> Self {
+        EVERYTHING.into()
+    }
+
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        other.0.iter().all(|part| self.range_of(*part.start()).is_some_and(|range| range.contains(part.end())))
+    }
+
+    fn range_of(&self, slot: u16) -> Option<&RangeInclusive<u16>> {
+        self.0.get(self.0.partition_point(|range| *range.end() < slot)).filter(|range| range.contains(&slot))
+    }
+
+    /// O(log ranges).
+    pub fn contains(&self, slot: u16) -> bool {
+        self.range_of(slot).is_some()
+    }
+
+    /// Whether the key's slot is in the set.
+    pub fn contains_key(&self, key: &[u8]) -> bool {
+        self.contains(slot(key))
+    }
+
+    /// Returns the number of slots.
+    pub fn count(&self) -> usize {
+        self.0.iter().map(ExactSizeIterator::len).sum()
+    }
+
+    /// Equal for equal sets, and 0 for the set of all slots.
+    pub fn digest(&self) -> u64 {
+        let bounds = self.0.iter().flat_map(|range| [range.start(), range.end()]);
+        let chain = |digest, bound: &u16| Hasher(digest).long(&bound.to_le_bytes());
+        if self.count() == usize::from(SLOTS) { 0 } else { bounds.fold(1, chain) }
+    }
+}
+
+/// Added to a group's number of slots, so that a group with a single busy slot has room for it.
+const BASE_WEIGHT: u64 = 1024;
+const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_further_group_gets_its_share_and_no_other_slot_moves() {
+        let mut map = SlotMap::default();
+        for groups in 2..=GROUPS_MAX as u32 {
+            let goal = map.balanced(groups);
+            for span in map.clone().moves_to(&goal) {
+                assert_eq!(span.group, groups - 1);
+                map = map.with(span);
+                assert!(map.is_valid());
+            }
+            assert_eq!(map, goal);
+            let share = usize::from(SLOTS) / groups as usize;
+            assert!((0..groups).all(|group| map.slots_of(GroupId(group)).count() - share <= 1));
+        }
+    }
+}

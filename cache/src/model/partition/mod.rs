@@ -1,0 +1,24 @@
+//! Which group holds which slots, and the logged steps that move them.
+//!
+//! A move is a sequence of [`Layout`]s. Each is written to the log of one group, after the one before it has committed:
+//!
+//! ```text
+//! group 0   Planned                                                        ┌─▶ Settled
+//! target       └─▶ Importing ◀── copy ─┐       ┌─ the rest ─▶ Acquired     │
+//! source                               └─ Released               └─▶ sweep ┘
+//! ```
+//! 1. A group serves the slots that the last layout in its own log gives it. The source gives them up before the target
+//!    takes them, so a slot never has two groups.
+//! 2. Every layout after `Planned` follows from the one before, and a group ignores old ones. A step can therefore be
+//!    repeated, by any member and at any time.
+//! 3. The source keeps its durable keys until `Acquired`. An interrupted copy starts again.
+//!
+//! `keyspace/transfer.rs` copies keys, `durable/steps.rs` applies the steps, and `memory/transfer/` takes them.
+
+mod layout;
+mod map;
+mod step;
+
+pub use layout::{Layout, Ownership, Phase};
+pub use map::{GROUPS_MAX, SlotMap, SlotSet, Span};
+pub use step::{Chunk, Claim, Export, Import, Reclassify, Step, StepResult};

@@ -1,0 +1,453 @@
+//! Splits an RDB file into its keys. It finds where each value ends, and leaves the decoding to `values.rs`.
+//!
+//! ```text
+//! file:   "REDIS" and 4 digits, or "VALKEY" and 3 digits; record ...; 255; the CRC64 of all that, or 0
+//! record: an opcode and its operands, or a key: [deadline] [idle time or frequency] type, name, value
+//! ```
+//!
+//! Memory grows with the bytes read, never with a length that the file announces.
+
+use std::io::{self, BufRead};
+
+use super::values::tag::*;
+use super::values::{Limits, Target};
+use super::{Decoder, Encoder, REDIS_7_0, REDIS_7_4, REDIS_8_8, VALKEY_9, crc64};
+use crate::model::hash::Hasher;
+use crate::model::keyspace::Keyspace;
+use crate::model::value::Value;
+
+/// Reads the records of a file in order.
+pub(crate) struct FileReader<R> {
+    input: R,
+    version: u16,
+    /// The bytes of the current record, and the length and checksum of those before it.
+    taken: Vec<u8>,
+    offset: u64,
+    checksum: u64,
+    /// What decompression will add to the current record.
+    inflation: usize,
+    database: u64,
+    /// The key whose value is being read.
+    key: Option<Vec<u8>>,
+    /// The database in which the commands that follow a replica's snapshot begin.
+    pub(crate) stream_database: u64,
+}
+
+pub(crate) enum Record {
+    /// The source text of a library.
+    Functions(Vec<u8>),
+    Key {
+        database: u64,
+        name: Vec<u8>,
+        deadline_ms: Option<i64>,
+        value: Result<Payload, Foreign>,
+    },
+}
+
+/// A value as it is stored: its type and its body.
+pub(crate) struct Payload {
+    version: u16,
+    body: Vec<u8>,
+    /// The length without compression.
+    pub(crate) plain_bytes: usize,
+}
+
+/// Describes a value of a type that Triune does not have.
+pub(crate) type Foreign = String;
+
+/// An RDB file cannot be read to its end.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the RDB file at byte {offset}{}: {cause}", in_key(.key.as_deref()))]
+pub struct FileError {
+    /// How many bytes were read.
+    pub offset: u64,
+    /// The key whose value was being read.
+    pub key: Option<Vec<u8>>,
+    /// Has the kind `InvalidData` or `UnexpectedEof` if the file is damaged or of an unknown version.
+    pub cause: io::Error,
+}
+
+/// The product that is to load a file. The two store the deadlines of hash fields differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Product {
+    /// Redis 7.0 or later, and 7.4 or later if a hash field has a deadline.
+    Redis,
+    /// Any Valkey, and 9.0 or later if a hash field has a deadline.
+    Valkey,
+}
+
+/// Encodes a file in the oldest format that can hold its keys.
+pub(crate) struct FileWriter {
+    product: Product,
+    /// The checksums of the file with the old header and with the new one.
+    checksums: [u64; 2],
+    has_field_deadlines: bool,
+}
+
+impl<R: BufRead> FileReader<R> {
+    pub(crate) fn open(input: R) -> Result<Self, FileError> {
+        let mut reader = Self::new(input, 0);
+        reader.header().map_err(|cause| reader.error(cause))?;
+        Ok(reader)
+    }
+
+    /// Returns `None` after the last record, if the checksum is right.
+    pub(crate) fn next(&mut self) -> Result<Option<Record>, FileError> {
+        self.record().map_err(|cause| self.error(cause))
+    }
+
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset + self.taken.len() as u64
+    }
+
+    fn new(input: R, version: u16) -> Self {
+        let (taken, key) = (Vec::new(), None);
+        Self { input, version, taken, offset: 0, checksum: 0, inflation: 0, database: 0, key, stream_database: 0 }
+    }
+
+    fn error(&mut self, cause: io::Error) -> FileError {
+        FileError { offset: self.offset(), key: self.key.take(), cause }
+    }
+
+    fn header(&mut self) -> io::Result<()> {
+        let header = self.array::<9>()?;
+        let digits = header.strip_prefix(b"REDIS").or(header.strip_prefix(b"VALKEY"));
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        self.version = version.ok_or_else(|| invalid("it does not begin with REDIS or VALKEY"))?;
+        match self.version {
+            FIRST_WITH_CHECKSUM..=REDIS_8_8 | VALKEY_9 => Ok(()),
+            other => {
+                Err(invalid(format!("format {other} is unknown; the newest are those of Redis 8.8 and Valkey 9.1")))
+            }
+        }
+    }
+
+    fn record(&mut self) -> io::Result<Option<Record>> {
+        let mut deadline_ms = None;
+        loop {
+            (self.offset, self.checksum) = (self.offset(), crc64(self.checksum, &self.taken));
+            self.taken.clear();
+            self.key = None;
+            match self.byte()? {
+                DEADLINE_MS => deadline_ms = Some(i64::from_le_bytes(self.array()?)),
+                DEADLINE_S => deadline_ms = Some(i64::from(i32::from_le_bytes(self.array()?)) * 1000),
+                DATABASE => self.database = self.length()?,
+                FUNCTIONS => return Ok(Some(Record::Functions(self.text()?))),
+                FIELD => {
+                    if let (b"repl-stream-db", number) = (&*self.text()?, self.text()?) {
+                        self.stream_database = crate::parse_int(&number).unwrap_or(0).max(0).cast_unsigned();
+                    }
+                }
+                FREQUENCY => self.skip("1")?,
+                IDLE_TIME => self.skip("n")?,
+                TABLE_SIZES => self.skip("nn")?,
+                SLOT_SIZES => self.skip("nnn")?,
+                MODULE_STATE => self.skip("nnn").and_then(|()| self.skip_module())?,
+                END => {
+                    let expected = crc64(self.checksum, &self.taken);
+                    let is_right = [0, expected].contains(&u64::from_le_bytes(self.array()?));
+                    return if is_right {
+                        Ok(None)
+                    } else {
+                        Err(invalid("the checksum is wrong, so the file is damaged"))
+                    };
+                }
+                tag => {
+                    let name = self.text()?;
+                    self.key = Some(name.clone());
+                    let value = self.value(tag)?;
+                    return Ok(Some(Record::Key { database: self.database, name, deadline_ms, value }));
+                }
+            }
+        }
+    }
+
+    fn value(&mut self, tag: u8) -> io::Result<Result<Payload, Foreign>> {
+        let start = self.taken.len();
+        self.inflation = 0;
+        match (tag, self.version == VALKEY_9) {
+            (STRING | SET_INTEGERS | ZSET_ZIPLIST | HASH_ZIPLIST | HASH_LISTPACK | ZSET_LISTPACK | SET_LISTPACK, _) => {
+                self.skip("s")?;
+            }
+            (LIST | SET | LIST_ZIPLISTS, _) => self.skip_many("s")?,
+            (HASH, _) => self.skip_many("ss")?,
+            (ZSET, _) => self.skip_many("s8")?,
+            (LIST_LISTPACKS, _) => self.skip_many("ns")?,
+            (VALKEY_EXPIRING_HASH, true) => self.skip_many("ss8")?,
+            (EXPIRING_HASH, false) => self.skip("8").and_then(|()| self.skip_many("nss"))?,
+            (EXPIRING_HASH_LISTPACK, false) => self.skip("8s")?,
+            (OLD_STREAM | STREAM | STREAM_WITH_ACTIVITY, _) | (STREAM_WITH_PRODUCERS | STREAM_WITH_NACKS, false) => {
+                self.skip_stream(tag)?;
+            }
+            (MODULE, _) => {
+                let name = module_name(self.length()?);
+                return self.skip_module().map(|()| Err(format!("Triune does not have the module type {name}")));
+            }
+            (ARRAY, false) => return self.skip_array().map(|()| Err("Triune does not have arrays".into())),
+            _ => return Err(invalid(format!("type {tag} is unknown"))),
+        }
+        let body = [&[tag], self.taken.split_at(start).1].concat();
+        Ok(Ok(Payload { version: self.version, plain_bytes: body.len() + self.inflation, body }))
+    }
+
+    /// See `streams.rs`.
+    fn skip_stream(&mut self, tag: u8) -> io::Result<()> {
+        self.skip_many("ss")?;
+        self.skip(if tag < STREAM { "nnn" } else { "nnnnnnnn" })?;
+        for _group in 0..self.length()? {
+            self.skip(if tag < STREAM { "snn" } else { "snnn" })?;
+            self.skip_many("888n")?;
+            for _consumer in 0..self.length()? {
+                self.skip(if tag < STREAM_WITH_ACTIVITY { "s8" } else { "s88" })?;
+                self.skip_many("88")?;
+            }
+            if tag >= STREAM_WITH_NACKS {
+                self.skip_many("88")?;
+            }
+        }
+        if tag >= STREAM_WITH_PRODUCERS {
+            self.skip("nn")?;
+            for _producer in 0..self.length()? {
+                self.skip("s")?;
+                self.skip_many("snn")?;
+            }
+            self.skip("nn")?;
+        }
+        Ok(())
+    }
+
+    /// A module marks each item with its kind, so that others can skip it.
+    fn skip_module(&mut self) -> io::Result<()> {
+        loop {
+            match self.length()? {
+                0 => return Ok(()),
+                1 | 2 => self.skip("n")?,
+                3 => self.skip("4")?,
+                4 => self.skip("8")?,
+                5 => self.skip("s")?,
+                _ => return Err(invalid("a module's value is malformed")),
+            }
+        }
+    }
+
+    fn skip_array(&mut self) -> io::Result<()> {
+        let (count, has_cursor) = (self.length()?, self.length()? == 1);
+        self.skip(if has_cursor { "n" } else { "" })?;
+        for _ in 0..count {
+            let (_index, is_number) = (self.length()?, matches!(self.length()?, 1 | 2));
+            self.skip(if is_number { "8" } else { "s" })?;
+        }
+        Ok(())
+    }
+
+    /// Reads a count, and that many items of a layout.
+    fn skip_many(&mut self, layout: &str) -> io::Result<()> {
+        (0..self.length()?).try_for_each(|_| self.skip(layout))
+    }
+
+    /// In a layout, `s` is a string, `n` a number, and a digit that many bytes.
+    fn skip(&mut self, layout: &str) -> io::Result<()> {
+        layout.bytes().try_for_each(|item| match item {
+            b's' => self.skip_string(),
+            b'n' => self.length().map(drop),
+            digit => self.take((digit - b'0').into()),
+        })
+    }
+
+    fn skip_string(&mut self) -> io::Result<()> {
+        let bytes = match self.byte()? {
+            first @ 0xc0..=0xc2 => 1 << (first & 3),
+            0xc3 => {
+                let (compressed, plain) = (self.length()?, self.length()?);
+                self.take(compressed)?;
+                // LZF cannot do better, so a false claim does not raise the limits of the decoder.
+                self.inflation += plain.min(compressed * 128).saturating_sub(compressed) as usize;
+                0
+            }
+            first => self.length_from(first)?,
+        };
+        self.take(bytes)
+    }
+
+    fn text(&mut self) -> io::Result<Vec<u8>> {
+        let start = self.taken.len();
+        self.skip_string()?;
+        let mut decoder = Decoder { rest: self.taken.split_at(start).1, room: usize::MAX, version: self.version };
+        Ok(decoder.string().ok_or_else(|| invalid("a compressed string is malformed"))?.into_owned())
+    }
+
+    fn length(&mut self) -> io::Result<u64> {
+        self.byte().and_then(|first| self.length_from(first))
+    }
+
+    fn length_from(&mut self, first: u8) -> io::Result<u64> {
+        match first {
+            ..0x40 => Ok(first.into()),
+            0x40..0x80 => Ok(u16::from_be_bytes([first & 0x3f, self.byte()?]).into()),
+            0x80 => Ok(u32::from_be_bytes(self.array()?).into()),
+            0x81 => Ok(u64::from_be_bytes(self.array()?)),
+            _ => Err(invalid("a length is malformed")),
+        }
+    }
+
+    fn byte(&mut self) -> io::Result<u8> {
+        self.array().map(|[byte]| byte)
+    }
+
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        self.take(N as u64)?;
+        Ok(*self.taken.last_chunk().expect("N bytes were just taken"))
+    }
+
+    fn take(&mut self, mut count: u64) -> io::Result<()> {
+        while count > 0 {
+            let available = match self.input.fill_buf() {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Ok([]) => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it ends too early")),
+                result => result?,
+            };
+            let length = count.min(available.len() as u64) as usize;
+            self.taken.extend_from_slice(available.split_at(length).0);
+            self.input.consume(length);
+            count -= length as u64;
+        }
+        Ok(())
+    }
+}
+
+impl Payload {
+    /// Does not look at the checksum, which Redis leaves 0 when it moves a slot.
+    pub(crate) fn of_dump(dump: &[u8]) -> Result<Self, Foreign> {
+        let Some(([tag, body @ ..], [low, high, ..])) = dump.split_last_chunk::<10>() else {
+            return Err("the payload is too short".into());
+        };
+        FileReader::new(body, u16::from_le_bytes([*low, *high])).value(*tag).map_err(|error| error.to_string())?
+    }
+
+    /// Returns the argument for `RESTORE`.
+    pub(crate) fn into_dump(mut self) -> Vec<u8> {
+        self.body.extend(self.version.to_le_bytes());
+        self.body.extend(crc64(0, &self.body).to_le_bytes());
+        self.body
+    }
+
+    pub(crate) fn is_string(&self) -> bool {
+        self.body.first() == Some(&STRING)
+    }
+
+    pub(crate) fn has_field_deadlines(&self) -> bool {
+        matches!(self.body.first(), Some(&(VALKEY_EXPIRING_HASH | EXPIRING_HASH | EXPIRING_HASH_LISTPACK)))
+    }
+
+    /// Returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines stay as they are stored.
+    pub(crate) fn decode(&self, clocks: &Keyspace, hasher: Hasher) -> Option<Value> {
+        // The entries of a stream can share long field names.
+        let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
+        let bytes = bytes.saturating_add(1 << 16);
+        let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
+        Decoder { rest: &self.body, room: 0, version: self.version }.value(target)
+    }
+}
+
+impl FileWriter {
+    /// A file begins with this, until [`Self::finish`] tells otherwise.
+    pub(crate) const HEADER: &[u8; 9] = b"REDIS0010";
+
+    pub(crate) fn new(product: Product) -> Self {
+        let checksums = [Self::HEADER, product.header()].map(|header| crc64(0, header));
+        Self { product, checksums, has_field_deadlines: false }
+    }
+
+    /// Encodes the reply of `FUNCTION DUMP`.
+    pub(crate) fn functions(&mut self, dump: &[u8]) -> Option<Vec<u8>> {
+        Some(self.sum(Encoder { bytes: Decoder::open(dump)?.rest.to_vec(), ..Encoder::default() }))
+    }
+
+    pub(crate) fn database(&mut self, number: u8) -> Vec<u8> {
+        self.sum(Encoder { bytes: vec![DATABASE, number], ..Encoder::default() })
+    }
+
+    /// Returns `None` if `dump` is not a reply of Triune's `DUMP`.
+    pub(crate) fn key(&mut self, name: &[u8], deadline_ms: Option<i64>, dump: &[u8]) -> Option<Vec<u8>> {
+        let mut value = Decoder::open(dump).filter(|value| matches!(value.version, REDIS_7_0 | REDIS_7_4))?;
+        let (tag, mut out) = (value.byte()?, Encoder::default());
+        if let Some(deadline_ms) = deadline_ms {
+            out.byte(DEADLINE_MS);
+            out.bytes.extend(deadline_ms.to_le_bytes());
+        }
+        self.has_field_deadlines |= tag == EXPIRING_HASH;
+        let converts = tag == EXPIRING_HASH && self.product == Product::Valkey;
+        out.byte(if converts { VALKEY_EXPIRING_HASH } else { tag });
+        out.string(name);
+        if converts {
+            let (base_ms, count) = (u64::from_le_bytes(value.array()?), value.length()?);
+            out.length(count);
+            for _ in 0..count {
+                let after_ms = value.length()?.checked_sub(1);
+                out.string(&value.string()?);
+                out.string(&value.string()?);
+                out.bytes.extend(after_ms.map_or(u64::MAX, |ms| base_ms.saturating_add(ms)).to_le_bytes());
+            }
+        } else {
+            out.bytes.extend_from_slice(value.rest);
+        }
+        Some(self.sum(out))
+    }
+
+    /// Returns the file's last bytes, and its header.
+    pub(crate) fn finish(self) -> (Vec<u8>, &'static [u8; 9]) {
+        let [old, new] = self.checksums;
+        let (checksum, header) =
+            if self.has_field_deadlines { (new, self.product.header()) } else { (old, Self::HEADER) };
+        ([&[END][..], &crc64(checksum, &[END]).to_le_bytes()].concat(), header)
+    }
+
+    fn sum(&mut self, Encoder { bytes, .. }: Encoder) -> Vec<u8> {
+        self.checksums = self.checksums.map(|checksum| crc64(checksum, &bytes));
+        bytes
+    }
+}
+
+impl Product {
+    /// The header of a file with deadlines of hash fields.
+    fn header(self) -> &'static [u8; 9] {
+        match self {
+            Self::Redis => b"REDIS0012",
+            Self::Valkey => b"VALKEY080",
+        }
+    }
+}
+
+/// A module's ID is nine characters of six bits, and ten bits of version.
+fn module_name(id: u64) -> String {
+    let alphabet = || ('A'..='Z').chain('a'..='z').chain('0'..='9').chain(['-', '_']);
+    (0..9).filter_map(|at| alphabet().nth((id >> (58 - 6 * at) & 63) as usize)).collect()
+}
+
+fn in_key(key: Option<&[u8]>) -> String {
+    key.map(|key| format!(", in the key \"{}\"", key.escape_ascii())).unwrap_or_default()
+}
+
+fn invalid(what: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what.into())
+}
+
+/// The format of Redis 2.6.
+const FIRST_WITH_CHECKSUM: u16 = 5;
+
+// The types that only a file has.
+const MODULE: u8 = 7;
+const ARRAY: u8 = 28;
+
+// The opcodes.
+const SLOT_SIZES: u8 = 244;
+const FUNCTIONS: u8 = 245;
+const MODULE_STATE: u8 = 247;
+const IDLE_TIME: u8 = 248;
+const FREQUENCY: u8 = 249;
+const FIELD: u8 = 250;
+const TABLE_SIZES: u8 = 251;
+const DEADLINE_MS: u8 = 252;
+const DEADLINE_S: u8 = 253;
+const DATABASE: u8 = 254;
+const END: u8 = 255;

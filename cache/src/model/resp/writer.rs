@@ -1,0 +1,180 @@
+//! Writes replies. A command names the RESP3 type, and the writer substitutes the RESP2 type where needed.
+
+use crate::model::number::{Digits, float_text, with_float_text};
+
+/// The protocol version of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Protocol {
+    /// Every connection starts with this version.
+    #[default]
+    Resp2,
+    /// Selected by `HELLO 3`.
+    Resp3,
+}
+
+/// Appends replies to a buffer.
+#[derive(Debug)]
+pub struct Writer<'a> {
+    pub(crate) buffer: &'a mut Vec<u8>,
+    protocol: Protocol,
+    /// Numbers get 17 digits. The length of its replies decides where a logged pipeline ends.
+    pub(crate) follows_redis_7_0: bool,
+}
+
+impl<'a> Writer<'a> {
+    /// Keeps what `buffer` already holds.
+    pub fn new(buffer: &'a mut Vec<u8>, protocol: Protocol) -> Self {
+        Self { buffer, protocol, follows_redis_7_0: false }
+    }
+
+    /// For replies whose structure differs between the versions.
+    pub fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    /// Appends bytes that are already encoded.
+    #[inline]
+    pub fn raw(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Writes `+OK`.
+    pub fn ok(&mut self) {
+        self.raw(b"+OK\r\n");
+    }
+
+    /// Writes a status line, which must not contain a line break.
+    pub fn simple(&mut self, text: &str) {
+        self.line(b'+', text.as_bytes());
+    }
+
+    /// Writes an error that begins with its code, such as `ERR`. Line breaks become spaces.
+    pub fn error(&mut self, text: impl AsRef<[u8]>) {
+        self.buffer.push(b'-');
+        self.buffer.extend(text.as_ref().iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
+        self.raw(b"\r\n");
+    }
+
+    /// Writes a signed integer.
+    pub fn int(&mut self, value: i64) {
+        self.line(b':', &Digits::new(value));
+    }
+
+    /// Writes a length or a number of elements as an integer.
+    pub fn count(&mut self, count: usize) {
+        self.header(b':', count);
+    }
+
+    /// Writes a binary string.
+    pub fn bulk(&mut self, bytes: &[u8]) {
+        self.buffer.reserve(bytes.len() + 16);
+        self.header(b'$', bytes.len());
+        self.raw(bytes);
+        self.raw(b"\r\n");
+    }
+
+    /// Writes a binary string or null.
+    pub fn optional(&mut self, bytes: Option<&[u8]>) {
+        self.or_null(bytes, Self::bulk);
+    }
+
+    /// Writes null in place of a string.
+    pub fn null(&mut self) {
+        self.raw(if self.is_resp3() { b"_\r\n" } else { b"$-1\r\n" });
+    }
+
+    /// Writes null in place of an array.
+    pub fn null_array(&mut self) {
+        self.raw(if self.is_resp3() { b"_\r\n" } else { b"*-1\r\n" });
+    }
+
+    /// Announces `len` replies.
+    pub fn array(&mut self, len: usize) {
+        self.header(b'*', len);
+    }
+
+    /// Announces `len` keys, each followed by its value.
+    pub fn map(&mut self, len: usize) {
+        if self.is_resp3() { self.header(b'%', len) } else { self.array(2 * len) }
+    }
+
+    /// Announces `len` distinct replies in no particular order.
+    pub fn set(&mut self, len: usize) {
+        self.header(if self.is_resp3() { b'~' } else { b'*' }, len);
+    }
+
+    /// Announces a message of `len` parts that answers no request.
+    pub fn push(&mut self, len: usize) {
+        self.header(if self.is_resp3() { b'>' } else { b'*' }, len);
+    }
+
+    /// Writes a number with the fewest digits that identify it.
+    pub fn double(&mut self, value: f64) {
+        if self.follows_redis_7_0 {
+            return self.formatted_double(float_text(value, 17).as_bytes());
+        }
+        with_float_text(value, |text| self.formatted_double(text));
+    }
+
+    /// Writes text that a client shows without escaping.
+    pub fn verbatim(&mut self, text: &[u8]) {
+        if !self.is_resp3() {
+            return self.bulk(text);
+        }
+        self.header(b'=', text.len() + 4);
+        self.raw(b"txt:");
+        self.raw(text);
+        self.raw(b"\r\n");
+    }
+
+    pub(crate) fn formatted_double(&mut self, text: &[u8]) {
+        if self.is_resp3() { self.line(b',', text) } else { self.bulk(text) }
+    }
+
+    pub(crate) fn or_null<T>(&mut self, value: Option<T>, write: impl FnOnce(&mut Self, T)) {
+        match value {
+            Some(value) => write(self, value),
+            None => self.null(),
+        }
+    }
+
+    pub(crate) fn bulks<T: AsRef<[u8]>>(&mut self, items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator>) {
+        let items = items.into_iter();
+        self.array(items.len());
+        items.for_each(|item| self.bulk(item.as_ref()));
+    }
+
+    /// Announces `len` elements. If they are `paired`, each begins with [`Self::pair`]. RESP2 flattens pairs.
+    pub(crate) fn elements(&mut self, len: usize, paired: bool) {
+        self.array(if paired && !self.is_resp3() { 2 * len } else { len });
+    }
+
+    pub(crate) fn pair(&mut self) {
+        if self.is_resp3() {
+            self.array(2);
+        }
+    }
+
+    fn is_resp3(&self) -> bool {
+        self.protocol == Protocol::Resp3
+    }
+
+    fn header(&mut self, kind: u8, len: usize) {
+        match len {
+            0..10 => self.raw(&[kind, b'0' + len as u8, b'\r', b'\n']),
+            10..100 => self.raw(&[kind, b'0' + len as u8 / 10, b'0' + len as u8 % 10, b'\r', b'\n']),
+            _ => self.line(kind, &Digits::new(len as i64)),
+        }
+    }
+
+    pub(crate) fn line(&mut self, kind: u8, text: &[u8]) {
+        self.buffer.push(kind);
+        self.raw(text);
+        self.raw(b"\r\n");
+    }
+}
+
+/// Appends a command in the form that clients send.
+pub fn encode_request(args: &[&[u8]], out: &mut Vec<u8>) {
+    Writer::new(out, Protocol::Resp2).bulks(args);
+}

@@ -1,0 +1,183 @@
+//! Chooses items to evict with S3-FIFO, by weight (Yang et al., SOSP 2023). The keyspace and the local cache share it.
+//!
+//! ```text
+//! new key ─▶ small queue (10 %) ── used again ──▶ main queue ── used again: another round
+//!                │ not used                        ▲     └───── not used: evicted
+//!                ▼                                 │
+//!      evicted, hash kept as a ghost ── set again ─┘
+//! ```
+//!
+//! A queue holds tickets, not keys. Deleting a key leaves its ticket behind; a ticket is valid only while an item
+//! with its hash carries its tag. Items live in the caller's tables, which tickets name by their index.
+
+use std::collections::VecDeque;
+
+use crate::model::table::{Item, Place, Table};
+
+pub(crate) trait Weighted: Item {
+    fn weight(&self) -> u64;
+    fn usage(&self) -> Usage;
+    fn usage_mut(&mut self) -> &mut Usage;
+}
+
+/// An item's recent uses and the tag of its ticket. The default stands for an item that is in no queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage(u16);
+
+#[derive(Debug, Default)]
+pub(crate) struct S3Fifo {
+    small: Queue,
+    main: Queue,
+    /// Hashes of recently evicted keys. A new one overwrites an old one, which approximates the paper's ghost queue.
+    ghosts: Vec<u32>,
+    serial: u16,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    tickets: VecDeque<Ticket>,
+    items: usize,
+    weight: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ticket {
+    hash: u32,
+    tag: u16,
+    table: u8,
+}
+
+impl S3Fifo {
+    /// Follows every write. Queues a new item, or notes that one no longer has `old_weight`.
+    pub(crate) fn update(&mut self, table: u8, item: &mut impl Weighted, old_weight: u64) {
+        let Usage(usage) = item.usage();
+        if usage & QUEUED != 0 {
+            let queue = self.queue(usage);
+            queue.weight = queue.weight - old_weight + item.weight();
+        } else {
+            let returned = self.ghost(item.hash()).is_some_and(|ghost| *ghost == item.hash());
+            self.enqueue(table, item, if returned { MAIN } else { 0 });
+        }
+    }
+
+    /// `weight` is the item's weight at its last [`Self::update`].
+    pub(crate) fn forget(&mut self, item: &mut impl Weighted, weight: u64) {
+        let Usage(usage) = std::mem::take(item.usage_mut());
+        if usage & QUEUED != 0 {
+            let queue = self.queue(usage);
+            queue.items -= 1;
+            queue.weight -= weight;
+        }
+    }
+
+    /// Returns an item that the caller must remove and [forget](Self::forget).
+    pub(crate) fn victim<T: Weighted>(&mut self, tables: &mut [Table<T>]) -> Option<(u8, Place)> {
+        let mut reprieves = 0;
+        loop {
+            let from_small = self.small.weight * 9 > self.main.weight;
+            let ticket = if from_small { &mut self.small } else { &mut self.main }.tickets.pop_front()?;
+            let Some(place) = ticket.find(tables) else { continue };
+            let item = &mut tables.get_mut(usize::from(ticket.table))?[place];
+            let hits = item.usage().hits();
+            if hits == 0 || reprieves == REPRIEVES_MAX {
+                if from_small {
+                    self.add_ghost(ticket.hash);
+                }
+                return Some((ticket.table, place));
+            }
+            reprieves += 1;
+            self.forget(item, item.weight());
+            self.enqueue(ticket.table, item, MAIN | (hits - 1));
+        }
+    }
+
+    /// Drops a few invalid tickets if they are the majority. Otherwise a cache that is never full would collect them.
+    pub(crate) fn compact<T: Weighted>(&mut self, tables: &[Table<T>]) {
+        for queue in [&mut self.small, &mut self.main] {
+            for _ in 0..queue.tickets.len().saturating_sub(2 * queue.items).min(4) {
+                let valid = queue.tickets.pop_front().filter(|ticket| ticket.find(tables).is_some());
+                queue.tickets.extend(valid);
+            }
+            // The small queue holds everything until the first eviction, and a ring buffer touches all of its memory.
+            if queue.tickets.capacity() > 64 + 3 * queue.tickets.len() {
+                queue.tickets.shrink_to(queue.tickets.len() * 3 / 2);
+            }
+        }
+    }
+
+    /// An estimate of the memory of the tickets and the ghosts.
+    pub(crate) fn bytes(&self) -> u64 {
+        (self.small.items + self.main.items) as u64 * ITEM_BYTES
+    }
+
+    #[cfg(test)]
+    pub(crate) fn tickets(&self) -> usize {
+        self.small.tickets.len() + self.main.tickets.len()
+    }
+
+    fn enqueue(&mut self, table: u8, item: &mut impl Weighted, usage: u16) {
+        self.serial = self.serial.wrapping_add(SERIAL_STEP);
+        *item.usage_mut() = Usage(self.serial | QUEUED | usage);
+        let queue = self.queue(usage);
+        queue.tickets.push_back(Ticket { hash: item.hash(), tag: item.usage().tag(), table });
+        queue.items += 1;
+        queue.weight += item.weight();
+    }
+
+    fn queue(&mut self, usage: u16) -> &mut Queue {
+        if usage & MAIN == 0 { &mut self.small } else { &mut self.main }
+    }
+
+    fn ghost(&mut self, hash: u32) -> Option<&mut u32> {
+        let index = (hash as usize).checked_rem(self.ghosts.len())?;
+        self.ghosts.get_mut(index)
+    }
+
+    fn add_ghost(&mut self, hash: u32) {
+        let items = self.small.items + self.main.items;
+        if !(items / 2..=items * 2).contains(&self.ghosts.len()) {
+            self.ghosts = vec![0; items];
+        }
+        if let Some(ghost) = self.ghost(hash) {
+            *ghost = hash;
+        }
+    }
+}
+
+impl Usage {
+    /// Recent uses, at most 3.
+    pub(crate) fn hits(self) -> u16 {
+        self.0 & HITS
+    }
+
+    pub(crate) fn touch(&mut self) {
+        if self.hits() < HITS {
+            self.0 += 1;
+        }
+    }
+
+    /// Forgets one use.
+    pub(crate) fn age(&mut self) {
+        self.0 -= self.hits().min(1);
+    }
+
+    fn tag(self) -> u16 {
+        self.0 & !HITS
+    }
+}
+
+impl Ticket {
+    fn find<T: Weighted>(self, tables: &[Table<T>]) -> Option<Place> {
+        tables.get(usize::from(self.table))?.find(self.hash, |item| item.usage().tag() == self.tag)
+    }
+}
+
+// The bits of a `Usage`. All but the hits form the tag.
+const HITS: u16 = 0b11;
+const MAIN: u16 = 1 << 2;
+const QUEUED: u16 = 1 << 3;
+const SERIAL_STEP: u16 = 1 << 4;
+/// A ticket in a queue that is two thirds full, and a ghost.
+const ITEM_BYTES: u64 = 16;
+/// Bounds the time of one eviction when nearly all keys were used recently.
+const REPRIEVES_MAX: usize = 1024;

@@ -1,0 +1,150 @@
+//! The libraries of functions, as they are stored, listed and dumped. `docs/internals/formats-cache.md` describes the encoding.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::header::ScriptFlags;
+use crate::model::error::{Error, Result};
+use crate::model::rdb;
+use crate::{Writer, glob_match};
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Catalog {
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) libraries: Vec<Library>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Library {
+    /// Drawn at each load. It tells an interpreter whether its compiled form is current.
+    #[prost(fixed64, tag = "1")]
+    pub(crate) id: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub(crate) code: Bytes,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) functions: Vec<Signature>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Signature {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(bytes = "vec", optional, tag = "2")]
+    pub(crate) description: Option<Vec<u8>>,
+    /// See [`ScriptFlags`].
+    #[prost(uint32, tag = "3")]
+    pub(crate) flags: u32,
+}
+
+impl Catalog {
+    pub(crate) fn find(&self, name: &[u8]) -> Option<(&Library, &Signature)> {
+        self.functions().find(|(_, function)| function.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
+        self.libraries.extract_if(.., |library| library.name.as_bytes() == name).count() > 0
+    }
+
+    /// After an error the catalog must be discarded.
+    pub(crate) fn add(&mut self, library: Library) -> Result {
+        if self.remove(library.name.as_bytes()) {
+            return Err(format!("ERR Library {} already exists", library.name).into());
+        }
+        self.libraries.push(library);
+        let mut names = BTreeSet::new();
+        match self.functions().find(|(_, function)| !names.insert(function.name.to_ascii_lowercase())) {
+            Some((_, function)) => Err(format!("ERR Function {} already exists", function.name).into()),
+            None if names.len() > FUNCTIONS_MAX || self.encoded_len() > BYTES_MAX => Err(FULL),
+            None => Ok(()),
+        }
+    }
+
+    /// The number of libraries and of functions.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        (self.libraries.len(), self.libraries.iter().map(|library| library.functions.len()).sum())
+    }
+
+    /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
+    pub(crate) fn list(&self, mut options: &[&[u8]], out: &mut Writer<'_>) -> Result {
+        let (mut with_code, mut pattern) = (false, None);
+        while let Some(option) = options.split_off_first() {
+            if !with_code && option.eq_ignore_ascii_case(b"withcode") {
+                with_code = true;
+            } else if pattern.is_none() && option.eq_ignore_ascii_case(b"libraryname") {
+                pattern =
+                    Some(*options.split_off_first().ok_or(Error::new("ERR library name argument was not given"))?);
+            } else {
+                return Err(Error::join(&[b"ERR Unknown argument ", option]));
+            }
+        }
+        let pattern = pattern.unwrap_or(b"*").to_ascii_lowercase();
+        let listed =
+            self.libraries.iter().filter(|library| glob_match(&pattern, library.name.to_lowercase().as_bytes()));
+        out.array(listed.clone().count());
+        listed.for_each(|library| library.describe(with_code, out));
+        Ok(())
+    }
+
+    pub(crate) fn dump(&self) -> Vec<u8> {
+        let mut encoder = rdb::Encoder::default();
+        for library in &self.libraries {
+            encoder.byte(RDB_FUNCTION);
+            encoder.string(&library.code);
+        }
+        encoder.finish()
+    }
+
+    fn functions(&self) -> impl Iterator<Item = (&Library, &Signature)> {
+        self.libraries.iter().flat_map(|library| library.functions.iter().map(move |function| (library, function)))
+    }
+}
+
+impl Library {
+    fn describe(&self, with_code: bool, out: &mut Writer<'_>) {
+        out.map(3 + usize::from(with_code));
+        ["library_name", &self.name, "engine", "LUA", "functions"].iter().for_each(|text| out.bulk(text.as_bytes()));
+        out.array(self.functions.len());
+        for Signature { name, description, flags } in &self.functions {
+            out.map(3);
+            ["name", name, "description"].iter().for_each(|text| out.bulk(text.as_bytes()));
+            out.optional(description.as_deref());
+            out.bulk(b"flags");
+            let flags = ScriptFlags(*flags).names();
+            out.set(flags.len());
+            flags.iter().for_each(|flag| out.simple(flag));
+        }
+        if with_code {
+            out.bulk(b"library_code");
+            out.bulk(&self.code);
+        }
+    }
+}
+
+/// Returns the code of each library in the result of [`Catalog::dump`].
+pub(crate) fn read_dump(payload: &[u8]) -> Result<Vec<Bytes>> {
+    let mut decoder =
+        rdb::Decoder::open(payload).ok_or(Error::new("ERR DUMP payload version or checksum are wrong"))?;
+    let (mut codes, mut bytes) = (Vec::new(), 0);
+    while !decoder.is_empty() {
+        if decoder.byte() != Some(RDB_FUNCTION) {
+            return Err(Error::new("ERR given type is not a function"));
+        }
+        let code = decoder.string().ok_or(Error::new("ERR Failed loading library payload"))?;
+        bytes += code.len();
+        if bytes > BYTES_MAX || codes.len() == FUNCTIONS_MAX {
+            return Err(FULL);
+        }
+        codes.push(Bytes::copy_from_slice(&code));
+    }
+    Ok(codes)
+}
+
+/// Redis' `RDB_OPCODE_FUNCTION2`.
+const RDB_FUNCTION: u8 = 245;
+const BYTES_MAX: usize = 8 << 20;
+const FUNCTIONS_MAX: usize = 4096;
+const FULL: Error = Error::new("ERR the libraries may have 8 MiB and 4096 functions together; delete some first");

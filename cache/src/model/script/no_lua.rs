@@ -1,0 +1,39 @@
+//! Takes the place of the interpreter if the crate is built without the feature `lua`. No script compiles then.
+
+use super::{Host, Invocation, Signature};
+use crate::model::error::Result;
+use crate::{Error, Writer};
+
+#[derive(Debug)]
+pub(super) struct Interpreter;
+
+#[derive(Debug)]
+pub(super) enum Compiled {}
+
+impl Interpreter {
+    pub(super) fn new() -> Self {
+        Self
+    }
+
+    pub(super) fn compile(&self, _: &[u8]) -> Result<Compiled> {
+        Err(MISSING)
+    }
+
+    pub(super) fn load(&self, _: &[u8], _: &mut dyn Host) -> Result<Vec<(Signature, Compiled)>> {
+        Err(MISSING)
+    }
+
+    pub(super) fn call(&self, code: &Compiled, _: &Invocation<'_>, _: &mut dyn Host, _: &mut Writer<'_>) {
+        match *code {}
+    }
+
+    pub(super) fn tidy(&self) -> bool {
+        true
+    }
+}
+
+pub(crate) fn sha1(_: &[u8]) -> String {
+    String::new()
+}
+
+const MISSING: Error = Error::new("ERR this server was built without the feature `lua`");

@@ -1,0 +1,378 @@
+//! A hash table that is sorted by hash. It holds the keys of a database and the elements of collections.
+//!
+//! ```text
+//! top bits of `skew`      00      01      10      11       directory (extendible hashing: Fagin et al., 1979)
+//!                          ▼       ▼       ▼       ▼
+//! range of hashes       [a·bc·] [·de·f] [g··hi·j··k·]      segments (ordered linear probing: Amble and Knuth, 1974)
+//! ```
+//!
+//! 1. Items are sorted by hash, then by name. The order does not depend on the table's history, so replicas agree on
+//!    it, and a `SCAN` cursor is simply a hash: no item is missed or repeated, however the table grows or shrinks.
+//! 2. An item lies at or after its home slot, with no empty slot in between.
+//! 3. An insert resizes or splits one segment, so there is no pause for rehashing.
+//! 4. Segments differ in width by up to a factor of two, as in spiral storage (Martin, 1979). Equal segments would all
+//!    grow at the same time, and none would reuse the memory that another has freed.
+
+#![expect(clippy::indexing_slicing, reason = "every index is computed in this file")]
+
+use std::collections::BTreeSet;
+use std::ops::{Index, IndexMut};
+use std::{iter, mem};
+
+use crate::model::hash::Rng;
+
+pub(crate) trait Item {
+    fn hash(&self) -> u32;
+    fn name(&self) -> &[u8];
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Table<T> {
+    /// Indexes into `segments`. Its length is a power of two, or 0 before the first split.
+    directory: Box<[u32]>,
+    segments: Vec<Segment<T>>,
+    len: usize,
+}
+
+/// Where an item is or belongs. It is valid until the next insert or removal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Place {
+    segment: usize,
+    slot: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Segment<T> {
+    /// The home slots, then any overflow. Probing does not wrap around.
+    slots: Vec<Option<T>>,
+    homes: usize,
+    len: usize,
+    span: Span,
+    /// Home slots for each hash, times 2³².
+    stride: u64,
+}
+
+/// The hashes of a segment.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    first: u32,
+    last: u32,
+    /// The number of top bits that they share after [`skew`].
+    depth: u32,
+}
+
+impl<T: Item> Table<T> {
+    pub(crate) fn new() -> Self {
+        let all = Span { first: 0, last: u32::MAX, depth: 0 };
+        Self { directory: Box::default(), segments: vec![Segment::build(all, 0, iter::empty())], len: 0 }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the item's place, or else the place to insert it.
+    #[inline]
+    pub(crate) fn search(&self, hash: u32, name: &[u8]) -> Result<Place, Place> {
+        let mut place = self.lower_bound(hash);
+        while let Some(item) = self.with_hash(place, hash) {
+            match item.name().cmp(name) {
+                std::cmp::Ordering::Less => place.slot += 1,
+                std::cmp::Ordering::Equal => return Ok(place),
+                std::cmp::Ordering::Greater => break,
+            }
+        }
+        Err(place)
+    }
+
+    pub(crate) fn lookup(&self, hash: u32, name: &[u8]) -> Option<&T> {
+        self.search(hash, name).ok().map(|place| &self[place])
+    }
+
+    /// Finds an item without its name, so that queues and indexes need not copy names.
+    pub(crate) fn find(&self, hash: u32, accept: impl Fn(&T) -> bool) -> Option<Place> {
+        let mut place = self.lower_bound(hash);
+        while !accept(self.with_hash(place, hash)?) {
+            place.slot += 1;
+        }
+        Some(place)
+    }
+
+    /// Reads the slots where an item probably lies, without a branch on their contents. The result has no meaning.
+    #[inline]
+    pub(crate) fn prefetch(&self, hash: u32) -> bool {
+        let segment = &self.segments[self.segment_of(hash)];
+        let is_used = |offset| segment.slots.get(segment.home(hash) + offset).is_some_and(Option::is_some);
+        is_used(0) ^ is_used(2) ^ is_used(4)
+    }
+
+    pub(crate) fn insert(&mut self, place: Place, item: T) {
+        let segment = &mut self.segments[place.segment];
+        segment.insert(place.slot, item);
+        self.len += 1;
+        if segment.len > UNSPREAD_MAX && segment.len * 100 > segment.homes * LOAD_PERCENT_MAX {
+            if segment.len > SPLIT_LEN && segment.span.depth < DEPTH_MAX {
+                self.split(place.segment);
+            } else {
+                segment.resize();
+            }
+        }
+    }
+
+    pub(crate) fn remove(&mut self, place: Place) -> T {
+        let segment = &mut self.segments[place.segment];
+        let item = segment.remove(place.slot);
+        self.len -= 1;
+        if segment.len * 2 < segment.homes {
+            segment.resize();
+        }
+        // Segments do not merge. The table is rebuilt instead, once that moves under 1 % of what it once held.
+        if self.len < (self.segments.len() - 1) * 4 {
+            for item in mem::replace(self, Self::new()).into_items() {
+                let (Ok(place) | Err(place)) = self.search(item.hash(), item.name());
+                self.insert(place, item);
+            }
+        }
+        item
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.iter_from(0)
+    }
+
+    /// Unlike the other iterators, this one has no defined order.
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.segments.iter_mut().flat_map(|segment| &mut segment.slots).flatten()
+    }
+
+    pub(crate) fn into_items(mut self) -> impl Iterator<Item = T> {
+        self.segments.sort_by_cached_key(|segment| segment.slots.iter().flatten().next().map(T::hash));
+        self.segments.into_iter().flat_map(|segment| segment.slots).flatten()
+    }
+
+    /// Returns about `count` items and the next cursor, which is 0 at the end.
+    pub(crate) fn scan(&self, cursor: u32, count: usize) -> (Vec<&T>, u32) {
+        let mut items: Vec<&T> = Vec::new();
+        for item in self.iter_from(cursor) {
+            if items.len() >= count && items.last().is_some_and(|last| last.hash() != item.hash()) {
+                return (items, item.hash());
+            }
+            items.push(item);
+        }
+        (items, 0)
+    }
+
+    /// Iterates over all items, beginning with a random one.
+    pub(crate) fn iter_random<'a>(&'a self, rng: &mut Rng) -> impl Iterator<Item = &'a T> + use<'a, T> {
+        // The first item after a random hash would favour items behind wide gaps. Skipping some evens that out.
+        let start = self.iter_from(rng.next() as u32);
+        start.chain(self.iter()).chain(self.iter()).skip(rng.below(self.len.min(32))).take(self.len)
+    }
+
+    /// Returns `count` distinct random items, or all if there are fewer.
+    pub(crate) fn sample(&self, count: usize, rng: &mut Rng) -> Vec<&T> {
+        let count = count.min(self.len);
+        let mut seen = BTreeSet::new();
+        if count * 8 < self.len {
+            let draws = (0..count * 4).filter_map(|_| self.iter_random(rng).next());
+            let items: Vec<_> = draws.filter(|&item| seen.insert(item.name())).take(count).collect();
+            if items.len() == count {
+                return items;
+            }
+        }
+        let mut items: Vec<_> = self.iter().collect();
+        (0..count).for_each(|at| items.swap(at, at + rng.below(self.len - at)));
+        items.truncate(count);
+        items
+    }
+
+    pub(crate) fn iter_from(&self, hash: u32) -> impl Iterator<Item = &T> {
+        let next = |&hash: &u32| self.segments[self.segment_of(hash)].span.last.checked_add(1);
+        let places = iter::successors(Some(hash), next).map(|hash| self.lower_bound(hash));
+        places.flat_map(|place| &self.segments[place.segment].slots[place.slot..]).flatten()
+    }
+
+    fn segment_of(&self, hash: u32) -> usize {
+        self.directory.get(scale(skew(hash), self.directory.len())).map_or(0, |&index| index as usize)
+    }
+
+    #[inline]
+    fn lower_bound(&self, hash: u32) -> Place {
+        let index = self.segment_of(hash);
+        let segment = &self.segments[index];
+        let home = segment.home(hash);
+        let run = &segment.slots[home..];
+        let is_before = |slot: &Option<T>| slot.as_ref().is_some_and(|item| item.hash() < hash);
+        // Runs are long only while items arrive in hash order, as when one table is copied into another.
+        let near = run.iter().take(16).position(|slot| !is_before(slot));
+        Place { segment: index, slot: home + near.unwrap_or_else(|| run.partition_point(is_before)) }
+    }
+
+    fn with_hash(&self, place: Place, hash: u32) -> Option<&T> {
+        self.segments[place.segment].slots.get(place.slot)?.as_ref().filter(|item| item.hash() == hash)
+    }
+
+    /// Moves the upper half of a segment into a new segment.
+    fn split(&mut self, index: usize) {
+        let segment = &mut self.segments[index];
+        let ([low, high], len) = (segment.span.halves(), segment.len);
+        let depth = high.depth;
+        let lower = segment.slots.iter().flatten().take_while(|item| item.hash() < high.first).count();
+        let mut items = mem::take(&mut segment.slots).into_iter().flatten();
+        *segment = Segment::build(low, lower, items.by_ref().take(lower));
+        if self.directory.len() < 1 << depth {
+            self.directory = (0..1usize << depth).map(|at| self.directory.get(at / 2).copied().unwrap_or(0)).collect();
+        }
+        let size = self.directory.len();
+        self.directory[scale(skew(high.first), size)..=scale(skew(high.last), size)].fill(self.segments.len() as u32);
+        self.segments.push(Segment::build(high, len - lower, items));
+    }
+}
+
+impl<T> Index<Place> for Table<T> {
+    type Output = T;
+
+    fn index(&self, place: Place) -> &T {
+        self.segments[place.segment].slots[place.slot].as_ref().expect("a search found this place")
+    }
+}
+
+impl<T> IndexMut<Place> for Table<T> {
+    fn index_mut(&mut self, place: Place) -> &mut T {
+        self.segments[place.segment].slots[place.slot].as_mut().expect("a search found this place")
+    }
+}
+
+impl<T: Item> Segment<T> {
+    fn build(span: Span, len: usize, sorted: impl Iterator<Item = T>) -> Self {
+        let homes = if len > UNSPREAD_MAX { len * 3 / 2 } else { 0 };
+        let stride = ((homes as u64) << 32) / (u64::from(span.last - span.first) + 1);
+        let mut segment = Self { slots: Vec::with_capacity(homes + len.min(4)), homes, len, span, stride };
+        for item in sorted {
+            segment.pad(segment.home(item.hash()));
+            segment.push(item);
+        }
+        segment.pad(homes);
+        segment
+    }
+
+    fn resize(&mut self) {
+        *self = Self::build(self.span, self.len, mem::take(&mut self.slots).into_iter().flatten());
+    }
+
+    fn home(&self, hash: u32) -> usize {
+        ((u64::from(hash - self.span.first) * self.stride) >> 32) as usize
+    }
+
+    fn insert(&mut self, at: usize, item: T) {
+        self.len += 1;
+        if let Some(last) = self.slots[at..].iter_mut().try_fold(item, |item, slot| slot.replace(item)) {
+            self.push(last);
+        }
+    }
+
+    fn remove(&mut self, mut at: usize) -> T {
+        self.len -= 1;
+        while matches!(self.slots.get(at + 1), Some(Some(next)) if self.home(next.hash()) <= at) {
+            self.slots.swap(at, at + 1);
+            at += 1;
+        }
+        self.slots[at].take().expect("a search found this place")
+    }
+
+    fn pad(&mut self, len: usize) {
+        self.slots.resize_with(len.max(self.slots.len()), || None);
+    }
+
+    fn push(&mut self, item: T) {
+        if self.slots.len() == self.slots.capacity() {
+            self.slots.reserve_exact(2 + self.slots.len() / 32);
+        }
+        self.slots.push(Some(item));
+    }
+}
+
+impl Span {
+    fn halves(self) -> [Self; 2] {
+        let depth = self.depth + 1;
+        let middle = (skew(self.first) >> (32 - depth) | 1) << (32 - depth);
+        let (mut below, mut above) = (self.first, self.last);
+        while above - below > 1 {
+            let hash = below.midpoint(above);
+            *(if skew(hash) < middle { &mut below } else { &mut above }) = hash;
+        }
+        [Self { last: below, depth, ..self }, Self { first: above, depth, ..self }]
+    }
+}
+
+/// Keeps the order of hashes, and packs the highest twice as densely as the lowest: (4x − x²) / 3 for x from 0 to 1.
+fn skew(hash: u32) -> u32 {
+    let hash = u64::from(hash);
+    ((4 * hash - (hash * hash).div_ceil(1 << 32)) / 3) as u32
+}
+
+/// Maps a hash to `0..len` and keeps the order.
+fn scale(hash: u32, len: usize) -> usize {
+    ((u64::from(hash) * len as u64) >> 32) as usize
+}
+
+/// Up to this length a segment is a sorted array without empty slots.
+const UNSPREAD_MAX: usize = 4;
+const LOAD_PERCENT_MAX: usize = 85;
+const SPLIT_LEN: usize = 1024;
+/// Bounds the directory even if many hashes are equal.
+const DEPTH_MAX: u32 = 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Item for (u32, [u8; 1]) {
+        fn hash(&self) -> u32 {
+            self.0
+        }
+
+        fn name(&self) -> &[u8] {
+            &self.1
+        }
+    }
+
+    #[test]
+    fn the_halves_of_a_span_are_what_the_directory_tells_apart() {
+        let mut spans = vec![Span { first: 0, last: u32::MAX, depth: 0 }];
+        for depth in 1..=DEPTH_MAX {
+            // All spans at first, and an even sample of the deeper ones.
+            spans = spans.iter().step_by(if depth > 12 { 2 } else { 1 }).flat_map(|span| span.halves()).collect();
+            for [low, high] in spans.as_chunks().0 {
+                let prefix = |hash| skew(hash) >> (32 - depth);
+                let even = prefix(low.first) & !1;
+                assert_eq!([low.first, low.last, high.first, high.last].map(prefix), [even, even, even + 1, even + 1]);
+                assert_eq!(low.last + 1, high.first);
+            }
+        }
+    }
+
+    #[test]
+    fn it_equals_a_sorted_set_while_it_grows_and_shrinks() {
+        let mut rng = Rng(1);
+        // Few distinct hashes cause collisions, and the shift causes long runs.
+        let draw = |_| (Rng(rng.below(3000) as u64).next() as u32 >> (rng.below(2) * 9), [rng.below(3) as u8]);
+        let items: Vec<_> = (0..9000).map(draw).collect();
+        let (mut table, mut model) = (Table::new(), BTreeSet::new());
+        for (step, item) in items.iter().chain(&items).enumerate() {
+            match table.search(item.0, &item.1) {
+                Ok(place) => assert_eq!(Some(table.remove(place)), model.take(item)),
+                Err(place) => {
+                    assert!(model.insert(*item));
+                    table.insert(place, *item);
+                }
+            }
+            if step % 500 == 0 {
+                assert!(table.iter().eq(&model));
+                assert!(table.iter_from(item.0).eq(model.range((item.0, [0])..)));
+                assert!(table.clone().into_items().eq(model.iter().copied()));
+            }
+        }
+        assert_eq!((table.len(), table.segments.len()), (0, 1));
+    }
+}

@@ -1,0 +1,206 @@
+//! A hash: fields with values. A small one lists its fields in the order of insertion, as in Redis.
+//!
+//! A field may have a deadline, in the form that a key has. The hash knows no time: the keyspace hides and removes the
+//! fields that have expired.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::{Collection, Edit, LISTPACK_STRING_MAX, Row};
+use crate::model::deadlines::ABSOLUTE;
+use crate::model::hash::Hasher;
+use crate::model::table::{Item, Table};
+
+#[derive(Clone, Debug)]
+pub(crate) struct Hash {
+    fields: Table<Field>,
+    hasher: Hasher,
+    payload: usize,
+    /// The sequence number of the next new field.
+    pub(crate) sequence: u64,
+    /// The deadline, the hash and the sequence number of each field that expires.
+    deadlines: BTreeSet<(u64, u32, u64)>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Field {
+    /// The name, the value, and 8 bytes of deadline if there is one.
+    bytes: Box<[u8]>,
+    name_len: u32,
+    hash: u32,
+    /// The sequence number, and [`HAS_DEADLINE`].
+    tag: u64,
+}
+
+impl Hash {
+    pub(super) fn new(hasher: Hasher) -> Self {
+        Self { fields: Table::new(), hasher, payload: 0, sequence: 0, deadlines: BTreeSet::new() }
+    }
+
+    pub(crate) fn table(&self) -> &Table<Field> {
+        &self.fields
+    }
+
+    pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.field(name).map(Field::value)
+    }
+
+    pub(crate) fn field(&self, name: &[u8]) -> Option<&Field> {
+        self.fields.lookup(self.hasher.short(name), name)
+    }
+
+    /// The earliest deadline in elapsed time, and the earliest that is a time of day.
+    pub(crate) fn first_deadlines(&self) -> [Option<u64>; 2] {
+        [0..ABSOLUTE, ABSOLUTE..u64::MAX].map(|range| self.expiring(range).next().and_then(Field::deadline))
+    }
+
+    /// Iterates over the fields whose deadlines are in the range, earliest first.
+    pub(crate) fn expiring(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = &Field> {
+        self.deadlines.range((start, 0, 0)..(end.max(start), 0, 0)).map(|&(_, hash, sequence)| {
+            let place = self.fields.find(hash, |field| field.sequence() == sequence);
+            &self.fields[place.expect("every deadline belongs to a field")]
+        })
+    }
+
+    pub(crate) fn is_small(&self) -> bool {
+        self.len() <= SMALL_LEN_MAX
+    }
+
+    pub(crate) fn ordered(&self) -> Vec<&Field> {
+        let mut fields: Vec<_> = self.fields.iter().collect();
+        if self.is_small() {
+            fields.sort_unstable_by_key(|field| field.sequence());
+        }
+        fields
+    }
+
+    /// The field keeps its sequence number, or gets `sequence` if it is new.
+    fn put(&mut self, name: &[u8], value: &[u8], deadline: Option<u64>, sequence: u64) {
+        let (hash, trailer) = (self.hasher.short(name), deadline.map(u64::to_be_bytes));
+        let found = self.fields.search(hash, name);
+        let sequence = found.map_or(sequence, |place| self.fields[place].sequence());
+        let field = Field {
+            bytes: [name, value, trailer.as_slice().as_flattened()].concat().into(),
+            name_len: name.len() as u32,
+            hash,
+            tag: sequence | deadline.map_or(0, |_| HAS_DEADLINE),
+        };
+        self.payload += field.bytes.len();
+        match found {
+            Ok(place) => {
+                let old = std::mem::replace(&mut self.fields[place], field);
+                self.forget(&old);
+            }
+            Err(place) => self.fields.insert(place, field),
+        }
+        self.deadlines.extend(deadline.map(|deadline| (deadline, hash, sequence)));
+    }
+
+    fn forget(&mut self, field: &Field) {
+        self.payload -= field.bytes.len();
+        if let Some(deadline) = field.deadline() {
+            self.deadlines.remove(&(deadline, field.hash, field.sequence()));
+        }
+    }
+}
+
+impl Edit<'_, Hash> {
+    /// Replaces the value and the deadline. Returns whether the field is new.
+    pub(crate) fn insert(&mut self, name: &[u8], value: &[u8], deadline: Option<u64>) -> bool {
+        let (len, next) = (self.len(), self.sequence);
+        self.value.put(name, value, deadline, next);
+        self.value.sequence = (next + 1) % HAS_DEADLINE;
+        self.changes.put(|| self.value.field(name).expect("it was just stored").row());
+        self.len() > len
+    }
+
+    /// Replaces the value and keeps the deadline.
+    pub(crate) fn update(&mut self, name: &[u8], value: &[u8]) {
+        self.insert(name, value, self.field(name).and_then(Field::deadline));
+    }
+
+    /// Does nothing if the field is missing.
+    pub(crate) fn set_deadline(&mut self, name: &[u8], deadline: Option<u64>) {
+        if let Some(value) = self.get(name).map(<[u8]>::to_vec) {
+            self.insert(name, &value, deadline);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
+        let Ok(place) = self.fields.search(self.hasher.short(name), name) else { return false };
+        let field = self.value.fields.remove(place);
+        self.value.forget(&field);
+        self.changes.delete(name);
+        true
+    }
+}
+
+impl Field {
+    pub(crate) fn value(&self) -> &[u8] {
+        let end = self.bytes.len() - if self.tag & HAS_DEADLINE == 0 { 0 } else { 8 };
+        self.bytes.get(self.name_len as usize..end).unwrap_or_default()
+    }
+
+    /// The last millisecond in which the field exists.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        self.bytes.last_chunk().filter(|_| self.tag & HAS_DEADLINE != 0).copied().map(u64::from_be_bytes)
+    }
+
+    fn sequence(&self) -> u64 {
+        self.tag & !HAS_DEADLINE
+    }
+
+    fn row(&self) -> Row {
+        let (name, rest) = self.bytes.split_at(self.name_len as usize);
+        Row { name: name.to_vec(), value: Some([&self.tag.to_be_bytes(), rest].concat()) }
+    }
+}
+
+impl Item for Field {
+    fn hash(&self) -> u32 {
+        self.hash
+    }
+
+    fn name(&self) -> &[u8] {
+        self.bytes.split_at(self.name_len as usize).0
+    }
+}
+
+impl Collection for Hash {
+    fn len(&self) -> usize {
+        self.fields.len()
+    }
+
+    fn bytes(&self) -> usize {
+        self.payload + self.len() * FIELD_OVERHEAD + self.deadlines.len() * DEADLINE_OVERHEAD
+    }
+
+    fn encoding(&self) -> &'static str {
+        let is_short = |field: &Field| field.name().len().max(field.value().len()) <= LISTPACK_STRING_MAX;
+        match self.is_small() && self.fields.iter().all(is_short) {
+            true if self.deadlines.is_empty() => "listpack",
+            true => "listpackex",
+            false => "hashtable",
+        }
+    }
+
+    fn rows(&self, visit: &mut dyn FnMut(Row)) {
+        self.fields.iter().for_each(|field| visit(field.row()));
+    }
+
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+        let (tag, mut value) = value.split_first_chunk().map(|(tag, rest)| (u64::from_be_bytes(*tag), rest))?;
+        let mut deadline = None;
+        if tag & HAS_DEADLINE != 0 {
+            (value, deadline) = value.split_last_chunk().map(|(value, at)| (value, Some(u64::from_be_bytes(*at))))?;
+        }
+        self.put(name, value, deadline, tag & !HAS_DEADLINE);
+        Some(())
+    }
+}
+
+/// Redis' `hash-max-listpack-entries`.
+const SMALL_LEN_MAX: usize = 512;
+const FIELD_OVERHEAD: usize = 52;
+const DEADLINE_OVERHEAD: usize = 40;
+const HAS_DEADLINE: u64 = 1 << 63;

@@ -1,0 +1,171 @@
+//! A list. Each element has a label, and labels ascend with gaps.
+//!
+//! Rows are named by label, not by index, so an insert or removal in the middle leaves the other rows alone.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use super::{Collection, Edit, Row};
+use crate::model::hash::Hasher;
+
+#[derive(Clone, Debug)]
+pub(crate) struct List {
+    elements: VecDeque<Element>,
+    payload: usize,
+}
+
+#[derive(Clone, Debug)]
+struct Element {
+    label: u64,
+    bytes: Box<[u8]>,
+}
+
+/// An end of a list or a sorted set. The left end has index 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Left,
+    Right,
+}
+
+impl Side {
+    /// The indexes of the outermost `count` elements out of `len`.
+    pub(crate) fn outermost(self, count: usize, len: usize) -> Range<usize> {
+        match self {
+            Self::Left => 0..count.min(len),
+            Self::Right => len.saturating_sub(count)..len,
+        }
+    }
+
+    /// Iterates from this end.
+    pub(crate) fn walk<I: DoubleEndedIterator>(self, mut items: I) -> impl Iterator<Item = I::Item> {
+        std::iter::from_fn(move || if self == Self::Left { items.next() } else { items.next_back() })
+    }
+}
+
+impl List {
+    pub(super) fn new(_: Hasher) -> Self {
+        Self { elements: VecDeque::new(), payload: 0 }
+    }
+
+    pub(crate) fn range(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &[u8]> + ExactSizeIterator {
+        self.elements.range(range).map(|element| &*element.bytes)
+    }
+
+    /// The indexes of the elements that equal `wanted`, among the first `limit` from `side`.
+    pub(crate) fn positions(&self, wanted: &[u8], side: Side, limit: usize) -> impl Iterator<Item = usize> {
+        let candidates = side.walk(self.range(0..self.len()).enumerate()).take(limit);
+        candidates.filter_map(move |(index, bytes)| (bytes == wanted).then_some(index))
+    }
+
+    fn label(&self, index: usize) -> Option<u64> {
+        self.elements.get(index).map(|element| element.label)
+    }
+}
+
+impl Edit<'_, List> {
+    pub(crate) fn push(&mut self, side: Side, bytes: &[u8]) {
+        self.insert(side.outermost(0, self.len()).start, bytes);
+    }
+
+    pub(crate) fn insert(&mut self, index: usize, bytes: &[u8]) {
+        let label = match (index.checked_sub(1).and_then(|before| self.label(before)), self.label(index)) {
+            (None, None) => FIRST_LABEL,
+            (None, Some(after)) => after - GAP,
+            (Some(before), None) => before + GAP,
+            (Some(before), Some(_)) => self.make_gap(before, index),
+        };
+        let element = Element { label, bytes: bytes.into() };
+        self.changes.put(|| element.row());
+        self.value.payload += bytes.len();
+        self.value.elements.insert(index, element);
+    }
+
+    pub(crate) fn replace(&mut self, index: usize, bytes: &[u8]) {
+        let Some(element) = self.value.elements.get_mut(index) else { return };
+        self.value.payload = self.value.payload - element.bytes.len() + bytes.len();
+        element.bytes = bytes.into();
+        self.changes.put(|| element.row());
+    }
+
+    pub(crate) fn remove_range(&mut self, range: Range<usize>) {
+        for element in self.value.elements.drain(range) {
+            self.value.payload -= element.bytes.len();
+            self.changes.delete(&element.label.to_be_bytes());
+        }
+        let len = self.len();
+        if len * 4 + 8 < self.elements.capacity() {
+            self.value.elements.shrink_to(len * 2);
+        }
+    }
+
+    /// Removes the elements at `indexes`, which must ascend.
+    pub(crate) fn remove_all(&mut self, indexes: &[usize]) {
+        let Some(&first) = indexes.first() else { return };
+        let mut end_of_kept = first;
+        for kept in indexes.array_windows().flat_map(|&[a, b]| a + 1..b) {
+            self.value.elements.swap(end_of_kept, kept);
+            end_of_kept += 1;
+        }
+        self.remove_range(end_of_kept..end_of_kept + indexes.len());
+    }
+
+    /// Returns a free label between `before` and the element at `index`. Spreads out the fewest n following elements
+    /// whose labels span more than n², which is O(log n) amortized (Dietz and Sleator, 1987, section 2).
+    fn make_gap(&mut self, before: u64, index: usize) -> u64 {
+        let mut moved = 0;
+        let step = loop {
+            let Some(bound) = self.label(index + moved) else { break GAP };
+            let step = (bound - before) / (moved as u64 + 2);
+            if step > moved as u64 {
+                break step;
+            }
+            moved += 1;
+        };
+        // All old rows go first: a new label may equal another element's old one.
+        for element in self.value.elements.range(index..index + moved) {
+            self.changes.delete(&element.label.to_be_bytes());
+        }
+        for (element, steps) in self.value.elements.range_mut(index..index + moved).zip(2..) {
+            element.label = before + steps * step;
+            self.changes.put(|| element.row());
+        }
+        before + step
+    }
+}
+
+impl Element {
+    fn row(&self) -> Row {
+        Row { name: self.label.to_be_bytes().to_vec(), value: Some(self.bytes.to_vec()) }
+    }
+}
+
+impl Collection for List {
+    fn len(&self) -> usize {
+        self.elements.len()
+    }
+
+    fn bytes(&self) -> usize {
+        self.payload + self.len() * ELEMENT_OVERHEAD
+    }
+
+    fn encoding(&self) -> &'static str {
+        "quicklist"
+    }
+
+    fn rows(&self, visit: &mut dyn FnMut(Row)) {
+        self.elements.iter().map(Element::row).for_each(visit);
+    }
+
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()> {
+        let label = u64::from_be_bytes(name.try_into().ok()?);
+        self.elements.back().is_none_or(|last| last.label < label).then(|| {
+            self.payload += value.len();
+            self.elements.push_back(Element { label, bytes: value.into() });
+        })
+    }
+}
+
+const FIRST_LABEL: u64 = 1 << 63;
+/// Leaves room for 2⁵¹ pushes at either end: 70 years at a million per second, if the list is never empty.
+const GAP: u64 = 1 << 12;
+const ELEMENT_OVERHEAD: usize = 40;

@@ -1,0 +1,151 @@
+//! The values that a key can hold.
+//!
+//! 1. Everything observable about a value (order, size in bytes, random choices) depends only on its rows and the hash
+//!    seed. A replica that loaded the rows behaves like one that ran the commands.
+//! 2. Commands change a collection only through [`Edit`], which records the rows that change.
+
+mod hash;
+mod list;
+mod ranking;
+mod set;
+mod sorted_set;
+mod stream;
+
+use std::ops::Deref;
+
+pub(crate) use hash::{Field, Hash};
+pub(crate) use list::{List, Side};
+pub(crate) use set::{Member, Set, sort_small_integers};
+pub(crate) use sorted_set::SortedSet;
+pub(crate) use stream::{Cursor, Delivery, Group, Header, Id, Stream, short_name};
+
+use crate::model::hash::Hasher;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Value {
+    String(Vec<u8>),
+    Hash(Hash),
+    List(List),
+    Set(Set),
+    SortedSet(SortedSet),
+    Stream(Stream),
+}
+
+/// A value that is stored as one row per element.
+pub(crate) trait Collection {
+    fn len(&self) -> usize;
+    /// An estimate of the heap memory.
+    fn bytes(&self) -> usize;
+    /// The name that `OBJECT ENCODING` reports.
+    fn encoding(&self) -> &'static str;
+    fn rows(&self, visit: &mut dyn FnMut(Row));
+    /// Adds an element. Returns `None` if the row is invalid.
+    fn load(&mut self, name: &[u8], value: &[u8]) -> Option<()>;
+}
+
+/// Converts between a collection and its variant of [`Value`].
+pub(crate) trait Variant: Collection {
+    fn empty(hasher: Hasher) -> Value;
+    fn of(value: &Value) -> Option<&Self>;
+    fn of_mut(value: &mut Value) -> Option<&mut Self>;
+}
+
+/// The saved form of an element.
+pub(crate) struct Row {
+    pub(crate) name: Vec<u8>,
+    /// `None` if the element was removed.
+    pub(crate) value: Option<Vec<u8>>,
+}
+
+/// Write access to a collection.
+pub(crate) struct Edit<'a, T> {
+    value: &'a mut T,
+    pub(crate) changes: Changes,
+}
+
+pub(crate) struct Changes {
+    pub(crate) any: bool,
+    /// A blocked read of a stream may get a reply now.
+    pub(crate) wakes_readers: bool,
+    /// `None` in the memory class, which has no rows.
+    pub(crate) rows: Option<Vec<Row>>,
+}
+
+impl<'a, T> Edit<'a, T> {
+    pub(crate) fn new(value: &'a mut T, record_rows: bool) -> Self {
+        Self { value, changes: Changes { any: false, wakes_readers: false, rows: record_rows.then(Vec::new) } }
+    }
+}
+
+impl<T> Deref for Edit<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.value
+    }
+}
+
+impl Row {
+    fn deleted(self) -> Self {
+        Self { value: None, ..self }
+    }
+}
+
+impl Changes {
+    fn put(&mut self, row: impl FnOnce() -> Row) {
+        self.any = true;
+        if let Some(rows) = &mut self.rows {
+            rows.push(row());
+        }
+    }
+
+    fn delete(&mut self, name: &[u8]) {
+        self.put(|| Row { name: name.to_vec(), value: None });
+    }
+}
+
+macro_rules! collections {
+    ($($variant:ident = $name:literal),*) => {
+        impl Value {
+            /// The name that `TYPE` reports and that rows store.
+            pub(crate) fn type_name(&self) -> &'static str {
+                match self { Self::String(_) => "string", $(Self::$variant(_) => $name),* }
+            }
+
+            pub(crate) fn empty_collection(type_name: &str, hasher: Hasher) -> Option<Self> {
+                match type_name { $($name => Some($variant::empty(hasher)),)* _ => None }
+            }
+
+            pub(crate) fn collection(&self) -> Option<&dyn Collection> {
+                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner)),* }
+            }
+
+            pub(crate) fn collection_mut(&mut self) -> Option<&mut dyn Collection> {
+                match self { Self::String(_) => None, $(Self::$variant(inner) => Some(inner)),* }
+            }
+
+            pub(crate) fn bytes(&self) -> usize {
+                match self { Self::String(bytes) => bytes.len(), $(Self::$variant(inner) => inner.bytes()),* }
+            }
+        }
+
+        $(impl Variant for $variant {
+            fn empty(hasher: Hasher) -> Value {
+                Value::$variant(Self::new(hasher))
+            }
+
+            fn of(value: &Value) -> Option<&Self> {
+                if let Value::$variant(inner) = value { Some(inner) } else { None }
+            }
+
+            fn of_mut(value: &mut Value) -> Option<&mut Self> {
+                if let Value::$variant(inner) = value { Some(inner) } else { None }
+            }
+        })*
+    };
+}
+
+collections!(Hash = "hash", List = "list", Set = "set", SortedSet = "zset", Stream = "stream");
+
+/// Redis keeps a hash or sorted set in a listpack only while no string in it is longer than this.
+const LISTPACK_STRING_MAX: usize = 64;

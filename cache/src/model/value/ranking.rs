@@ -1,0 +1,92 @@
+//! A sorted sequence with access by rank: a counted B-tree of two levels.
+//!
+//! A search is O(log n). A change also adjusts one counter per later leaf, about 3,000 for a million items.
+
+#![expect(clippy::indexing_slicing, reason = "callers pass ranks below the length")]
+
+use std::ops::Range;
+
+#[derive(Clone, Debug)]
+pub(super) struct Ranking<T> {
+    /// A leaf is empty only if it is the only one.
+    leaves: Vec<Vec<T>>,
+    /// The rank of each leaf's first item.
+    starts: Vec<u32>,
+}
+
+impl<T> Ranking<T> {
+    pub(super) fn new() -> Self {
+        Self { leaves: vec![Vec::new()], starts: vec![0] }
+    }
+
+    /// Returns the rank of the first item for which `is_before` is false.
+    pub(super) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
+        let leaf = self.leaves[1..].partition_point(|leaf| is_before(&leaf[0]));
+        self.starts[leaf] as usize + self.leaves[leaf].partition_point(is_before)
+    }
+
+    pub(super) fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = &T> {
+        let ((first, start), (last, end)) = (self.locate(ranks.start), self.locate(ranks.end));
+        (first..=last).flat_map(move |leaf| {
+            let items = if leaf == last { &self.leaves[leaf][..end] } else { &self.leaves[leaf] };
+            if leaf == first { &items[start..] } else { items }
+        })
+    }
+
+    pub(super) fn insert(&mut self, rank: usize, item: T) {
+        let (leaf, offset) = self.locate(rank);
+        self.leaves[leaf].insert(offset, item);
+        self.starts[leaf + 1..].iter_mut().for_each(|start| *start += 1);
+        if self.leaves[leaf].len() >= LEAF_LEN_MAX {
+            let upper = self.leaves[leaf].split_off(LEAF_LEN_MAX / 2);
+            self.leaves.insert(leaf + 1, upper);
+            self.starts.insert(leaf + 1, self.starts[leaf] + LEAF_LEN_MAX as u32 / 2);
+        }
+    }
+
+    pub(super) fn remove(&mut self, rank: usize) -> T {
+        let (leaf, offset) = self.locate(rank);
+        let item = self.leaves[leaf].remove(offset);
+        self.starts[leaf + 1..].iter_mut().for_each(|start| *start -= 1);
+        let right = leaf.max(1);
+        if let Some([a, b]) = self.leaves.get_mut(right - 1..=right)
+            && (a.is_empty() || b.is_empty() || a.len() + b.len() < LEAF_LEN_MAX / 2)
+        {
+            a.append(b);
+            self.leaves.remove(right);
+            self.starts.remove(right);
+        }
+        item
+    }
+
+    fn locate(&self, rank: usize) -> (usize, usize) {
+        let leaf = self.starts[1..].partition_point(|&start| start as usize <= rank);
+        (leaf, rank - self.starts[leaf] as usize)
+    }
+}
+
+const LEAF_LEN_MAX: usize = 512;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::hash::Rng;
+
+    #[test]
+    fn it_equals_a_sorted_vector_while_leaves_split_and_merge() {
+        let (mut rng, mut ranking, mut model) = (Rng(1), Ranking::new(), Vec::new());
+        for step in 0..6000 {
+            if step < 3000 {
+                let item = rng.next();
+                ranking.insert(ranking.partition_point(|&other| other < item), item);
+                model.insert(model.partition_point(|&other| other < item), item);
+            } else {
+                let rank = [0, model.len() - 1, rng.below(model.len())][step % 3];
+                assert_eq!(ranking.remove(rank), model.remove(rank));
+            }
+            let start = rng.below(model.len() + 1);
+            let ranks = start..model.len().min(start + rng.below(50));
+            assert!(ranking.range(ranks.clone()).eq(&model[ranks]));
+        }
+    }
+}

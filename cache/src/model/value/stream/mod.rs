@@ -1,0 +1,206 @@
+//! A stream: entries in the order of their IDs, and consumer groups.
+//!
+//! Unlike other collections, a stream exists without entries. Its header counts as an element, as does every other row.
+
+mod group;
+mod rows;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+
+pub(crate) use group::Group;
+
+use super::Edit;
+use crate::model::error::{Error, Result};
+use crate::model::hash::Hasher;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Stream {
+    /// `None` until the first change creates the key.
+    header: Option<Header>,
+    /// Fields and values are kept as the RESP array that a reply needs.
+    entries: BTreeMap<Id, Box<[u8]>>,
+    groups: BTreeMap<Arc<[u8]>, Group>,
+    size: Size,
+}
+
+/// What a stream remembers about entries that may be gone.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Header {
+    pub(crate) last_id: Id,
+    /// The highest ID that `XDEL` has removed.
+    pub(crate) deleted_id: Id,
+    pub(crate) added: i64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    pub(crate) last_id: Id,
+    /// The number of entries ever added up to `last_id`, if it is known.
+    pub(crate) read: Option<i64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Consumer {
+    /// When it last tried to read or claim.
+    pub(crate) seen_ms: u64,
+    /// When it last got an entry to acknowledge.
+    pub(crate) active_ms: Option<u64>,
+    pub(crate) pending: BTreeSet<Id>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Delivery {
+    pub(crate) consumer: Arc<[u8]>,
+    pub(crate) at_ms: u64,
+    pub(crate) count: i64,
+}
+
+/// Milliseconds in the upper half and a sequence number in the lower.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Id(pub(crate) u128);
+
+/// Counts everything but the header.
+#[derive(Clone, Copy, Debug, Default)]
+struct Size {
+    rows: usize,
+    payload: usize,
+}
+
+impl Stream {
+    pub(super) fn new(_: Hasher) -> Self {
+        Self::default()
+    }
+
+    pub(crate) fn header(&self) -> Header {
+        self.header.unwrap_or_default()
+    }
+
+    pub(crate) fn entries(&self) -> &BTreeMap<Id, Box<[u8]>> {
+        &self.entries
+    }
+
+    pub(crate) fn groups(&self) -> &BTreeMap<Arc<[u8]>, Group> {
+        &self.groups
+    }
+
+    /// 0-0 if there is no entry.
+    pub(crate) fn first_id(&self) -> Id {
+        self.entries.keys().next().copied().unwrap_or_default()
+    }
+
+    /// Returns the cursor after the entry `id`, which is the next one, has been delivered.
+    pub(crate) fn advanced(&self, cursor: Cursor, id: Id) -> Cursor {
+        let is_contiguous = cursor.last_id >= self.first_id() && !self.has_gap_from(cursor.last_id);
+        let counted = cursor.read.filter(|_| is_contiguous).map(|read| read.saturating_add(1));
+        Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
+    }
+
+    /// Like [`Self::advanced`], but misses gaps just before `id`.
+    pub(crate) fn advanced_as_in_redis_7_0(&self, cursor: Cursor, id: Id) -> Cursor {
+        let counted = cursor.read.filter(|_| !self.has_gap_from(id)).map(|read| read.saturating_add(1));
+        Cursor { last_id: id, read: counted.or_else(|| self.added_until(id)) }
+    }
+
+    /// The number of entries after the cursor, if it is known without counting them.
+    pub(crate) fn lag(&self, cursor: Cursor) -> Option<i64> {
+        if self.entries.is_empty() || cursor.last_id.max(self.header().deleted_id) < self.first_id() {
+            return Some(self.entries.len() as i64);
+        }
+        let counted = cursor.read.filter(|_| !self.has_gap_from(cursor.last_id));
+        Some(self.header().added.saturating_sub(counted.or_else(|| self.added_until(cursor.last_id))?))
+    }
+
+    fn has_gap_from(&self, id: Id) -> bool {
+        !self.entries.is_empty() && self.header().deleted_id >= id.max(Id(1))
+    }
+
+    /// The number of entries ever added up to `id`. It is known only at the ends of the stream.
+    pub(crate) fn added_until(&self, id: Id) -> Option<i64> {
+        let Header { last_id, added, .. } = self.header();
+        if added == 0 || id == last_id || id < last_id && self.entries.is_empty() {
+            return Some(added);
+        }
+        let trimmed = added - self.entries.len() as i64;
+        (id <= self.first_id() && !self.has_gap_from(self.first_id()))
+            .then(|| trimmed + i64::from(id == self.first_id()))
+    }
+}
+
+impl Edit<'_, Stream> {
+    pub(crate) fn set_header(&mut self, header: Header) {
+        self.value.header = Some(header);
+        self.changes.put(|| rows::header(header));
+    }
+
+    /// `id` must be above the last ID.
+    pub(crate) fn append(&mut self, id: Id, fields: Vec<u8>) {
+        let header = self.header();
+        self.set_header(Header { last_id: id, added: header.added.saturating_add(1), ..header });
+        self.changes.put(|| rows::entry(id, &fields));
+        self.changes.wakes_readers = true;
+        self.value.size.add(fields.len());
+        self.value.entries.insert(id, fields.into());
+    }
+
+    /// Fills a new stream, whose rows are not recorded, with all of `old` but its first `count` entries.
+    pub(crate) fn copy_without_first(&mut self, old: &Stream, count: usize) {
+        let kept = old.entries.iter().rev().take(old.entries.len() - count);
+        let entries: BTreeMap<_, _> = kept.map(|(id, fields)| (*id, fields.clone())).collect();
+        entries.values().for_each(|fields| self.value.size.add(fields.len()));
+        (self.value.header, self.value.entries) = (old.header, entries);
+        for (name, Group { cursor, pending, consumers }) in &old.groups {
+            self.set_cursor(name, *cursor);
+            consumers
+                .iter()
+                .for_each(|(member, state)| _ = self.touch_consumer(name, member, state.seen_ms, state.active_ms));
+            pending.iter().for_each(|(id, delivery)| _ = self.deliver(name, *id, delivery.clone()));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, id: Id) -> bool {
+        let Some(fields) = self.value.entries.remove(&id) else { return false };
+        self.value.size.subtract(fields.len());
+        self.changes.put(|| rows::entry(id, b"").deleted());
+        true
+    }
+}
+
+impl Id {
+    pub(crate) const MIN: Self = Self(0);
+    pub(crate) const MAX: Self = Self(u128::MAX);
+
+    pub(crate) fn new(ms: u64, sequence: u64) -> Self {
+        Self(u128::from(ms) << 64 | u128::from(sequence))
+    }
+
+    pub(crate) fn ms(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+}
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.ms(), self.0 as u64)
+    }
+}
+
+impl Size {
+    fn add(&mut self, payload: usize) {
+        *self = Self { rows: self.rows + 1, payload: self.payload + payload };
+    }
+
+    fn subtract(&mut self, payload: usize) {
+        *self = Self { rows: self.rows - 1, payload: self.payload - payload };
+    }
+}
+
+/// Checks the name of a group or a consumer.
+pub(crate) fn short_name(name: &[u8]) -> Result<&[u8]> {
+    if name.len() <= 1024 {
+        Ok(name)
+    } else {
+        Err(Error::new("ERR the name of a group or consumer exceeds 1024 bytes"))
+    }
+}

@@ -1,0 +1,203 @@
+//! What a connection sends to the durable class, and what it gets back.
+
+use bytes::Bytes;
+
+use crate::model::classes::{Classes, DATABASES, TABLES, stored_number};
+use crate::model::command::Command;
+use crate::model::keyspace::{Keyspace, Watch};
+use crate::model::number::parse_int;
+use crate::model::resp::Parser;
+
+/// Commands that run without anything in between: a transaction, or the pipelines of one or more connections.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Batch {
+    /// The database selected at the start.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// Whether the replies use RESP3.
+    #[prost(bool, tag = "2")]
+    pub resp3: bool,
+    /// RESP requests: data commands, and `SELECT` of a durable database.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub commands: Bytes,
+    /// Whether this is the body of `MULTI`. No command blocks then, and memory is checked once, at the start.
+    #[prost(bool, tag = "4")]
+    pub multi: bool,
+    /// Nothing runs if one of these keys has changed.
+    #[prost(message, repeated, tag = "5")]
+    pub watches: Vec<Watch>,
+    /// The sender's `maxmemory`, or 0. It is logged so that members with different settings decide alike.
+    #[prost(uint64, tag = "6")]
+    pub bytes_max: u64,
+    /// The [`REVISION`](Self::REVISION) of the member that made the batch.
+    #[prost(uint32, tag = "7")]
+    pub revision: u32,
+    /// The unit in which `~` trims a stream. 0 is the rule of revision 1: a multiple of 100 entries.
+    #[prost(uint32, tag = "20")]
+    pub stream_node_entries: u32,
+    /// The command has waited before. A value of another type at its key is then no error.
+    #[prost(bool, tag = "21")]
+    pub has_blocked: bool,
+    /// The client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
+    #[prost(bool, tag = "22")]
+    pub no_touch: bool,
+    /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
+    #[prost(fixed64, optional, tag = "30")]
+    pub tracker: Option<u64>,
+    /// Set if scripts have made the batch.
+    #[prost(message, optional, boxed, tag = "40")]
+    pub speculation: Option<Box<Speculation>>,
+    /// For commands on all keys: the [digest](crate::partition::SlotSet::digest) of the slots that they must cover.
+    #[prost(fixed64, tag = "15")]
+    pub slots_digest: u64,
+    /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
+    #[prost(uint32, optional, tag = "14")]
+    pub memory_databases: Option<u32>,
+}
+
+impl Batch {
+    pub(crate) fn classes(&self) -> Classes {
+        Classes::from_field(self.memory_databases)
+    }
+
+    /// The database that a number in this batch stands for. Only scripts can reach functions and receipts.
+    pub(crate) fn database(&self, number: i64) -> Option<u8> {
+        let db = u8::try_from(number).ok();
+        match self.speculation {
+            None => db.filter(|db| *db < DATABASES),
+            Some(_) if self.revision < 4 => db.filter(|db| *db < DATABASES).map(stored_number),
+            Some(_) => db.filter(|db| *db < TABLES),
+        }
+    }
+
+    /// Whether the batch has come to the right class and group.
+    pub(crate) fn belongs_to(&self, keyspace: &Keyspace) -> bool {
+        if self.memory_databases.is_some_and(|_| self.classes() != keyspace.classes) {
+            return false;
+        }
+        if self
+            .speculation
+            .as_ref()
+            .and_then(|basis| basis.slots_digest)
+            .is_some_and(|digest| digest != keyspace.slots().digest())
+        {
+            return false;
+        }
+        if keyspace.has_all_slots() {
+            return self.slots_digest == 0;
+        }
+        let (mut parser, mut rest, mut db) = (Parser::default(), &*self.commands, self.db as u8);
+        while let Ok(Some(args)) = parser.parse(rest) {
+            match Command::resolve(&args) {
+                Ok(command) if command.name == "select" => {
+                    db = args.last().and_then(|db| self.database(parse_int(db)?)).unwrap_or(0)
+                }
+                // Scripts see one group, and keep their own records outside the slots.
+                Ok(command) if self.speculation.is_some() && (command.spans_slots() || db >= DATABASES) => {}
+                Ok(command) if !keyspace.holds_command(command, &args, self.slots_digest) => return false,
+                _ => {}
+            }
+            rest = rest.split_at(args.consumed).1;
+        }
+        let read = self.speculation.iter().flat_map(|speculation| speculation.reads.iter().chain(&speculation.wanted));
+        read.chain(&self.watches).all(|watch| !keyspace.is_foreign(watch.db as u8, &watch.key))
+    }
+
+    /// Applies [`Self::database`] to the keys that scripts have used.
+    pub(super) fn with_current_numbers(mut self) -> Self {
+        if let Some(Speculation { reads, wanted, .. }) = self.speculation.as_deref_mut().filter(|_| self.revision < 4) {
+            reads.iter_mut().chain(wanted).for_each(|key| key.db = stored_number(key.db as u8).into());
+        }
+        self
+    }
+}
+
+/// Makes a [`Batch`] a request of the member that runs scripts.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Speculation {
+    /// The time at which the scripts see the keys.
+    #[prost(uint64, tag = "1")]
+    pub now_ms: u64,
+    /// Takes the place of the entry's seed.
+    #[prost(fixed64, tag = "2")]
+    pub seed: u64,
+    /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
+    #[prost(message, repeated, tag = "3")]
+    pub reads: Vec<Watch>,
+    /// If set, no key at all may have changed since the replica's digest had this value.
+    #[prost(fixed64, optional, tag = "4")]
+    pub digest: Option<u64>,
+    /// If set, the replica's hash seed must still have this value. It changes with the first entry.
+    #[prost(fixed64, optional, tag = "5")]
+    pub hash_seed: Option<u64>,
+    /// Set in the request that commits. If that fails, the leader should hold other writes back for this long.
+    #[prost(uint64, optional, tag = "6")]
+    pub hold_ms: Option<u64>,
+    /// The keys to report on. Unless the request commits, those with another version are also copied.
+    #[prost(message, repeated, tag = "7")]
+    pub wanted: Vec<Watch>,
+    /// The database whose keys are to be listed.
+    #[prost(uint32, optional, tag = "8")]
+    pub list: Option<u32>,
+    /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
+    #[prost(fixed64, optional, tag = "9")]
+    pub slots_digest: Option<u64>,
+    /// The memory limit that the scripts have observed, or 0. It tells the leader when to evict.
+    #[prost(uint64, tag = "20")]
+    pub bytes_max: u64,
+    /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
+    #[prost(sint64, tag = "15")]
+    pub day_offset_ms: i64,
+}
+
+/// The leader's decision on eviction.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Eviction {
+    /// The name of the [`Policy`](crate::Policy) from now on.
+    #[prost(string, tag = "1")]
+    pub(super) policy: String,
+    /// Each is deleted if it still has this version.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) victims: Vec<Watch>,
+}
+
+impl Eviction {
+    /// Whether it names no key.
+    pub fn is_empty(&self) -> bool {
+        self.victims.is_empty()
+    }
+}
+
+/// The result of a [`Batch`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Replies {
+    /// One RESP reply for each command that ran. The array header of `EXEC` is not included.
+    pub bytes: Vec<u8>,
+    /// The offset in `bytes` at which each reply ends.
+    pub ends: Vec<usize>,
+    /// Why no further command ran.
+    pub end: End,
+}
+
+/// How a [`Batch`] ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum End {
+    /// No command has to wait. A pipeline with large replies may have ended early: send the rest again.
+    #[default]
+    Complete,
+    /// The next command would block. Send it and the rest again when one of its keys is ready. Bytes after the last
+    /// reply are the request to send in its place.
+    Blocked {
+        /// How long the client wants to wait. 0 means no limit.
+        timeout_ms: u64,
+    },
+    /// A watched key has changed. Nothing ran.
+    WatchFailed,
+    /// The transaction adds data and the keyspace is above its limit. Nothing ran.
+    OutOfMemory,
+    /// The estimate of the transaction is above the limit on work. Nothing ran.
+    TooMuchWork,
+    /// The group does not have the slots, a database has changed its class, or a key is [held](super::HeldKeys).
+    /// Nothing ran. Send it again when one of these has changed.
+    Moved,
+}

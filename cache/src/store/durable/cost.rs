@@ -1,0 +1,533 @@
+//! Estimates how long work on a keyspace will take, before it starts.
+//!
+//! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
+//! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
+//! [`Batch::REVISION`](super::Batch::REVISION). If in doubt, it is too high.
+
+use std::collections::BTreeMap;
+use std::ops::Add;
+
+use crate::model::classes::DATABASES;
+use crate::model::command::{Call, Command, Flags};
+use crate::model::families::args::index_range;
+use crate::model::families::strings::DURABLE_BYTES_MAX;
+use crate::model::families::{Args, geo, streams, zset_ranges};
+use crate::model::keyspace::{Entry, Keyspace};
+use crate::model::number::parse_int;
+use crate::model::value::{Side, Value};
+
+/// The work that may still be done without a pause. A million units take about a millisecond.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budget(pub u64);
+
+/// The estimate of one command.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cost {
+    /// The part that the limit applies to.
+    pub(crate) work: u64,
+    /// The part that removes data. It is never refused, and a client cannot repeat it without adding the data again.
+    pub(crate) removal: u64,
+}
+
+/// Upper bounds for what the earlier commands of a transaction will have done. Removals are ignored.
+#[derive(Debug, Default)]
+pub(super) struct Forecast {
+    /// By the hash of the key, whatever its database. A collision only raises the estimate.
+    keys: BTreeMap<u32, Growth>,
+    /// The new keys and their bytes.
+    total: Size,
+    /// A key may have the value that it has now in any other database.
+    has_swapped: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Growth {
+    /// The key may hold another value, of at most this size.
+    replacement: Option<Size>,
+    added: Size,
+}
+
+/// A string has no elements.
+#[derive(Clone, Copy, Debug, Default)]
+struct Size {
+    len: u64,
+    bytes: u64,
+}
+
+/// What a command will find at one of its keys.
+#[derive(Clone, Copy, Default)]
+struct Operand<'a> {
+    size: Size,
+    /// Set if the stored value will still be there, apart from some elements.
+    value: Option<&'a Value>,
+    /// `None` if the key will be exactly as it is now.
+    added: Option<u64>,
+}
+
+/// One command, on the keys as a [`Forecast`] expects them.
+struct Estimate<'a> {
+    keyspace: &'a Keyspace,
+    forecast: &'a Forecast,
+    call: Call<'a>,
+}
+
+impl Budget {
+    /// Pays for everything, and spares the estimates.
+    pub const UNLIMITED: Self = Self(u64::MAX);
+
+    /// Returns false, and spends nothing, if the cost is too high.
+    pub fn spend(&mut self, cost: impl FnOnce() -> u64) -> bool {
+        *self == Self::UNLIMITED || self.0.checked_sub(cost()).inspect(|left| self.0 = *left).is_some()
+    }
+}
+
+impl Cost {
+    pub(crate) fn total(self) -> u64 {
+        self.work.saturating_add(self.removal)
+    }
+}
+
+impl Forecast {
+    /// Estimates the next command, and notes what it may add.
+    pub(super) fn advance(&mut self, keyspace: &Keyspace, call: Call<'_>) -> Cost {
+        let (Call { command, args, .. }, estimate) = (call, Estimate { keyspace, forecast: self, call });
+        let mut cost = estimate.cost();
+        if !command.is_write() || only_removes(command) && command.name != "lrem" {
+            return cost;
+        }
+        let (result, added) = (estimate.result(), estimate.added());
+        // The next flush copies a changed string whole.
+        let sets = command.group() == "string" && !matches!(command.name, "append" | "setrange" | "getex");
+        let is_new_string = |key: &Operand| result.is_none() && !sets && key.added.is_none() && key.size.len == 0;
+        cost.work += copy_cost(estimate.operands().filter(is_new_string).sum::<Size>().bytes);
+        if let Some((key, size)) = result {
+            let size = size.max(estimate.operand(key).size);
+            self.keys.insert(keyspace.hash(key), Growth { replacement: Some(size), added: Size::default() });
+            self.total = self.total + Size { len: 1, bytes: size.bytes };
+            return cost;
+        }
+        self.has_swapped |= command.name == "swapdb";
+        self.total = self.total + Size { len: command.keys(args).count() as u64, bytes: added.bytes };
+        for key in command.keys(args) {
+            let growth = self.keys.entry(keyspace.hash(key)).or_default();
+            growth.added = if sets { growth.added.max(added) } else { growth.added + added };
+            // The stored cursor no longer tells what a group will read.
+            if command.name == "xgroup|setid" || command.name == "xgroup|create" {
+                growth.replacement.get_or_insert_default();
+            }
+        }
+        cost
+    }
+}
+
+impl<'a> Estimate<'a> {
+    fn cost(&self) -> Cost {
+        let Call { command, args, .. } = self.call;
+        let per_arg = match (command.is_write(), command.group()) {
+            (false, _) => LOOKUP,
+            (true, "sorted-set" | "geo") => RANKED_ROW / 2 + ROW / 2,
+            (true, "hash") => ROW / 2,
+            (true, "stream") if command.name == "xadd" => ELEMENT,
+            (true, _) => ROW,
+        };
+        // Many elements make a large table, in which every step misses the processor's caches.
+        let is_bulk = args.len() > 256 && matches!(command.group(), "set" | "hash" | "sorted-set" | "geo");
+        let per_arg = if is_bulk { 3 * per_arg } else { per_arg };
+        let keys = if command.is_write() { KEY * command.keys(args).count() as u64 } else { LOOKUP };
+        let request = keys + per_arg * args.len().saturating_sub(2) as u64 + self.request().bytes;
+        let removal = self.removal();
+        if only_removes(command) {
+            let work = if command.name == "lrem" { self.search_to_remove() } else { 0 };
+            return Cost { work, removal: removal.saturating_add(request) };
+        }
+        Cost { work: self.work().saturating_add(request), removal }
+    }
+
+    fn work(&self) -> u64 {
+        let (Call { command, args, .. }, first) = (self.call, || self.first().size);
+        let stored = |per_element| self.result().map_or(0, |(_, size)| size.cost(per_element));
+        let pattern = || args.iter().map(|arg| arg.len() as u64 / 8 + 1).max().unwrap_or(1);
+        let count = args.len() as u64;
+        match command.name {
+            "swapdb" => {
+                let named = (0..DATABASES).filter(|db| [self.number(1), self.number(2)].contains(&i64::from(*db)));
+                named.map(|db| self.keys_of(db).len).sum::<u64>().saturating_mul(3 * KEY)
+            }
+            "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
+            "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
+            "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
+            // It skips expired keys one by one.
+            "randomkey" if self.keyspace.next_expiry().is_some_and(|at| at <= self.call.now_ms) => {
+                self.own_keys().cost(ELEMENT)
+            }
+            "keys" => self.own_keys().cost(ELEMENT).saturating_mul(pattern()),
+            "scan" => self.scanned_keys().cost(LOOKUP).saturating_mul(pattern()),
+            "hscan" | "sscan" | "zscan" => first().part(page(args, 10)).cost(ELEMENT).saturating_mul(pattern()),
+            "lcs" => self.operands().map(|operand| operand.size.bytes).fold(4, u64::saturating_mul),
+            "sort" | "sort_ro" => {
+                let patterns = args.iter().filter(|arg| arg.contains(&b'*') || **arg == b"#");
+                let lookups: u64 = patterns.map(|pattern| LOOKUP + 2 * pattern.len() as u64).sum();
+                first().cost(SORTED + lookups).saturating_add(stored(ROW))
+            }
+            "sunion" | "sunionstore" => self.sources().sum::<Size>().cost(SORTED).saturating_add(stored(ROW)),
+            "zunion" | "zunionstore" => {
+                self.sources().sum::<Size>().cost(2 * SORTED).saturating_add(stored(RANKED_ROW))
+            }
+            "sinter" | "sintercard" | "sinterstore" | "sdiff" | "sdiffstore" => {
+                self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(ROW))
+            }
+            "zinter" | "zintercard" | "zinterstore" | "zdiff" | "zdiffstore" => {
+                self.candidates().cost(LOOKUP).saturating_mul(count - 1).saturating_add(stored(RANKED_ROW + SORTED))
+            }
+            "zrangestore" | "copy" => stored(RANKED_ROW),
+            "geosearchstore" | "georadius" | "georadiusbymember" => {
+                self.sources().next().map_or(0, |set| self.touched(set).cost(2 * SORTED) + stored(RANKED_ROW))
+            }
+            "geosearch" | "georadius_ro" | "georadiusbymember_ro" => self.touched(self.first()).cost(2 * SORTED),
+            "rename" | "renamenx" | "move" => Some(first()).filter(|size| size.len == 0).map_or(0, |size| size.bytes),
+            "set" if !args.iter().skip(3).any(|arg| arg.eq_ignore_ascii_case(b"get")) => 0,
+            "xpending" => self.touched(self.first()).len * ELEMENT,
+            "bitop" => self.sources().sum::<Size>().bytes.saturating_add(stored(0)),
+            "setrange" | "setbit" | "bitfield" => copy_cost(self.added().bytes),
+            "getrange" | "substr" => {
+                copy_cost(index_range(self.number(2), self.number(3), first().bytes as usize).len() as u64)
+            }
+            "append" | "strlen" | "getbit" | "bitfield_ro" | "exists" | "touch" | "type" | "ttl" | "pttl" | "mset"
+            | "msetnx" | "setnx" | "setex" | "psetex" | "expire" | "pexpire" | "expireat" | "pexpireat" | "persist"
+            | "msetex" | "xadd" | "restore" => 0,
+            "pfadd" | "pfcount" | "pfmerge" => self.operands().map(|key| HYPERLOGLOG + key.size.bytes).sum(),
+            "linsert" | "lpos" => first().search_cost(),
+            "srandmember" | "hrandfield" | "zrandmember" => {
+                // Only a negative count repeats elements.
+                let most = if self.number(2) < 0 { u64::MAX } else { first().len };
+                first().part(1).cost(SORTED).saturating_mul(magnitude(args.get(2)).min(most).max(1))
+            }
+            "xreadgroup" | "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
+            // Others take little time on a value of any other type.
+            _ if command.group() == "string" || command.group() == "bitmap" || command.name == "dump" => {
+                let is_read = |operand: &Operand| operand.size.len == 0 || command.name == "dump";
+                self.operands().filter(is_read).map(|operand| operand.size.cost(ELEMENT) / 2).sum()
+            }
+            _ if command.is_write() && command.flags.contains(Flags::FAST) => 0,
+            _ => self.all_touched(ELEMENT),
+        }
+    }
+
+    /// Elements are removed one by one. Whole values and databases are left to the background, where the log says so.
+    fn removal(&self) -> u64 {
+        let Call { command, args, db, .. } = self.call;
+        let is_lazy = self.keyspace.frees_lazily();
+        let flush = |db| {
+            let size = self.all_keys(db..db + 1);
+            if self.keyspace.clears_lazily(db) { 0 } else { size.len * KEY + if is_lazy { 0 } else { 8 * size.bytes } }
+        };
+        match command.name {
+            _ if !command.is_write() => 0,
+            "flushdb" => flush(db),
+            "flushall" => (0..DATABASES).map(flush).sum(),
+            // Old entries remove the value of any key that has expired or is replaced.
+            _ if !is_lazy => {
+                let entries = command.keys(args).filter_map(|key| self.keyspace.stored(db, key));
+                entries.map(|entry| removal_cost(self.keyspace, entry)).sum()
+            }
+            // The command limits itself while it decodes. This only keeps it out of the member's turn.
+            "restore" => self.expanded_payload().bytes,
+            "xadd" => self.all_touched(ROW),
+            "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,
+            // They copy what remains if that is less.
+            "ltrim" | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => {
+                let (size, removed) = (self.first().size, self.touched(self.first()).len);
+                size.part(removed.min(size.len - removed + 1024)).cost(RANKED_ROW)
+            }
+            _ if only_removes(command) => self.all_touched(RANKED_ROW),
+            _ => 0,
+        }
+    }
+
+    /// Queues remove what is near the end at which the search begins.
+    fn search_to_remove(&self) -> u64 {
+        let (operand, count) = (self.first(), self.number(2));
+        let side = if count < 0 { Side::Right } else { Side::Left };
+        match (operand.value, operand.added, self.call.args.get(3)) {
+            (Some(Value::List(list)), None, Some(wanted))
+                if count.unsigned_abs() == 1 && list.positions(wanted, side, 64).next().is_some() =>
+            {
+                operand.size.part(64).search_cost()
+            }
+            _ => operand.size.search_cost(),
+        }
+    }
+
+    /// The key that gets a new value, and the size of that value.
+    fn result(&self) -> Option<(&'a [u8], Size)> {
+        let Call { command, args, .. } = self.call;
+        let size = match command.name {
+            "rename" | "renamenx" | "move" | "copy" => self.first().size,
+            "sunionstore" | "zunionstore" => self.sources().sum::<Size>(),
+            "pfmerge" => Size { len: 0, bytes: 1 << 14 },
+            "sinterstore" | "zinterstore" | "sdiffstore" | "zdiffstore" => self.candidates(),
+            "bitop" => self.sources().map(|operand| operand.size).fold(Size::default(), Size::max),
+            "zrangestore" | "geosearchstore" => self.touched(self.sources().next()?),
+            "georadius" | "georadiusbymember" if command.keys(args).count() > 1 => self.touched(self.first()),
+            "sort" if command.keys(args).count() > 1 => {
+                let patterns = args.iter().filter(|arg| arg.eq_ignore_ascii_case(b"get")).count();
+                self.first().size.times(patterns.max(1) as u64)
+            }
+            "restore" => self.expanded_payload(),
+            _ => return None,
+        };
+        Some((if stores_first(command) { command.keys(args).next() } else { command.keys(args).last() }?, size))
+    }
+
+    /// The payload of `RESTORE` may be compressed. Its first byte is 0 for a string.
+    fn expanded_payload(&self) -> Size {
+        let (bytes, is_string) = (self.request().bytes, matches!(self.call.args.get(3), Some([0, ..])));
+        Size { len: u64::from(!is_string) * bytes / 2, bytes }.times(if is_string { 100 } else { 40 })
+    }
+
+    /// What any other write may add to each of its keys.
+    fn added(&self) -> Size {
+        let Call { command, args, .. } = self.call;
+        let up_to = |end: u64| Size {
+            len: 0,
+            bytes: end.min(DURABLE_BYTES_MAX as u64).saturating_sub(self.first().size.bytes),
+        };
+        match command.name {
+            "setrange" => up_to(magnitude(args.get(2)).saturating_add(self.request().bytes)),
+            "setbit" => up_to(magnitude(args.get(2)) / 8),
+            "bitfield" => {
+                let fields = args.array_windows().filter(|[kind, _]| matches!(kind, [b'i' | b'u' | b'I' | b'U', ..]));
+                let end = |[_, at]: &[&[u8]; 2]| match at.strip_prefix(b"#") {
+                    Some(index) => magnitude(Some(&index)).saturating_mul(8),
+                    None => magnitude(Some(at)) / 8,
+                };
+                up_to(fields.map(end).max().unwrap_or(0))
+            }
+            "pfadd" => up_to(1 << 14),
+            "lrem" => Size::default(),
+            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => self.first().size.part(1),
+            "xreadgroup" | "xautoclaim" => {
+                self.operands().map(|stream| self.touched(stream)).fold(Size::default(), Size::max)
+            }
+            "xadd" => Size { len: 1, ..self.request() },
+            _ if command.group() == "string" => {
+                Size { len: 0, bytes: args.iter().map(|arg| arg.len() as u64).max().unwrap_or(0) }
+            }
+            _ => self.request(),
+        }
+    }
+
+    /// The elements of a collection that the command reads, copies or removes. They are taken to be of average size.
+    fn touched(&self, operand: Operand<'_>) -> Size {
+        let Call { command, args, .. } = self.call;
+        let (len, added) = (operand.size.len, operand.added.unwrap_or(0));
+        let in_range = || index_range(self.number(2), self.number(3), len as usize).len() as u64;
+        let found = |count: Option<usize>| count.map_or(len, |count| count as u64 + added);
+        operand.size.part(match (command.name, operand.value) {
+            ("lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax", _) => magnitude(args.get(2)).max(1),
+            ("lmpop" | "blmpop" | "zmpop" | "bzmpop", _) => page(args, 1),
+            ("lrange", _) => in_range(),
+            ("ltrim", _) => len - in_range(),
+            ("lindex" | "lset" | "blpop" | "brpop" | "lmove" | "blmove" | "rpoplpush" | "brpoplpush", _) => 1,
+            ("lrem", _) if self.number(2) != 0 => self.number(2).unsigned_abs(),
+            // Usually there is one match. Counting them would double the search.
+            ("lrem", _) => len / 256,
+            (name, _) if name.starts_with("object|") || name == "memory|usage" => 1,
+            ("geoadd" | "geopos" | "geohash" | "geodist" | "xclaim", _) => args.len() as u64,
+            ("xautoclaim", _) => page(args, 100).saturating_mul(2),
+            // For each of many keys, a closer estimate would read all arguments.
+            ("xread" | "xreadgroup", value) if args.len() > 64 || added > 0 || value.is_none() => {
+                Some(page(args.get(..10).unwrap_or(args), 0)).filter(|count| *count > 0).unwrap_or(len)
+            }
+            (_, Some(Value::SortedSet(set))) if command.group() == "geo" => {
+                found(geo::candidates(command.kind(), args, set))
+            }
+            (_, Some(Value::Stream(stream))) if command.group() == "stream" => {
+                found(streams::touched(command.kind(), args, stream))
+            }
+            _ if command.flags.contains(Flags::FAST) => args.len() as u64,
+            (_, Some(Value::SortedSet(set))) => found(zset_ranges::selected(command.kind(), args, set)),
+            _ => len,
+        })
+    }
+
+    fn all_touched(&self, per_element: u64) -> u64 {
+        // Only the first collection gives up elements, and `touched` reads all arguments.
+        let count = if self.call.command.name.contains("pop") { 1 } else { usize::MAX };
+        let collections = self.operands().filter(|operand| operand.size.len > 0).take(count);
+        collections.map(|operand| self.touched(operand).cost(per_element)).fold(0, u64::saturating_add)
+    }
+
+    /// The elements that an intersection or a difference looks up in its other inputs.
+    fn candidates(&self) -> Size {
+        let mut sizes = self.sources().map(|operand| operand.size);
+        let is_difference = self.call.command.name.contains("diff");
+        if is_difference { sizes.next() } else { sizes.min_by_key(|size| size.len) }.unwrap_or_default()
+    }
+
+    fn operand(&self, key: &[u8]) -> Operand<'a> {
+        let Self { keyspace, forecast, call } = *self;
+        let growth = if forecast.keys.is_empty() { None } else { forecast.keys.get(&keyspace.hash(key)).copied() };
+        let Growth { mut replacement, added } = growth.unwrap_or_default();
+        if forecast.has_swapped {
+            let anywhere = (0..DATABASES).filter_map(|db| keyspace.stored(db, key)).map(Size::of);
+            replacement = Some(anywhere.fold(replacement.unwrap_or_default(), Size::max));
+        }
+        let entry = keyspace.stored(call.db, key);
+        Operand {
+            size: entry.map(Size::of).unwrap_or_default().max(replacement.unwrap_or_default()) + added,
+            value: entry.and_then(Entry::value).filter(|_| replacement.is_none()),
+            added: growth.map(|_| added.len),
+        }
+    }
+
+    fn operands(&self) -> impl Iterator<Item = Operand<'a>> {
+        self.call.command.keys(self.call.args).map(|key| self.operand(key))
+    }
+
+    fn sources(&self) -> impl Iterator<Item = Operand<'a>> {
+        self.operands()
+            .skip(usize::from(self.call.command.name.ends_with("store") || self.call.command.name == "bitop"))
+    }
+
+    fn first(&self) -> Operand<'a> {
+        self.operands().next().unwrap_or_default()
+    }
+
+    /// The size of a database says little about the names on one page.
+    fn scanned_keys(&self) -> Size {
+        let (count, Forecast { total, has_swapped, .. }) = (page(self.call.args, 10), self.forecast);
+        if count > 50_000 || *has_swapped {
+            return self.own_keys();
+        }
+        let bytes = self.keyspace.name_bytes(self.call.db, self.number(1) as u32, count as usize);
+        Size { len: count, bytes } + total.part(count)
+    }
+
+    fn own_keys(&self) -> Size {
+        self.keys_of(self.call.db)
+    }
+
+    fn keys_of(&self, db: u8) -> Size {
+        self.all_keys(if self.forecast.has_swapped { 0..DATABASES } else { db..db + 1 })
+    }
+
+    fn all_keys(&self, databases: std::ops::Range<u8>) -> Size {
+        let of = |db| Size { len: self.keyspace.database_len(db), bytes: self.keyspace.database_bytes(db) };
+        databases.map(of).fold(self.forecast.total, Size::add)
+    }
+
+    fn request(&self) -> Size {
+        let args = self.call.args;
+        Size { len: args.len().saturating_sub(2) as u64, bytes: args.iter().map(|arg| arg.len() as u64).sum() }
+    }
+
+    fn number(&self, at: usize) -> i64 {
+        self.call.args.get(at).and_then(|arg| parse_int(arg)).unwrap_or(0)
+    }
+}
+
+impl Size {
+    fn of(entry: &Entry) -> Self {
+        Self { len: entry.collection().map_or(0, |collection| collection.len() as u64), bytes: entry.bytes() }
+    }
+
+    fn cost(self, per_element: u64) -> u64 {
+        self.len.saturating_mul(per_element).saturating_add(self.bytes)
+    }
+
+    /// Comparing is faster than copying.
+    fn search_cost(self) -> u64 {
+        self.len * 6 + self.bytes / 16
+    }
+
+    fn part(self, len: u64) -> Self {
+        let len = len.min(self.len);
+        Self { len, bytes: self.bytes / self.len.max(1) * len }
+    }
+
+    fn times(self, factor: u64) -> Self {
+        Self {
+            len: self.len.saturating_mul(factor).min(SIZE_MAX),
+            bytes: self.bytes.saturating_mul(factor).min(SIZE_MAX),
+        }
+    }
+
+    fn max(self, other: Self) -> Self {
+        Self { len: self.len.max(other.len), bytes: self.bytes.max(other.bytes) }
+    }
+}
+
+impl Add for Size {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { len: (self.len + other.len).min(SIZE_MAX), bytes: (self.bytes + other.bytes).min(SIZE_MAX) }
+    }
+}
+
+impl<'a> std::iter::Sum<Operand<'a>> for Size {
+    fn sum<I: Iterator<Item = Operand<'a>>>(operands: I) -> Self {
+        operands.fold(Self::default(), |sum, operand| sum + operand.size)
+    }
+}
+
+/// Estimates a command that runs next.
+pub(crate) fn cost_of(keyspace: &Keyspace, call: Call<'_>) -> Cost {
+    Estimate { keyspace, forecast: &Forecast::default(), call }.cost()
+}
+
+/// Estimates the removal of a key.
+pub(crate) fn removal_cost(keyspace: &Keyspace, entry: &Entry) -> u64 {
+    KEY + if keyspace.frees_lazily() { copy_cost(entry.bytes().min(1 << 20)) } else { Size::of(entry).cost(ROW) }
+}
+
+/// Whether the command deletes keys or elements, and adds nothing.
+pub(super) fn only_removes(command: &Command) -> bool {
+    match command.name {
+        "del" | "unlink" | "getdel" | "flushdb" | "flushall" | "hdel" | "srem" | "zrem" | "lrem" | "ltrim" | "xdel"
+        | "delex" | "delifeq" | "hgetdel" | "xdelex" | "xackdel" | "xtrim" | "xack" | "xgroup|destroy"
+        | "xgroup|delconsumer" => true,
+        name => name.starts_with("zremrange") || name.contains("pop") && !name.ends_with("push"),
+    }
+}
+
+/// Estimates work on a key and its elements.
+pub(super) fn reading_cost(entry: &Entry) -> u64 {
+    let size = Size::of(entry);
+    if size.len == 0 { copy_cost(size.bytes) } else { size.cost(2 * ELEMENT) }
+}
+
+pub(crate) fn copy_cost(bytes: u64) -> u64 {
+    bytes / 2
+}
+
+fn stores_first(command: &Command) -> bool {
+    command.name.ends_with("store") || matches!(command.name, "bitop" | "pfmerge")
+}
+
+/// The largest number that follows the word `COUNT`, but at least `default`.
+fn page(args: Args<'_>, default: u64) -> u64 {
+    let counts = args.array_windows().filter(|[name, _]| name.eq_ignore_ascii_case(b"count"));
+    counts.map(|[_, count]| magnitude(Some(count))).fold(default, u64::max)
+}
+
+fn magnitude(arg: Option<&&[u8]>) -> u64 {
+    arg.and_then(|arg| parse_int(arg)).map_or(0, i64::unsigned_abs)
+}
+
+/// Visiting an element and copying it into a reply.
+pub(super) const ELEMENT: u64 = 40;
+/// Finding a key or an element that is not in the processor's caches.
+pub(super) const LOOKUP: u64 = 200;
+/// An element's part in a sort.
+const SORTED: u64 = 400;
+/// Adding or removing an element, together with its row.
+const ROW: u64 = 600;
+/// The same in a sorted set.
+const RANKED_ROW: u64 = 1_500;
+/// Changing a key, together with its row and its notifications.
+pub(crate) const KEY: u64 = 2_000;
+const HYPERLOGLOG: u64 = 4_000;
+/// Keeps the arithmetic from overflowing.
+const SIZE_MAX: u64 = 1 << 38;

@@ -1,0 +1,121 @@
+//! Runs a long read on the saved rows, so that the replica can go on applying the log.
+//!
+//! ```text
+//! logged read ─ too long ─▶ Run::finish ─ the next flush ─▶ Checkpoint::read: load the keys, run ─▶ replies
+//! ```
+//! The rows are the state after the read's own entry or a later one, and the read runs at that entry's time. It is
+//! therefore linearizable, and sees only what the log has expired.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use super::{Batch, Budget, Durable, HeldKeys, Loader, Replies, Run, Stamp};
+use crate::model::classes::{TABLES, stored_number};
+use crate::model::error::FormatError;
+use crate::model::keyspace::{Figures, Watch, element_row, key_row};
+
+/// What a read must know about a replica besides its rows. It is valid for the rows taken at the same time.
+#[derive(Clone, Debug)]
+pub struct Checkpoint {
+    digest: u64,
+    figures: Box<Figures>,
+    held: HeldKeys,
+}
+
+/// Calls its second argument with each row in the range of keys, until that returns false.
+pub type Scan<'a> = dyn FnMut(Range<&[u8]>, &mut dyn FnMut(&[u8], &[u8]) -> bool) + 'a;
+
+/// The rows that a batch needs. An outline is a key without its value.
+#[derive(Default)]
+struct Needs {
+    values: BTreeSet<Vec<u8>>,
+    outlines: BTreeSet<Vec<u8>>,
+    all_values: BTreeSet<u8>,
+    all_outlines: BTreeSet<u8>,
+}
+
+impl Durable {
+    /// Call it together with [`Self::take_rows`].
+    pub fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { digest: self.digest(), figures: Box::new(self.keyspace.figures()), held: self.held.clone() }
+    }
+}
+
+impl Checkpoint {
+    /// Runs a batch that [`Run::finish`] has returned. It takes time and memory in proportion to the keys that it uses.
+    ///
+    /// # Errors
+    /// If the rows are malformed, or are not those of this checkpoint.
+    pub fn read(&self, batch: Batch, seed: u64, mut scan: Box<Scan<'_>>) -> Result<Replies, FormatError> {
+        let mut replica = Needs::of(&batch).load(&mut scan)?;
+        // It may keep a file from reusing its space.
+        drop(scan);
+        if replica.digest() != self.digest {
+            return Err(FormatError("digest"));
+        }
+        replica.keyspace.adopt_figures(&self.figures);
+        let now_ms = replica.clock_ms();
+        let mut run = Run::new(batch, Stamp { now_ms, seed }, true);
+        run.begin(&mut replica.keyspace, &self.held, now_ms);
+        run.proceed(&mut replica.keyspace, &mut { Budget::UNLIMITED });
+        Ok(run.into_replies())
+    }
+}
+
+impl Needs {
+    fn of(batch: &Batch) -> Self {
+        let (mut needs, database) = (Self::default(), |db: u32| db as u8 % TABLES);
+        batch.for_each_call(0, |call| {
+            needs.values.extend(call.command.keys(call.args).map(|key| key_row(call.db, key)));
+            if call.command.option_with_key_pattern(call.args).is_some() {
+                needs.all_values.insert(call.db);
+            }
+            if call.command.spans_slots() || call.command.name.ends_with("keysinslot") {
+                needs.all_outlines.insert(call.db);
+            }
+            true
+        });
+        let row = |watch: &Watch| key_row(database(watch.db), &watch.key);
+        needs.outlines.extend(batch.watches.iter().map(row));
+        if let Some(speculation) = &batch.speculation {
+            needs.outlines.extend(speculation.reads.iter().map(row));
+            needs.values.extend(speculation.wanted.iter().map(row));
+            needs.all_outlines.extend(speculation.list.map(database));
+        }
+        needs.all_outlines.extend(&needs.all_values);
+        needs
+    }
+
+    fn load(&self, scan: &mut Scan<'_>) -> Result<Durable, FormatError> {
+        let (mut loader, first_key) = (Loader::default(), key_row(stored_number(0), b""));
+        let mut load = |from: &[u8], to: &[u8], loader: &mut Loader| {
+            let mut result = Ok(());
+            scan(from..to, &mut |key, value| {
+                result = self.add(loader, key, value);
+                result.is_ok()
+            });
+            result
+        };
+        load(&[], &first_key, &mut loader)?;
+        load(&[super::steps::STATE], &[super::steps::STATE, 0], &mut loader)?;
+        for prefix in self.all_outlines.iter().map(|db| key_row(*db, b"")) {
+            let mut end = prefix.clone();
+            end.last_mut().into_iter().for_each(|db| *db += 1);
+            load(&prefix, &end, &mut loader)?;
+        }
+        let is_listed = |row: &[u8]| row.get(1).is_some_and(|db| self.all_outlines.contains(&stored_number(*db)));
+        for row in self.values.union(&self.outlines).filter(|row| !is_listed(row)) {
+            load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
+        }
+        for id in loader.0.collection_ids() {
+            load(&element_row(id, b""), &element_row(id.saturating_add(1), b""), &mut loader)?;
+        }
+        loader.finish()
+    }
+
+    fn add(&self, loader: &mut Loader, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        let needs_value =
+            self.values.contains(key) || key.get(1).is_some_and(|db| self.all_values.contains(&stored_number(*db)));
+        if !needs_value && loader.0.add_outline(key, value)? { Ok(()) } else { loader.add(key, value) }
+    }
+}

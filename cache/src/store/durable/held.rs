@@ -1,0 +1,101 @@
+//! The keys that transactions across groups hold between their vote and their outcome. `store/holds.rs` has the
+//! transactions themselves.
+//!
+//! 1. A batch that could read or change a held key does not run. It ends with [`End::Moved`](super::End::Moved).
+//! 2. A held key is not evicted, and its slot does not move.
+//! 3. A transaction runs at the time of its vote, so a key that has expired since is hidden but not removed.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::{Batch, Durable, Stamp};
+use crate::model::partition::{Layout, SlotSet};
+
+/// Held keys by name. A name is held in every database, because `MOVE` and `COPY` reach into a second one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HeldKeys {
+    names: BTreeSet<Bytes>,
+    /// The time of the oldest vote. `None` if there is no hold.
+    since_ms: Option<u64>,
+}
+
+impl HeldKeys {
+    /// Whether no transaction holds keys.
+    #[inline]
+    pub const fn is_empty(&self) -> bool {
+        self.since_ms.is_none()
+    }
+
+    /// O(log keys).
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.names.contains(key)
+    }
+
+    /// Adds the keys of a transaction that has voted at `now_ms`. None of them may be held already.
+    pub fn insert<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, now_ms: u64) {
+        self.names.extend(keys.cloned());
+        self.since_ms = Some(self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms)));
+    }
+
+    /// Removes the keys of a transaction. `since_ms` is the time of the oldest vote that remains.
+    pub fn remove<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, since_ms: Option<u64>) {
+        keys.for_each(|key| _ = self.names.remove(key));
+        self.since_ms = since_ms;
+    }
+
+    /// Returns the time up to which expired keys may be removed.
+    #[inline]
+    pub fn expiry_limit(&self, now_ms: u64) -> u64 {
+        self.since_ms.map_or(now_ms, |since_ms| since_ms.min(now_ms))
+    }
+
+    #[inline]
+    pub(crate) fn blocks(&self, batch: &Batch) -> bool {
+        !self.is_empty() && (batch.reaches_any_key() || batch.names_key(|key| self.contains(key)))
+    }
+
+    fn are_within(&self, slots: &SlotSet) -> bool {
+        self.names.iter().all(|key| slots.contains_key(key))
+    }
+}
+
+impl Batch {
+    /// Whether it names, watches or has read a key that passes the test. O(commands).
+    pub fn names_key(&self, test: impl Fn(&[u8]) -> bool) -> bool {
+        let of_scripts = self.speculation.iter().flat_map(|basis| basis.reads.iter().chain(&basis.wanted));
+        of_scripts.chain(&self.watches).any(|watch| test(&watch.key))
+            || self.any(|command, args| command.keys(args).any(&test))
+    }
+
+    /// Whether it can use keys that it does not name. It then waits until the group has no hold at all. O(commands).
+    pub fn reaches_any_key(&self) -> bool {
+        self.speculation.as_ref().is_some_and(|basis| basis.digest.is_some() || basis.list.is_some())
+            || self.any(|command, args| command.reaches_any_key(args) || command.name.ends_with("keysinslot"))
+    }
+}
+
+impl Durable {
+    /// They are not in the rows. Whoever keeps the transactions adds them again after loading.
+    pub const fn held(&self) -> &HeldKeys {
+        &self.held
+    }
+
+    /// See [`Self::held`].
+    pub const fn held_mut(&mut self) -> &mut HeldKeys {
+        &mut self.held
+    }
+
+    /// Whether the group would lose a held key with this layout. A late copy of an old one changes nothing.
+    pub fn must_postpone(&self, layout: &Layout) -> bool {
+        let slots = || layout.map.slots_of(layout.home());
+        layout.is_valid() && layout.version > self.ownership.layout.version && !self.held.are_within(&slots())
+    }
+
+    /// Begins to apply a vote on these keys. Those that have expired are removed, so that no step of a clock can bring
+    /// back a value that the vote has not seen.
+    pub fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
+        let keyspace = self.advance(stamp);
+        keys.for_each(|(db, key)| keyspace.expire_key(db, key, stamp.now_ms));
+    }
+}

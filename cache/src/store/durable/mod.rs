@@ -1,0 +1,373 @@
+//! The durable class: a keyspace as a replicated state machine.
+//!
+//! The log holds commands, not their effects. Effects would need an owner that runs ahead of the log and undoes its
+//! work after a lost election. Commands need no owner: any member proposes them, the log's sessions make them
+//! exactly-once, and an election only delays them. In return, a command must do the same on every replica:
+//!
+//! 1. Time and random numbers come from the log entry's [`Stamp`], and the memory limit from the [`Batch`].
+//! 2. The hash seed is replicated, and order and sizes do not depend on history (see `table.rs` and `value/`).
+//! 3. Only the log expires keys. A read that would be the first to see a key as expired goes through the log. Otherwise
+//!    a member with a slower clock could show the key again.
+//! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
+//! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
+//!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
+//!
+//! Scripts cannot keep these rules, so only the commands that they call are logged: see `speculation.rs`.
+
+mod batch;
+mod cost;
+mod excerpt;
+mod held;
+mod run;
+mod speculation;
+mod steps;
+
+pub use batch::{Batch, End, Eviction, Replies, Speculation};
+use bytes::Bytes;
+pub use cost::Budget;
+use cost::{Forecast, LOOKUP};
+pub(crate) use cost::{KEY, copy_cost, cost_of, removal_cost};
+pub use excerpt::{Checkpoint, Scan};
+pub use held::HeldKeys;
+pub use run::Run;
+pub(crate) use run::{OVERSHOOT_BYTES_MAX, can_grow, command_seeds};
+pub(crate) use speculation::Findings;
+use steps::SlotRows;
+
+use crate::model::classes::RECEIPTS_DB;
+use crate::model::command::{Call, Command, Flags};
+use crate::model::error::FormatError;
+use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, Policy, RowLoader};
+use crate::model::number::parse_int;
+use crate::model::partition::Ownership;
+use crate::model::resp::Parser;
+
+/// One replica of the durable databases.
+#[derive(Debug)]
+pub struct Durable {
+    keyspace: Keyspace,
+    /// The time of the last applied entry, or `None` before the first.
+    clock_ms: Option<u64>,
+    has_new_rows: bool,
+    ownership: Ownership,
+    slot_rows: SlotRows,
+    held: HeldKeys,
+}
+
+/// What the leader adds to a log entry.
+#[derive(Clone, Copy, Debug)]
+pub struct Stamp {
+    /// Elapsed milliseconds; see [`Durable::set_day_offset`]. It must not decrease from one entry to the next.
+    pub now_ms: u64,
+    /// A random number. The first entry's number also seeds the hash function.
+    pub seed: u64,
+}
+
+/// Rebuilds a [`Durable`] from its rows.
+#[derive(Debug, Default)]
+pub struct Loader(RowLoader, SlotRows);
+
+impl Durable {
+    /// Applies a logged batch. Without `replies_wanted`, reads are skipped and the replies are empty.
+    pub fn apply(&mut self, batch: &Batch, stamp: Stamp, replies_wanted: bool) -> Replies {
+        let mut run = Run::new(batch.clone(), stamp, replies_wanted);
+        self.resume(&mut run, &mut { Budget::UNLIMITED });
+        run.into_replies()
+    }
+
+    /// Like [`Self::apply`], but returns false at the first command that the budget does not cover. Nothing else may
+    /// use the replica until a later call has returned true.
+    pub fn resume(&mut self, run: &mut Run, budget: &mut Budget) -> bool {
+        if !run.has_begun {
+            let now_ms = self.held.expiry_limit(run.stamp.now_ms);
+            run.classify(&self.keyspace);
+            if !budget.spend(|| self.expiry_cost(now_ms, EXPIRED_PER_BATCH) + run.starting_cost(&self.keyspace)) {
+                return false;
+            }
+            let before_ms = self.clock_ms();
+            // Scripts run a little before the entry's time, and may need a key that has expired since.
+            let keys_max = if run.batch.speculation.is_some() { 0 } else { EXPIRED_PER_BATCH };
+            let keyspace = self.advance(run.stamp);
+            if run.batch.revision >= Batch::BOUNDED {
+                keyspace.begin_freeing_lazily();
+            }
+            keyspace.expire(now_ms, keys_max);
+            run.begin(&mut self.keyspace, &self.held, before_ms);
+        }
+        run.proceed(&mut self.keyspace, budget)
+    }
+
+    /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it exceeds the budget, or it
+    /// depends on a key that has expired by the local clock `now_ms` but not yet by the log's.
+    pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
+        if !budget.spend(|| batch.cost(&self.keyspace)) || batch.has(Flags::WRITE) || !batch.watches.is_empty() {
+            return None;
+        }
+        // A command on all keys could wait forever. In the log, the leader sees it and lets the holds run out.
+        if !self.held.is_empty() && batch.reaches_any_key() {
+            return None;
+        }
+        if !batch.belongs_to(&self.keyspace) || self.held.blocks(batch) {
+            return Some(Replies { end: End::Moved, ..Replies::default() });
+        }
+        if let Some(speculation) = &batch.speculation {
+            return speculation.read(&self.keyspace, self.clock_ms());
+        }
+        let stamp = Stamp { now_ms: now_ms.max(self.clock_ms()), seed: self.keyspace.rng.next() };
+        self.keyspace.hidden_deadline.set(None);
+        let mut run = Run::new(batch.clone(), stamp, true).on_this_replica(&self.keyspace);
+        let replies = (run.proceed(&mut self.keyspace, budget) || run.may_end_early()).then(|| run.into_replies())?;
+        self.keyspace.hidden_deadline.get().is_none_or(|deadline| deadline < self.clock_ms()).then_some(replies)
+    }
+
+    /// Applies a logged request to remove up to `keys_max` expired keys.
+    pub fn expire(&mut self, stamp: Stamp, keys_max: usize) {
+        let now_ms = self.held.expiry_limit(stamp.now_ms);
+        self.advance(stamp).expire(now_ms, keys_max);
+    }
+
+    /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
+    /// so call it after loading too.
+    pub fn set_day_offset(&mut self, now_ms: u64, offset_ms: i64) {
+        // The keys that have expired by now must stay so for a reader whose clock is behind.
+        if self.clock_ms.is_some() && self.keyspace.day_offset_ms().is_some_and(|before| offset_ms < before) {
+            self.advance(Stamp { now_ms, seed: 0 });
+        }
+        self.keyspace.set_day_offset(now_ms, offset_ms);
+    }
+
+    /// Makes up for a jump of the stamps, which only data from before [`Self::set_day_offset`] can meet.
+    pub fn postpone_deadlines(&mut self, by_ms: u64) {
+        if let Some(now_ms) = self.clock_ms {
+            self.advance(Stamp { now_ms, seed: 0 }).postpone_deadlines(by_ms);
+        }
+    }
+
+    /// Estimates [`Self::expire`] in the unit of [`Budget`].
+    pub fn expiry_cost(&self, now_ms: u64, keys_max: usize) -> u64 {
+        let fields = if self.keyspace.has_expired_fields(now_ms) { keys_max as u64 } else { 0 };
+        let keys = self.keyspace.expired(now_ms).take(keys_max).map(|entry| removal_cost(&self.keyspace, entry));
+        keys.sum::<u64>().saturating_add(fields.saturating_mul(KEY))
+    }
+
+    /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
+    /// same entry. By default there is none.
+    pub fn set_work_max(&mut self, work_max: u64) {
+        self.keyspace.work_max = work_max;
+    }
+
+    /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
+    pub fn needs_eviction(&self, policy: Policy, bytes_max: u64) -> bool {
+        let keyspace = &self.keyspace;
+        // The entry also ends the old way of deleting, before a large value expires.
+        self.clock_ms.is_some() && keyspace.logged_policy() != policy
+            || keyspace.used_bytes() > 0 && !keyspace.frees_lazily()
+            || keyspace.exceeds(bytes_max) && keyspace.headroom() > 0
+    }
+
+    /// The policy of the last [`Self::evict`].
+    pub fn policy(&self) -> Policy {
+        self.keyspace.logged_policy()
+    }
+
+    /// Picks keys to evict. It changes nothing that is replicated.
+    pub fn plan_eviction(&mut self, policy: Policy, bytes_max: u64) -> Eviction {
+        let is_due = self.keyspace.logged_policy() == policy && self.keyspace.exceeds(bytes_max);
+        // Going a little below the limit saves an entry for every write.
+        let excess = self.keyspace.used_bytes().saturating_sub(bytes_max - bytes_max / 64);
+        let victims = if is_due { self.keyspace.pick_victims(excess) } else { Vec::new() };
+        Eviction { policy: policy.to_string(), victims }
+    }
+
+    /// Applies a logged eviction.
+    pub fn evict(&mut self, eviction: &Eviction, stamp: Stamp) {
+        let keyspace = self.advance(stamp);
+        keyspace.begin_freeing_lazily();
+        keyspace.set_logged_policy(eviction.policy.parse().unwrap_or_default());
+        let victims = eviction.victims.iter().filter(|victim| !self.held.contains(&victim.key));
+        victims.for_each(|victim| self.keyspace.evict(victim));
+    }
+
+    /// Returns deleted values if there are too many for [`Self::take_rows`] to free. Pass what [`Garbage::free`]
+    /// returns to [`Self::take_dead_rows`].
+    pub fn take_garbage(&mut self) -> Option<Garbage> {
+        self.keyspace.take_garbage()
+    }
+
+    /// Returns the keys of some rows to delete. They must follow the rows of a [`Self::take_rows`] at the same entry.
+    pub fn take_dead_rows(&self, rows: &mut DeadRows) -> impl Iterator<Item = Vec<u8>> {
+        self.keyspace.take_dead_rows(rows)
+    }
+
+    /// Gives access to versions and figures.
+    pub fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
+    /// Returns the versions for `WATCH`, or `None` if a key is in another group or is held.
+    pub fn versions(&self, db: u8, keys: &[Bytes]) -> Option<Vec<u64>> {
+        let is_free = |key: &[u8]| self.keyspace.holds_key(key) && !self.held.contains(key);
+        keys.iter().map(|key| is_free(key).then(|| self.keyspace.version(db, key, self.clock_ms()))).collect()
+    }
+
+    /// The time of the last applied entry.
+    pub fn clock_ms(&self) -> u64 {
+        self.clock_ms.unwrap_or(0)
+    }
+
+    /// See [`Keyspace::take_ready`]. Call it after every [`Self::apply`].
+    pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
+        self.keyspace.take_ready()
+    }
+
+    /// Returns the keys that have changed since the last call. `by` is the [`Batch::tracker`] of the entry, if any.
+    pub fn take_changes(&mut self, by: Option<u64>) -> Option<ChangedKeys> {
+        let mut changes = self.keyspace.take_changes(by);
+        if self.keyspace.has_notices() {
+            changes.get_or_insert_default().notices = self.keyspace.take_notices();
+        }
+        changes
+    }
+
+    /// Passes each row that has changed since the last call to `put`. `None` deletes the row.
+    ///
+    /// The rows are not sorted. If a key repeats, its last row counts.
+    pub fn take_rows(&mut self, mut put: impl FnMut(Bytes, Option<Bytes>)) {
+        if std::mem::take(&mut self.has_new_rows) {
+            self.keyspace.take_rows(self.clock_ms(), &mut put);
+            self.take_slot_rows(|key, value| put(key.into(), value.map(Bytes::from)));
+        }
+    }
+
+    /// Whether so many rows wait that [`Self::take_rows`] should follow soon.
+    pub fn has_many_rows(&self) -> bool {
+        self.keyspace.has_many_rows()
+    }
+
+    /// Equal on replicas that have applied the same entries, and 0 before the first change.
+    pub fn digest(&self) -> u64 {
+        self.keyspace.digest() ^ self.ownership.layout.version.rotate_left(32) ^ self.ownership.owner_number
+    }
+
+    /// Begins to apply an entry. A transaction that has held its keys brings the earlier time of its vote.
+    pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
+        if self.clock_ms.replace(self.clock_ms().max(stamp.now_ms)).is_none() {
+            let (work_max, day_offset_ms) = (self.keyspace.work_max, self.keyspace.day_offset_ms());
+            self.keyspace = Keyspace::with_journal(stamp.seed, 0);
+            self.keyspace.work_max = work_max;
+            day_offset_ms.into_iter().for_each(|offset_ms| self.keyspace.set_day_offset(0, offset_ms));
+        }
+        self.keyspace.report_changes(true);
+        self.has_new_rows = true;
+        &mut self.keyspace
+    }
+}
+
+impl Default for Durable {
+    fn default() -> Self {
+        Self {
+            keyspace: Keyspace::with_journal(0, 0),
+            clock_ms: None,
+            has_new_rows: false,
+            ownership: Ownership::default(),
+            slot_rows: SlotRows::default(),
+            held: HeldKeys::default(),
+        }
+    }
+}
+
+impl Loader {
+    /// Adds the next row. Rows must come in ascending order of their keys.
+    ///
+    /// # Errors
+    /// If the row is malformed or out of place.
+    pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
+        if self.1.add(key, value)? { Ok(()) } else { self.0.add(key, value) }
+    }
+
+    /// Returns the replica, which is empty if there were no rows.
+    ///
+    /// # Errors
+    /// If a collection has no elements.
+    pub fn finish(self) -> Result<Durable, FormatError> {
+        let Some((keyspace, clock_ms)) = self.0.finish()? else { return Ok(Durable::default()) };
+        Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.1))
+    }
+}
+
+impl Batch {
+    /// The version of what commands do. A member must not apply a batch of a later revision.
+    pub const REVISION: u32 = 5;
+    /// The first revision whose work is limited.
+    const BOUNDED: u32 = 4;
+
+    /// Whether one of the commands has these flags. O(commands).
+    pub fn has(&self, flags: Flags) -> bool {
+        self.any(|command, _| command.flags.contains(flags))
+    }
+
+    /// Whether a full disk is a reason to refuse it. The receipts of scripts are bounded and do not count. O(commands).
+    pub fn adds_data(&self) -> bool {
+        let (exempts_receipts, mut is_receipt) = (self.speculation.is_some() && self.revision >= 3, false);
+        self.any(|command, args| {
+            if let ("select", [_, db]) = (command.name, args) {
+                is_receipt = exempts_receipts && parse_int(db).and_then(|db| self.database(db)) == Some(RECEIPTS_DB);
+            }
+            command.flags.contains(Flags::DENYOOM) && !is_receipt
+        })
+    }
+
+    /// The sender's memory limit, or 0 for none. A read does not state it.
+    pub fn memory_limit(&self) -> Option<u64> {
+        let bytes_max = self.speculation.as_ref().map_or(self.bytes_max, |speculation| speculation.bytes_max);
+        (bytes_max > 0 || self.has(Flags::WRITE)).then_some(bytes_max)
+    }
+
+    fn any(&self, mut test: impl FnMut(&Command, &[&[u8]]) -> bool) -> bool {
+        let (mut parser, mut rest) = (Parser::default(), &*self.commands);
+        while let Ok(Some(request)) = parser.parse(rest) {
+            if Command::resolve(&request).is_ok_and(|command| test(command, &request)) {
+                return true;
+            }
+            rest = rest.split_at(request.consumed).1;
+        }
+        false
+    }
+
+    /// The cost of parsing it and of checking its watches.
+    fn cost(&self, keyspace: &Keyspace) -> u64 {
+        let scripts = self.speculation.as_ref().map_or(0, |speculation| speculation.cost(keyspace));
+        scripts + self.parsing_cost()
+    }
+
+    fn parsing_cost(&self) -> u64 {
+        8 * self.commands.len() as u64 + LOOKUP * self.watches.len() as u64
+    }
+
+    /// Estimates all commands before the first has run. It stops once the work is above `work_max`.
+    pub(crate) fn estimate(&self, keyspace: &Keyspace, now_ms: u64, work_max: u64) -> u64 {
+        let (mut forecast, mut work) = (Forecast::default(), 0u64);
+        self.for_each_call(now_ms, |call| {
+            work = work.saturating_add(forecast.advance(keyspace, call).work);
+            work <= work_max
+        });
+        work
+    }
+
+    /// Visits the commands other than `SELECT`, until `visit` returns false.
+    fn for_each_call(&self, now_ms: u64, mut visit: impl FnMut(Call<'_>) -> bool) {
+        let (mut parser, mut rest, mut db) =
+            (Parser::default(), &*self.commands, self.database(self.db.into()).unwrap_or(0));
+        while let Ok(Some(args)) = parser.parse(rest) {
+            match Command::resolve(&args) {
+                Ok(command) if command.name == "select" => db = run::selected_db(&args, self).unwrap_or(db),
+                Ok(command) if !visit(Call { command, args: &args, db, now_ms, in_multi: self.multi }) => break,
+                _ => {}
+            }
+            rest = rest.split_at(args.consumed).1;
+        }
+    }
+}
+
+/// Under steady writes this removes expired keys without extra log entries.
+const EXPIRED_PER_BATCH: usize = 32;

@@ -1,0 +1,136 @@
+//! The replica's side of durable scripts: it hands out copies of keys, and accepts the writes that were made on them.
+//!
+//! Lua does not behave alike on all members, so no replica runs it. The owner runs scripts on copies and logs the write
+//! commands that they have called. This is optimistic concurrency control (Kung and Robinson, 1981):
+//!
+//! 1. The commands run only if every key that the scripts have used is unchanged. Otherwise none of them runs.
+//! 2. They run with the scripts' time and seed, so they do to the replica exactly what they did to the copies.
+//! 3. The scripts' time is not the log's. If one of the keys expires between the two, it counts as changed.
+
+use prost::Message;
+
+use super::cost::{ELEMENT, LOOKUP, reading_cost};
+use super::{End, Replies, Speculation};
+use crate::model::classes::{RECEIPTS_DB, TABLES};
+use crate::model::keyspace::{Entry, KeyCopy, Keyspace, Watch};
+
+/// The reply to a [`Speculation`]: the state of the replica afterwards.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Findings {
+    /// One for each wanted key. Empty if the copies would be too large.
+    #[prost(message, repeated, tag = "1")]
+    pub(crate) keys: Vec<Found>,
+    /// See [`Durable::digest`](super::Durable::digest).
+    #[prost(fixed64, tag = "2")]
+    pub(crate) digest: u64,
+    /// It decides the order of the elements in a collection.
+    #[prost(fixed64, tag = "3")]
+    pub(crate) hash_seed: u64,
+    #[prost(uint64, tag = "4")]
+    pub(crate) clock_ms: u64,
+    /// Without the headroom that eviction allows.
+    #[prost(uint64, tag = "5")]
+    pub(crate) used_bytes: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) outlines: Vec<KeyCopy>,
+    /// The part of `used_bytes` that is in [`RECEIPTS_DB`].
+    #[prost(uint64, tag = "7")]
+    pub(crate) receipt_bytes: u64,
+    #[prost(uint64, tag = "20")]
+    pub(crate) work_max: u64,
+}
+
+/// One key in [`Findings`].
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Found {
+    /// 0 if the key is missing.
+    #[prost(uint64, tag = "1")]
+    pub(crate) version: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) watch_version: u64,
+    #[prost(message, optional, tag = "3")]
+    pub(crate) copy: Option<KeyCopy>,
+}
+
+impl Speculation {
+    /// A commit is refused this long after [`Self::now_ms`].
+    pub(crate) const AGE_MS_MAX: u64 = 60_000;
+    pub(crate) const COPIED_BYTES_MAX: u64 = 1 << 30;
+
+    /// Takes the log's time before and after this request.
+    pub(super) fn holds(&self, keyspace: &Keyspace, before_ms: u64, after_ms: u64) -> bool {
+        // Somebody may have seen such a key expired although the scripts have not, or may yet see it although they have.
+        let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);
+        let is_disputed = |entry: &Entry| self.commits() && keyspace.expires_within(entry, &disputed);
+        let is_unchanged = |read: &Watch| {
+            keyspace.value_version(database(read.db), &read.key, self.now_ms) == read.version
+                && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
+        };
+        (!self.commits() || after_ms.saturating_sub(self.now_ms) < Self::AGE_MS_MAX)
+            && (!self.commits() || self.day_offset_ms == keyspace.day_offset_ms().unwrap_or(0))
+            && self.hash_seed.is_none_or(|seed| seed == keyspace.hash_seed())
+            && self.reads.iter().all(is_unchanged)
+            && self.digest.is_none_or(|seen| {
+                seen == keyspace.digest()
+                    && !keyspace
+                        .expired(disputed.end)
+                        .chain(keyspace.with_expired_fields(disputed.end))
+                        .any(is_disputed)
+            })
+    }
+
+    /// Answers a request without commands. A commit that fails must go through the log, where the leader sees it.
+    pub(super) fn read(&self, keyspace: &Keyspace, clock_ms: u64) -> Option<Replies> {
+        if self.holds(keyspace, clock_ms, clock_ms) {
+            return Some(Replies { bytes: self.findings(keyspace, clock_ms), ..Replies::default() });
+        }
+        (!self.commits()).then(|| Replies { end: End::WatchFailed, ..Replies::default() })
+    }
+
+    pub(super) fn findings(&self, keyspace: &Keyspace, clock_ms: u64) -> Vec<u8> {
+        let found = |wanted: &Watch| Found {
+            version: keyspace.value_version(database(wanted.db), &wanted.key, self.now_ms),
+            watch_version: keyspace.version(database(wanted.db), &wanted.key, self.now_ms),
+            copy: self.to_copy(keyspace, wanted).map(KeyCopy::of),
+        };
+        let fits = self.copied(keyspace).map(Entry::bytes).sum::<u64>() <= Self::COPIED_BYTES_MAX;
+        let findings = Findings {
+            keys: self.wanted.iter().filter(|_| fits).map(found).collect(),
+            digest: keyspace.digest(),
+            hash_seed: keyspace.hash_seed(),
+            clock_ms,
+            used_bytes: keyspace.used_bytes().saturating_sub(keyspace.headroom()),
+            work_max: keyspace.work_max,
+            receipt_bytes: keyspace.database_bytes(RECEIPTS_DB),
+            outlines: self.list.map(|db| keyspace.outlines(database(db), self.now_ms)).unwrap_or_default(),
+        };
+        findings.encode_to_vec()
+    }
+
+    /// Estimates [`Self::holds`] and [`Self::findings`] in the unit of [`Budget`](super::Budget).
+    pub(super) fn cost(&self, keyspace: &Keyspace) -> u64 {
+        let lookups = (self.reads.len() + self.wanted.len()) as u64;
+        if lookups > 1 << 16 {
+            return u64::MAX / 2;
+        }
+        let listing = self.list.map(database).map_or(0, |db| keyspace.database_len(db) * 2 * (LOOKUP + ELEMENT));
+        2 * LOOKUP * lookups + listing + self.copied(keyspace).map(reading_cost).sum::<u64>()
+    }
+
+    pub(super) fn commits(&self) -> bool {
+        self.hold_ms.is_some()
+    }
+
+    fn copied<'a>(&self, keyspace: &'a Keyspace) -> impl Iterator<Item = &'a Entry> {
+        self.wanted.iter().filter_map(|wanted| self.to_copy(keyspace, wanted))
+    }
+
+    fn to_copy<'a>(&self, keyspace: &'a Keyspace, Watch { db, key, version }: &Watch) -> Option<&'a Entry> {
+        let entry = keyspace.peek(database(*db), key, self.now_ms).filter(|_| !self.commits())?;
+        (keyspace.version(database(*db), key, self.now_ms) != *version).then_some(entry)
+    }
+}
+
+fn database(number: u32) -> u8 {
+    number as u8 % TABLES
+}

@@ -1,0 +1,199 @@
+//! Applies the steps of [`partition`](crate::partition), and keeps their state in rows.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::cost::removal_cost;
+use super::{Durable, Stamp};
+use crate::model::classes::Classes;
+use crate::model::error::FormatError;
+use crate::model::keyspace::Intake;
+use crate::model::partition::{Claim, Export, Import, Layout, Ownership, Phase, Reclassify, Step, StepResult};
+
+/// The contents of the rows, as they were last taken or loaded.
+#[derive(Debug, Default)]
+pub(super) struct SlotRows {
+    state: State,
+    parts: Vec<Bytes>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct State {
+    #[prost(message, required, tag = "1")]
+    ownership: Ownership,
+    #[prost(uint64, optional, tag = "2")]
+    strays_from: Option<u64>,
+    #[prost(fixed64, optional, tag = "3")]
+    stream: Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    chunk_number: Option<u64>,
+}
+
+impl Durable {
+    /// Only [`Self::step`] changes it.
+    pub fn ownership(&self) -> &Ownership {
+        &self.ownership
+    }
+
+    /// Returns `None` in a new cluster. Its first owner or transaction chooses the classes.
+    pub fn classes(&self) -> Option<Classes> {
+        let Ownership { layout, owner_number, .. } = &self.ownership;
+        (layout.version > 0 || *owner_number > 0 || self.keyspace.change_count() > 0).then(|| layout.classes())
+    }
+
+    /// Has an effect only in a new cluster.
+    pub(crate) fn choose_classes(&mut self, field: Option<u32>) {
+        if field.is_some() && self.classes().is_none() {
+            self.adopt(self.ownership.layout.with_classes(Classes::from_field(field)));
+        }
+    }
+
+    /// Applies a logged step. `result_wanted` is true at the member that proposed it.
+    pub fn step(&mut self, step: Step, stamp: Stamp, result_wanted: bool) -> StepResult {
+        let is_unused = self.clock_ms.is_none();
+        self.advance(stamp);
+        if matches!(&step, Step::Advance(layout) if self.must_postpone(layout)) {
+            return StepResult::Again;
+        }
+        if let Step::Claim(claim) = &step {
+            self.choose_classes(claim.memory_databases);
+        }
+        let Ownership { goal, owner_number, epoch, .. } = &mut self.ownership;
+        match step {
+            Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
+            Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
+            Step::Assign(_) | Step::Advance(_) => return StepResult::Refused,
+            Step::Rebalance(groups) => *goal = goal.balanced(groups),
+            Step::Export(export) if result_wanted => return self.export(&export),
+            Step::Export(_) => self.keyspace.end_export(),
+            Step::Import(import) => return self.import(&import),
+            Step::Sweep(move_number) => return self.sweep(move_number),
+            Step::Reclassify(change) => self.reclassify(&change),
+            Step::Claim(Claim { epoch: claimed, groups, .. }) => {
+                if is_unused && groups > 1 {
+                    *goal = goal.balanced(groups);
+                }
+                *owner_number += u64::from(std::mem::replace(epoch, claimed) != claimed);
+                return StepResult::OwnerNumber(*owner_number);
+            }
+        }
+        StepResult::Done
+    }
+
+    /// Estimates [`Self::step`] in the unit of [`Budget`](super::Budget). It changes nothing that is replicated.
+    pub fn step_cost(&mut self, step: &Step, stamp: Stamp) -> u64 {
+        match step {
+            Step::Export(_) => 16 * self.keyspace.plan_export(stamp.now_ms, false).1,
+            Step::Import(Import { chunk, .. }) if chunk.is_partial => 0,
+            Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
+                64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
+            }
+            Step::Import(_) | Step::Sweep(_) => self
+                .keyspace
+                .next_strays()
+                .into_iter()
+                .flat_map(|(_, strays, _)| strays)
+                .map(|entry| removal_cost(&self.keyspace, entry))
+                .sum(),
+            _ => 0,
+        }
+    }
+
+    pub(super) fn take_slot_rows(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
+        let share = &self.keyspace.share;
+        let (stream, chunk_number) = share.intake.as_ref().map(|intake| (intake.stream, intake.number)).unzip();
+        let state = State { ownership: self.ownership.clone(), strays_from: share.strays_from, stream, chunk_number };
+        if state == self.slot_rows.state {
+            return;
+        }
+        put(vec![STATE], Some(state.encode_to_vec()));
+        let (old, parts) = (&self.slot_rows.parts, self.parts().to_vec());
+        let kept = old.iter().zip(&parts).take_while(|(old, new)| old.as_ptr_range() == new.as_ptr_range()).count();
+        for index in kept..old.len().max(parts.len()) {
+            put(
+                [[PART].as_slice(), &(index as u32).to_be_bytes()].concat(),
+                parts.get(index).map(|part| part.to_vec()),
+            );
+        }
+        self.slot_rows = SlotRows { state, parts };
+    }
+
+    pub(super) fn with_slot_rows(mut self, rows: SlotRows) -> Self {
+        let State { ownership, strays_from, stream, chunk_number } = rows.state.clone();
+        self.adopt(ownership.layout.clone());
+        self.keyspace.share.strays_from = strays_from;
+        self.keyspace.share.intake =
+            stream.zip(chunk_number).map(|(stream, number)| Intake { stream, number, parts: rows.parts.clone() });
+        Self { ownership, slot_rows: rows, ..self }
+    }
+
+    fn adopt(&mut self, layout: Layout) {
+        if layout.version > self.ownership.layout.version {
+            self.keyspace.set_slots(layout.map.slots_of(layout.home()));
+            (self.keyspace.classes, self.ownership.layout) = (layout.classes(), layout);
+        }
+    }
+
+    /// The version rises even if no class changes, so that a late copy of the step has no effect.
+    fn reclassify(&mut self, change: &Reclassify) {
+        let Ownership { layout, owner_number, .. } = &self.ownership;
+        if (change.version, change.owner_number) == (layout.version, *owner_number) && layout.is_all_in_first_group() {
+            let wanted = Classes::from_field(change.memory_databases);
+            self.adopt(layout.with_classes(layout.classes().changed_to(wanted, |db| self.keyspace.has_keys(db))));
+        }
+    }
+
+    fn export(&mut self, &Export { stream, slots, move_number }: &Export) -> StepResult {
+        let chunk = match slots {
+            Some(span) => Some(self.keyspace.begin_export(stream, span.into())),
+            None => {
+                self.keyspace.export(stream, self.clock_ms(), self.ownership.layout.is_at(move_number, Phase::Released))
+            }
+        };
+        chunk.map_or(StepResult::Refused, StepResult::Chunk)
+    }
+
+    fn import(&mut self, Import { move_number, chunk, .. }: &Import) -> StepResult {
+        let layout = &mut self.ownership.layout;
+        if !layout.is_at(*move_number, Phase::Importing) {
+            return StepResult::Refused;
+        }
+        let result = self.keyspace.import(chunk);
+        if result == StepResult::Done && chunk.is_last {
+            *layout = layout.next().next();
+            self.keyspace.acquire(layout.map.slots_of(layout.home()));
+        }
+        result
+    }
+
+    fn sweep(&mut self, move_number: u64) -> StepResult {
+        // A late sweep of an earlier move would delete keys that have not been copied yet.
+        if !self.ownership.layout.is_at(move_number, Phase::Released) {
+            return StepResult::Refused;
+        }
+        self.keyspace.end_export();
+        self.keyspace.sweep();
+        if self.keyspace.needs_sweep() { StepResult::Again } else { StepResult::Done }
+    }
+
+    fn parts(&self) -> &[Bytes] {
+        self.keyspace.share.intake.as_ref().map_or(&[], |intake| &intake.parts)
+    }
+}
+
+impl SlotRows {
+    /// Returns false if the row is of another kind.
+    pub(super) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
+        let is_valid = |State { ownership, .. }: &State| ownership.layout.is_valid() && ownership.goal.is_valid();
+        match key {
+            [STATE] => self.state = State::decode(value).ok().filter(is_valid).ok_or(FormatError("slot map"))?,
+            [PART, ..] => self.parts.push(Bytes::copy_from_slice(value)),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+// The first byte of a row's key.
+pub(super) const STATE: u8 = 8;
+const PART: u8 = 9;

@@ -1,0 +1,178 @@
+//! The transactions across groups on which this group has voted. `triune_txn::global` describes the protocol.
+//!
+//! ```text
+//! prepare ─ check both branches ─▶ held ─┬─ commit: the branch runs at the time of the vote ─▶ released
+//!                                        └─ abort ───────────────────────────────────────────▶ released
+//! ```
+//! 1. A key has at most one hold. [`HeldKeys`] keeps everything else away from it.
+//! 2. The holds are replicated, with the leader's results for memory-class keys. So any later leader can finish them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::ops::Bound::Unbounded;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::api::Refusal;
+use triune_member::store::{Rng, StateError};
+use triune_storage::{StoreBatch, StoreView, Table};
+use triune_txn::global::{self, Hold, Setback};
+
+use super::messages::Report;
+use crate::HeldKeys;
+use crate::store::txn::{Prepare, StepResult, Txn};
+
+/// The holds of one replica.
+#[derive(Debug, Default)]
+pub struct Holds {
+    by_id: BTreeMap<u64, Held>,
+    last_serial: u64,
+    bytes: usize,
+    digest: u64,
+    changed: BTreeSet<u64>,
+    /// The holds whose coordinator runs on this member. Like `unclaimed`, this is not replicated.
+    own: BTreeSet<u64>,
+    /// The results of own holds that recovery has committed before their coordinator, each with the time of its vote.
+    unclaimed: BTreeMap<u64, (u64, Vec<StepResult>)>,
+}
+
+/// A row of [`TABLE`], under the transaction's id. The row with the empty key has the last serial.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Held {
+    #[prost(message, required, tag = "1")]
+    pub(super) txn: Txn,
+    #[prost(uint64, tag = "2")]
+    serial: u64,
+    #[prost(uint64, tag = "3")]
+    pub(super) voted_at_ms: u64,
+}
+
+impl Holds {
+    pub(super) fn load(rows: &dyn StoreView) -> Result<Self, StateError> {
+        let (mut holds, mut damaged) = (Self::default(), None);
+        rows.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
+            damaged = holds.add_row(key, row).is_none().then(|| StateError::Corrupt { key: key.to_vec() });
+            damaged.is_none()
+        })?;
+        damaged.map_or(Ok(holds), Err)
+    }
+
+    /// Derives the keys from the transactions. O(keys).
+    pub(super) fn keys(&self) -> HeldKeys {
+        let mut keys = HeldKeys::default();
+        self.by_id.values().for_each(|held| keys.insert(held.txn.key_names(), held.voted_at_ms));
+        keys
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Hold, &Txn)> {
+        self.by_id.iter().filter_map(|(&id, Held { txn, serial, .. })| {
+            Some((Hold { id, deadline_ms: txn.prepare?.deadline_ms, serial: *serial }, txn))
+        })
+    }
+
+    pub(super) const fn last_serial(&self) -> u64 {
+        self.last_serial
+    }
+
+    pub(super) fn report(&self, report: &mut Report) {
+        report.holds += self.by_id.len() as u64;
+        report.votes += self.last_serial;
+    }
+
+    /// Refuses a prepare for the reasons that do not depend on its keys.
+    pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), Refusal> {
+        // After its deadline it would only block the keys until recovery finds it.
+        let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::HOLD_MS_MAX);
+        if !is_timely || self.by_id.contains_key(&id) {
+            Err(Setback::Late.into())
+        } else if self.by_id.len() >= HOLDS_MAX || self.bytes >= BYTES_MAX {
+            Err(Refusal::Busy)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the serial of the new hold.
+    pub(super) fn insert(&mut self, keys: &mut HeldKeys, (id, txn): (u64, Txn), now_ms: u64, is_own: bool) -> u64 {
+        keys.insert(txn.key_names(), now_ms);
+        self.last_serial += 1;
+        self.add(id, Held { txn, serial: self.last_serial, voted_at_ms: now_ms });
+        self.changed.insert(id);
+        self.own.extend(is_own.then_some(id));
+        self.unclaimed.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCLAIMED_MS_MAX);
+        self.last_serial
+    }
+
+    /// Also returns whether the hold's coordinator runs on this member.
+    pub(super) fn remove(&mut self, keys: &mut HeldKeys, id: u64) -> Option<(Held, bool)> {
+        let held = self.by_id.remove(&id)?;
+        keys.remove(held.txn.key_names(), self.by_id.values().map(|held| held.voted_at_ms).min());
+        (self.bytes, self.digest) = (self.bytes - held.encoded_len(), self.digest ^ held.hash(id));
+        self.changed.insert(id);
+        Some((held, self.own.remove(&id)))
+    }
+
+    /// Beyond the bound, the coordinator reports that it does not know the outcome.
+    pub(super) fn keep_results(&mut self, (id, voted_at_ms): (u64, u64), results: &[StepResult]) {
+        let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();
+        let kept: usize = self.unclaimed.values().map(|(_, results)| size(results)).sum();
+        if kept + size(results) <= BYTES_MAX && self.unclaimed.len() < HOLDS_MAX {
+            self.unclaimed.insert(id, (voted_at_ms, results.to_vec()));
+        }
+    }
+
+    pub(super) fn claim_results(&mut self, id: u64) -> Option<Vec<StepResult>> {
+        Some(self.unclaimed.remove(&id)?.1)
+    }
+
+    pub(super) fn take_rows(&mut self, batch: &mut StoreBatch) {
+        if !self.changed.is_empty() {
+            batch.ops.push((TABLE, Bytes::new(), Some(self.last_serial.encode_to_vec().into())));
+        }
+        for id in mem::take(&mut self.changed) {
+            let row = self.by_id.get(&id).map(|held| held.encode_to_vec().into());
+            batch.ops.push((TABLE, id.to_be_bytes().to_vec().into(), row));
+        }
+    }
+
+    pub(super) const fn digest(&self) -> u64 {
+        self.digest ^ self.last_serial.rotate_left(16)
+    }
+
+    pub(super) fn check_invariants(&self, keys: &HeldKeys) {
+        let mut holders = BTreeMap::new();
+        for (hold, txn) in self.iter() {
+            assert!(txn.key_names().all(|key| *holders.entry(key).or_insert(hold) == hold), "a key has two holds");
+        }
+        assert_eq!(self.keys(), *keys, "the held keys differ from those of the transactions");
+        assert_eq!(self.by_id.values().map(Held::encoded_len).sum::<usize>(), self.bytes, "the holds are miscounted");
+    }
+
+    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+        if key.is_empty() {
+            self.last_serial = u64::decode(row).ok()?;
+        } else {
+            let held = Held::decode(row).ok().filter(|held| held.txn.prepare.is_some())?;
+            self.add(u64::from_be_bytes(key.try_into().ok()?), held);
+        }
+        Some(())
+    }
+
+    fn add(&mut self, id: u64, held: Held) {
+        (self.bytes, self.digest) = (self.bytes + held.encoded_len(), self.digest ^ held.hash(id));
+        self.by_id.insert(id, held);
+    }
+}
+
+impl Held {
+    const fn hash(&self, id: u64) -> u64 {
+        Rng::new(id ^ self.serial).draw()
+    }
+}
+
+pub(super) const TABLE: Table = Table(9);
+// These two decide the result of an entry, so they are part of the log's format.
+const HOLDS_MAX: usize = 4_096;
+const BYTES_MAX: usize = 64 << 20;
+/// Longer than a coordinator repeats its commit.
+const UNCLAIMED_MS_MAX: u64 = 30_000;

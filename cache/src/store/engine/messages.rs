@@ -1,0 +1,131 @@
+//! What the cache's store is asked, and what it answers.
+
+use bytes::Bytes;
+use triune_txn::global::Vote;
+
+use super::Finished;
+use crate::model::partition::{Ownership, SlotMap, StepResult};
+use crate::store::txn::TxnId;
+use crate::store::txn::{self, Copies, Txn};
+use crate::{Batch, Budget, ChangedKeys, Classes, Policy, Replies, Stats, Watch};
+
+/// A read of the durable databases.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants explain their fields")]
+pub enum Query {
+    /// Runs commands that do not write. `now_ms` is the caller's clock in ms since 1970.
+    Batch { batch: Batch, now_ms: u64 },
+    /// Returns the version of each key, for `WATCH`.
+    Versions { db: u8, keys: Vec<Bytes> },
+    /// Returns this replica's figures.
+    Stats,
+    /// Returns what the group's log says about slots.
+    Ownership,
+    /// In group 0, returns the newest slot map in any of this member's replicas, and the classes.
+    Slots,
+    /// See [`Durable::copies`](crate::Durable::copies).
+    Copies(Vec<Watch>),
+}
+
+/// The result of an operation or a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CacheReply {
+    /// The batch ran. Errors of single commands are among the replies.
+    Replies(Replies),
+    /// The batch cannot be served as a read. Send it as an operation.
+    NeedsLog(Batch),
+    /// One for each key of the query.
+    Versions(Vec<u64>),
+    /// Hits and misses count this member's reads only.
+    Stats(Box<Stats>),
+    /// One result for each step of the branch that was taken.
+    Txn(Vec<txn::StepResult>),
+    /// Answers the operation of the same name.
+    Step(StepResult),
+    /// Answers the query of the same name.
+    Ownership(Box<Ownership>),
+    /// Answers the query of the same name.
+    Slots(SlotMap, Classes),
+    /// Answers the query of the same name.
+    Copies(Box<Copies>),
+    /// Answers a transaction that is being [prepared](Txn::prepare).
+    Vote(Vote),
+    /// The operation has no result.
+    Done,
+}
+
+/// A message from this member's Redis service, which holds the values of the memory class.
+#[derive(Debug)]
+pub enum Input {
+    /// Answers [`Event::Prepare`].
+    Prepared(TxnId, Box<Txn>),
+    /// The result of work on another thread.
+    Finished(Box<Finished>),
+}
+
+/// A message to this member's Redis service.
+#[derive(Debug)]
+pub enum Event {
+    /// Blocked commands may continue at these durable keys, each with its database. `None` stands for all keys.
+    Ready(Option<Vec<(u8, Bytes)>>),
+    /// Tracking clients must drop these durable keys.
+    Changed(ChangedKeys),
+    /// A snapshot has replaced the state, so any key may be ready.
+    Installed,
+    /// It has changed, or the service may not know it yet.
+    Ownership(Box<Ownership>),
+    /// This member leads this term and has applied all entries of earlier terms.
+    Begin(u64),
+    /// Fence and evaluate the transaction's memory-class keys.
+    Prepare(TxnId, Txn),
+    /// Precedes `Begin` of this term. Fence the memory-class keys of a transaction that has voted earlier.
+    Fence(u64, TxnId, Txn),
+    /// A hold has ended since a request was last turned away.
+    Released,
+    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    Conclude(TxnId, Option<bool>),
+}
+
+/// What the store adds to the member's status, summed over the groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The votes whose keys are still held. A transaction has one in each of its groups, except group 0.
+    pub holds: u64,
+    /// The votes since the cluster was formed.
+    pub votes: u64,
+}
+
+/// This member's settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The work of one turn. An operation or a read above it goes to another thread. By default there is no limit.
+    pub turn_budget: Budget,
+    /// The classes of a new cluster, in case a transaction precedes the first owner.
+    ///
+    /// By default all are durable. A transaction on a memory database waits for an owner, which only `service` has.
+    pub first_classes: Classes,
+    /// It applies to the groups that this member leads.
+    pub policy: Policy,
+    /// The memory limit until a write has stated one, or 0.
+    pub maxmemory: u64,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            turn_budget: Budget::UNLIMITED,
+            first_classes: Classes::ALL_DURABLE,
+            policy: Policy::default(),
+            maxmemory: 0,
+        }
+    }
+}
+
+/// The cache asks its leader nothing through the member.
+pub type Request = ();
+
+impl From<()> for CacheReply {
+    fn from((): ()) -> Self {
+        Self::Done
+    }
+}

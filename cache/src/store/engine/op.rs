@@ -1,0 +1,140 @@
+//! The cache's logged operations and their encoding.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use prost::Message;
+use triune_member::store::{Body, CommandError, Operation, Payload, Weight};
+use triune_txn::global::Branch;
+
+use crate::model::partition::Step;
+use crate::store::txn::Txn;
+use crate::{Batch, Class, Eviction};
+
+/// A change to the cache that goes through the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Op {
+    /// Runs Redis commands on the durable databases.
+    Batch(Batch),
+    /// The cache's part of a transaction over several stores.
+    Txn(Txn),
+    /// Commits or aborts a transaction that holds keys.
+    Finish(Finish),
+    /// Removes up to this many expired keys. The leader proposes it.
+    Expire(u32),
+    /// Sets the eviction policy of the durable class and deletes keys. The leader proposes it.
+    Evict(Eviction),
+    /// Changes slots or owners.
+    Step(Step),
+}
+
+/// The second phase of a [`Txn`] that was [prepared](Txn::prepare).
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Finish {
+    #[prost(fixed64, tag = "1")]
+    pub(super) id: u64,
+    /// Selects the branch. `None` aborts.
+    #[prost(bool, optional, tag = "2")]
+    pub(super) succeeded: Option<bool>,
+    /// Otherwise it is from recovery. This only decides who gets the results.
+    #[prost(bool, tag = "3")]
+    pub(super) is_from_coordinator: bool,
+}
+
+impl Finish {
+    pub(super) fn new(id: u64, outcome: Option<Branch>, is_from_coordinator: bool) -> Self {
+        Self { id, succeeded: outcome.map(|branch| branch == Branch::Success), is_from_coordinator }
+    }
+}
+
+impl Operation for Op {
+    const NUMBERS: RangeInclusive<u32> = 64..=95;
+
+    fn encode(self, body: &mut Body) {
+        match self {
+            Self::Batch(mut batch) => {
+                body.sections.push(std::mem::take(&mut batch.commands));
+                body.put_field(if batch.revision == 0 { BATCH } else { REVISED_BATCH }, &batch);
+            }
+            Self::Step(step) => {
+                body.sections.push(step.into_bytes());
+                body.put_field(STEP, &());
+            }
+            Self::Evict(eviction) => body.put_field(EVICT, &eviction),
+            Self::Finish(finish) => body.put_field(FINISH, &finish),
+            Self::Txn(txn) if txn.writeback.is_some() => body.put_field(WRITEBACK, &txn),
+            Self::Txn(txn) if txn.prepare.is_some() => body.put_field(PREPARE, &txn),
+            Self::Txn(txn) => body.put_field(if txn.has_commands_or_watches() { REDIS_TXN } else { TXN }, &txn),
+            Self::Expire(keys_max) => body.put_field(EXPIRE, &keys_max),
+        }
+    }
+
+    fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError> {
+        Ok(match number {
+            BATCH | REVISED_BATCH => {
+                let commands = payload.next().ok_or(CommandError::Malformed)?;
+                let batch = Batch { commands, ..Message::decode(field)? };
+                if batch.revision > Batch::REVISION {
+                    return Err(CommandError::Unknown { op: number });
+                }
+                Self::Batch(batch)
+            }
+            STEP => Self::Step(payload.next().and_then(Step::from_bytes).ok_or(CommandError::Malformed)?),
+            EVICT => Self::Evict(Message::decode(field)?),
+            TXN | REDIS_TXN | PREPARE | WRITEBACK => match Txn::decode(field)? {
+                txn if txn.revision > Some(Batch::REVISION) => return Err(CommandError::Unknown { op: number }),
+                txn => Self::Txn(txn),
+            },
+            FINISH => Self::Finish(Message::decode(field)?),
+            EXPIRE => Self::Expire(Message::decode(field)?),
+            op => return Err(CommandError::Unknown { op }),
+        })
+    }
+
+    fn weight(&self) -> Weight {
+        match self {
+            Self::Batch(batch) if batch.adds_data() => Weight::Growing,
+            Self::Txn(txn) if txn.adds_data() => Weight::Growing,
+            Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
+            // Alarms do not affect the memory class.
+            Self::Step(Step::Claim(_) | Step::Reclassify(_)) => Weight::Essential,
+            // The vote has promised it, and the keys stay held until then.
+            Self::Finish(_) => Weight::Essential,
+            _ => Weight::Neutral,
+        }
+    }
+
+    fn needs_prepare(&self) -> bool {
+        self.can_disturb_scripts() || self.needs_fences()
+    }
+}
+
+impl Op {
+    /// Even a logged read can make a commit of scripts fail, because it expires keys.
+    pub(super) fn can_disturb_scripts(&self) -> bool {
+        match self {
+            Self::Batch(batch) => batch.speculation.is_none(),
+            Self::Txn(txn) => txn.uses(Class::Durable),
+            _ => false,
+        }
+    }
+
+    pub(super) fn needs_fences(&self) -> bool {
+        matches!(self, Self::Txn(txn) if txn.uses(Class::Memory))
+    }
+}
+
+const BATCH: u32 = 64;
+const TXN: u32 = 65;
+const EXPIRE: u32 = 66;
+/// Members from before `Batch::revision` would ignore that field.
+const REVISED_BATCH: u32 = 67;
+const EVICT: u32 = 68;
+/// Members from before `Step::command` would ignore commands and watches.
+const REDIS_TXN: u32 = 69;
+/// Members from before `Txn::prepare` would run the transaction.
+const PREPARE: u32 = 70;
+const FINISH: u32 = 71;
+const STEP: u32 = 72;
+/// Members from before `Txn::writeback` would ignore that field.
+const WRITEBACK: u32 = 73;

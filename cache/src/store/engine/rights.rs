@@ -1,0 +1,54 @@
+//! A user's rights in the cache, as Redis' ACL rules.
+
+use triune_member::users::{Access, Account, Names};
+
+use crate::model::acl::{Grant, RuleSource, Rules};
+
+/// Returns the user's rights in the cache on every port: its own ACL rules and the patterns of its roles.
+pub fn rules_of(account: &Account) -> &Rules {
+    account.derived(|account| {
+        // Only damaged text fails to parse. It allows nothing.
+        let mut rules: Rules = account.user.rules.parse().unwrap_or_default();
+        for (namespace, channels) in [("cache", false), ("channel", true)] {
+            for (access, read) in [(Access::Read, true), (Access::Write, false)] {
+                for pattern in account.names(access, namespace).filter_map(|names| pattern_of(names, channels)) {
+                    rules.grant(Grant { pattern: &pattern, channels, read, write: !read });
+                }
+            }
+        }
+        rules
+    })
+}
+
+/// A permission for keys is `.triune/cache/*/<pattern>`: it applies to every database. Any other grants nothing.
+fn pattern_of(names: &Names, is_for_channels: bool) -> Option<Vec<u8>> {
+    let pattern = if is_for_channels { &names.name } else { names.name.strip_prefix(b"*/")? };
+    Some([pattern, if names.is_prefix { b"*" } else { b"" }].concat())
+}
+
+impl RuleSource for Account {
+    fn get(&self) -> &Rules {
+        rules_of(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use triune_member::users::{Accounts, Permission, Role, User};
+
+    use super::*;
+
+    #[test]
+    fn a_role_grants_only_the_keys_that_it_names() {
+        let grant = |kind, key: &str, end: &str| Permission { kind, key: key.into(), range_end: end.into() };
+        let permissions =
+            vec![grant(Permission::READ_WRITE, "\0", "\0"), grant(Permission::READ, ".triune/cache/*/user:?", "")];
+        let user = User { name: "u".into(), roles: vec!["r".into()], ..User::default() };
+        let accounts = Accounts::new(true, 1, vec![user], vec![Role { name: "r".into(), permissions }]);
+        let requests: [[&[u8]; 2]; 3] = [[b"get", b"user:1"], [b"del", b"user:1"], [b"get", b"user:10"]];
+        assert_eq!(
+            requests.map(|request| rules_of(accounts.user("u").unwrap()).allows(&request)),
+            [true, false, false]
+        );
+    }
+}

@@ -1,0 +1,172 @@
+//! The cache's plug: conformance, and the leader's sweep. The commands are tested in the cache's crate.
+
+use bytes::Bytes;
+use triune_member::api::CommandId;
+use triune_member::store::Effect::Emit;
+use triune_member::store::{LeaderState as _, Rng, conformance};
+use triune_storage::{Epoch, MemStore};
+use triune_txn::global::{Branch, Vote, Voter as _};
+
+use super::*;
+use crate::store::txn::{self, Compare, Test, Txn};
+
+fn batch(commands: String) -> Batch {
+    Batch { db: 8, commands: commands.into(), ..Batch::default() }
+}
+
+fn draw(rng: &mut Rng) -> Op {
+    let (key, n) = (["a", "b", "l", "s"][rng.draw() as usize % 4], rng.draw() % 20);
+    let commands = match rng.draw() % 9 {
+        0 => return Op::Expire(1),
+        1 => {
+            let (push, pop) = (["RPUSH", key, "x"].map(Bytes::from), ["SPOP", "s"].map(Bytes::from));
+            let steps = [&push[..], &pop].map(|args| txn::Step::command(8, args).unwrap());
+            return Op::Txn(Txn { bytes_max: 900, ..Txn::new(vec![], steps.into(), vec![]) });
+        }
+        2 => {
+            let compare = Compare::new(8, "a".into(), Test::Less, "5".into());
+            let success =
+                vec![txn::Step::set(8, "b".into(), n.to_string().into(), Some(n)), txn::Step::get(8, key.into())];
+            return Op::Txn(Txn::new(vec![compare], success, vec![txn::Step::delete(8, key.into())]));
+        }
+        3 => format!("INCRBY a {n}\n"),
+        4 => format!("RPUSH l {n} x\nLREM l 1 x\n"),
+        5 => format!("SADD s {n} x{n}\nSPOP s\n"),
+        6 => format!("PEXPIRE {key} {n}\n"),
+        7 => "XADD x MAXLEN 1 * f v\nXGROUP CREATE x g 0\nXREADGROUP GROUP g c STREAMS x >\nXAUTOCLAIM x g d 0 0\n"
+            .into(),
+        _ => "BLPOP l 0\nRENAME a b\n".to_owned(),
+    };
+    Op::Batch(Batch { bytes_max: 900, revision: if n == 0 { Batch::REVISION } else { 0 }, ..batch(commands) })
+}
+
+#[test]
+fn the_cache_conforms() {
+    let everything = batch("MGET a b\nPTTL b\nLRANGE l 0 -1\nSMEMBERS s\nKEYS *\nDBSIZE\nXINFO STREAM x FULL\n".into());
+    let versions = Query::Versions { db: 8, keys: ["a", "b", "l", "s"].map(Bytes::from).into() };
+    conformance::run::<CacheStore>(draw, &[Query::Batch { batch: everything, now_ms: 0 }, versions]);
+}
+
+/// Prepares and finishes a few transactions between the other operations, on the same keys.
+#[test]
+fn the_holds_conform() {
+    let draw = |rng: &mut Rng| match (draw(rng), rng.draw() % 3, rng.draw() % 5) {
+        // No coordinator commits a vetoed branch, and only this transaction's success branch can meet a wrong type.
+        (Op::Txn(txn), 1, 1..) if !txn.compares.is_empty() => Op::Txn(txn),
+        (Op::Txn(txn), id, 1..) => Op::Txn(prepared(id, txn)),
+        (_, id, 0) => CacheStore::finish(id, [None, Some(Branch::Success), Some(Branch::Failure)][id as usize]),
+        (op, ..) => op,
+    };
+    let read = |commands: &str| Query::Batch { batch: batch(commands.into()), now_ms: 0 };
+    conformance::run::<CacheStore>(draw, &["GET a\n", "PTTL b\n", "LRANGE l 0 -1\n", "SMEMBERS s\n"].map(read));
+}
+
+fn prepared(id: u64, txn: Txn) -> Txn {
+    Txn { prepare: Some(Prepare { id, deadline_ms: 5_000, waits: false }), ..txn }
+}
+
+/// One replica, whose own member makes all calls.
+struct Replica(CacheStore, u64);
+
+impl Replica {
+    /// `k` expires at 100, and transaction 1 has held it since 50. It appends to `k`.
+    fn holding() -> Self {
+        let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let (group, now) = (GroupId(1), Nanos::ZERO);
+        let setup = Setup { group, groups: 2, now, election_min: now, election_max: now };
+        let mut replica = Self(CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup), 0);
+        replica.run("SET k a PX 100\nSET other x\n");
+        replica.1 = 50;
+        let append = txn::Step::command(8, &["APPEND", "k", "b"].map(Bytes::from)).unwrap();
+        let vote = replica.apply(Op::Txn(prepared(1, Txn::new(vec![], vec![append], vec![]))));
+        assert_eq!(vote, Ok(CacheReply::Vote(Vote { serial: 1, compares_hold: true, vetoes: vec![] })));
+        replica
+    }
+
+    fn apply(&mut self, op: Op) -> Result<CacheReply, Failure> {
+        let (command, ticket) = (CommandId { session: 1, seq: 1 }, Some(Ticket::Command(1)));
+        let origin = Origin { index: Index(1), stamp_ms: self.1, seed: 1, command, ticket };
+        let Step::Done(reply) = self.0.apply(&mut Context::new(Nanos::ZERO), &origin, op)? else { panic!() };
+        self.0.check_invariants();
+        Ok(reply)
+    }
+
+    fn run(&mut self, commands: &str) -> End {
+        let Ok(CacheReply::Replies(replies)) = self.apply(Op::Batch(batch(commands.into()))) else { panic!() };
+        replies.end
+    }
+
+    fn commit(&mut self, is_from_coordinator: bool) -> Option<Bytes> {
+        let finish = Op::Finish(Finish::new(1, Some(Branch::Success), is_from_coordinator));
+        if let Ok(CacheReply::Txn(mut results)) = self.apply(finish) { Some(results.remove(0).reply) } else { None }
+    }
+}
+
+#[test]
+fn whatever_could_touch_a_held_key_is_turned_away_until_the_outcome() {
+    let mut replica = Replica::holding();
+    let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
+    assert_eq!(commands.map(|it| replica.run(it)), [End::Moved; 6]);
+    assert_eq!(replica.run("GET other\n"), End::Complete);
+    assert_eq!(replica.0.durable.versions(8, &["k".into()]), None);
+    let read = Txn::new(vec![], vec![txn::Step::get(8, "k".into())], vec![]);
+    for txn in [prepared(2, read.clone()), read] {
+        assert_eq!(replica.apply(Op::Txn(txn)), Err(Refusal::from(Setback::Held).into()));
+    }
+    replica.apply(CacheStore::finish(1, None)).unwrap();
+    assert_eq!(commands.map(|it| replica.run(it)), [End::Complete; 6]);
+}
+
+#[test]
+fn a_commit_finds_its_keys_as_the_vote_did_although_they_expire_or_are_picked_for_eviction() {
+    let mut replica = Replica::holding();
+    let policy = "volatile-ttl".parse().unwrap();
+    for _ in ["sets the policy", "names the key"] {
+        let eviction = replica.0.durable.plan_eviction(policy, 1);
+        replica.apply(Op::Evict(eviction)).unwrap();
+    }
+    replica.1 = 200;
+    replica.apply(Op::Expire(10)).unwrap();
+    replica.run("SET other y\n");
+    assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+    assert_eq!(replica.0.durable.clock_ms(), 200);
+}
+
+#[test]
+fn the_coordinator_gets_its_results_although_recovery_has_committed_first() {
+    let mut replica = Replica::holding();
+    replica.commit(false).unwrap();
+    assert_eq!(replica.commit(true).unwrap(), ":2\r\n");
+}
+
+#[test]
+fn a_new_leader_fences_the_held_memory_keys_before_it_serves_and_until_the_outcome() {
+    let (mut replica, mut cx) = (Replica::holding(), Context::new(Nanos::ZERO));
+    let txn = prepared(2, Txn::new(vec![], vec![txn::Step::delete(0, "m".into())], vec![]));
+    let txn = Txn { memory: Some(crate::Keyspace::new(1).evaluate(&txn, GroupId(1), 1, 0)), ..txn };
+    replica.apply(Op::Txn(txn.clone())).unwrap();
+    replica.0.begin(&mut cx, Epoch(2));
+    let command = CommandId { session: 1, seq: 2 };
+    let origin = Origin { index: Index(2), stamp_ms: 60, seed: 1, command, ticket: None };
+    replica.0.apply(&mut cx, &origin, CacheStore::finish(2, Some(Branch::Success))).unwrap();
+    let [Emit(Event::Fence(2, fence, fenced)), Emit(Event::Begin(2)), Emit(Event::Conclude(lifted, Some(true))), ..] =
+        &cx.effects[..]
+    else {
+        panic!("{:?}", cx.effects)
+    };
+    assert_eq!((fence, fence.group(), fenced), (lifted, GroupId(1), &txn));
+}
+
+#[test]
+fn a_new_leader_learns_the_time_with_one_sweep_and_then_waits_for_the_deadline() {
+    let (mut durable, mut sweeper, at) = (Durable::default(), Sweeper::default(), Nanos::from_millis);
+    assert_eq!(sweeper.next_tick(&durable), None);
+    durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, false);
+
+    let op = sweeper.tick(at(50), &durable).unwrap();
+    assert_eq!(sweeper.next_tick(&durable), Some(at(1_050)), "a lost proposal is repeated");
+    durable.expire(Stamp { now_ms: 7_000, seed: 2 }, 1);
+    sweeper.applied(at(60), &op);
+    assert_eq!(sweeper.tick(at(3_059), &durable), None);
+    assert_eq!(sweeper.tick(at(3_060), &durable), Some(op));
+}

@@ -1,0 +1,99 @@
+//! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
+
+use triune_member::api::Refusal;
+use triune_member::store::{Context, Origin, Step};
+use triune_txn::global::{Branch, Hold, Setback, Vote, Voter};
+
+use super::holds::Held;
+use super::job::Work;
+use super::op::Finish;
+use super::{CacheReply, CacheStore, Event, Op, refusal};
+use crate::model::partition::{self, GROUPS_MAX};
+use crate::store::txn::{Commit, Txn, TxnError};
+use crate::{Class, Stamp};
+
+impl Voter for CacheStore {
+    const GROUPS_MAX: u32 = GROUPS_MAX as u32;
+
+    fn holds(&self) -> impl Iterator<Item = Hold> {
+        self.holds.iter().map(|(hold, _)| hold)
+    }
+
+    fn last_serial(&self) -> u64 {
+        self.holds.last_serial()
+    }
+
+    fn finish(id: u64, outcome: Option<Branch>) -> Op {
+        Op::Finish(Finish::new(id, outcome, false))
+    }
+}
+
+impl CacheStore {
+    pub(super) fn check_txn(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), Refusal> {
+        let keys = self.durable.held();
+        if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
+            return Err(Setback::Held.into());
+        }
+        let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
+        self.holds.check(prepare, now_ms)?;
+        // These concern both branches. Any other error is the veto of one, which may not be taken.
+        match self.durable.check(txn, false, now_ms) {
+            // The owner does not evaluate a transaction that would have to wait, and may not.
+            Err(TxnError::NotEvaluated) if !prepare.waits => Err(Setback::Held.into()),
+            Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(Setback::Moved.into()),
+            Err(TxnError::Stale) => Err(Setback::Stale.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Phase 1.
+    pub(super) fn vote(&mut self, origin: &Origin, id: u64, txn: Txn, compares_hold: bool) -> Vote {
+        let now_ms = origin.stamp_ms;
+        let veto = |held| Some((Branch::of(held), refusal(self.durable.check(&txn, held, now_ms).err()?)));
+        let vetoes = [true, false].into_iter().filter_map(veto).collect();
+        self.durable.settle_keys(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
+        self.preparations.voted(origin.command, id);
+        let serial = self.holds.insert(self.durable.held_mut(), (id, txn), now_ms, origin.ticket.is_some());
+        Vote { serial, compares_hold, vetoes }
+    }
+
+    /// Phase 2.
+    pub(super) fn end_hold(&mut self, cx: &mut Context<Self>, origin: &Origin, finish: Finish) -> Step<CacheReply> {
+        let Finish { id, succeeded, is_from_coordinator } = finish;
+        let Some((Held { txn, voted_at_ms, .. }, is_own)) = self.holds.remove(self.durable.held_mut(), id) else {
+            let results = is_from_coordinator.then(|| self.holds.claim_results(id)).flatten();
+            return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
+        };
+        self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
+        self.line.released(cx.now, self.durable.held());
+        self.wake_turned_away(cx);
+        if let Some(fence) = self.preparations.finished(id) {
+            cx.emit(Event::Conclude(fence, succeeded));
+        }
+        let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
+        // The coordinator's own commit will find no hold, but its client still wants the results.
+        self.keeps_results = (is_own && !is_from_coordinator).then_some((id, voted_at_ms));
+        self.tracker = txn.tracker;
+        let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
+        self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, is_own || origin.ticket.is_some()))));
+        self.advance(cx)
+    }
+
+    /// Whether the operation is turned away by so many different holds that it might never find a gap between them.
+    pub(super) fn needs_all_released(&self, op: &Op) -> bool {
+        match op {
+            // The batches of scripts do not pass through the line.
+            Op::Batch(batch) if batch.speculation.is_some() => self.durable.held().blocks(batch),
+            Op::Batch(batch) => batch.reaches_any_key(),
+            Op::Step(partition::Step::Advance(layout)) => self.durable.must_postpone(layout),
+            _ => false,
+        }
+    }
+
+    /// Tells the service to repeat the requests that held keys have turned away. Without any, it is left alone.
+    pub(super) fn wake_turned_away(&mut self, cx: &mut Context<Self>) {
+        if std::mem::take(&mut self.has_turned_away) {
+            cx.emit(Event::Released);
+        }
+    }
+}

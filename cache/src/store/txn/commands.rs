@@ -1,0 +1,218 @@
+//! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use triune_transport::GroupId;
+
+use super::{Step, StepResult, Txn, TxnError};
+use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::command::{Command, slices};
+use crate::model::error::Error;
+use crate::model::number::parse_int;
+use crate::model::partition::SlotMap;
+use crate::model::resp::{Protocol, Writer, encode_request};
+use crate::model::slot::slot;
+use crate::store::durable::Batch;
+
+impl Step {
+    /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
+    ///
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`.
+    /// Beside a durable command, a [read](Self::get) of a durable key that is not a string is no error, and has no value.
+    ///
+    /// # Errors
+    /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
+    pub fn command(db: u8, args: &[Bytes]) -> Result<Self, Error> {
+        let command = Command::resolve(&slices(args))?;
+        if !command.is_data() {
+            let name = command.name;
+            return Err(format!("ERR '{name}' cannot be part of a transaction across stores, classes or groups").into());
+        }
+        // Otherwise its pairs would be stored once it is split.
+        if command.name == "mset" && args.len().is_multiple_of(2) {
+            return Err(Error::arity(command.name));
+        }
+        if db >= DATABASES {
+            return Err(Error::NO_SUCH_DB);
+        }
+        Ok(Self { db: db.into(), args: args.to_vec(), ..Self::default() })
+    }
+
+    /// Iterates over the keys that the step names. `MOVE` and `COPY` may also use them in a second database.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let named = self.request().map_or_else(Vec::new, |(command, args)| {
+            // The keys come in the order of the arguments, so one pass finds them all.
+            let mut rest = self.args.iter();
+            command.keys(&args).filter_map(|key| rest.find(|arg| **arg == key)).collect()
+        });
+        self.args.is_empty().then_some(&self.key).into_iter().chain(named)
+    }
+
+    /// Returns the steps that stand for this one, each with the group that must run it. See also [`Self::merge`].
+    ///
+    /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
+    /// For any other command that does, the list is empty. It must run [on copies](super::Optimistic).
+    ///
+    /// # Errors
+    /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
+    pub fn split(&self, map: &SlotMap) -> Result<Vec<(GroupId, Self)>, TxnError> {
+        let request = self.request();
+        if request.as_ref().is_some_and(|(command, args)| command.reaches_any_key(args))
+            && map.sole_group() != Some(GroupId(0))
+        {
+            return Err(TxnError::SpansGroups);
+        }
+        let mut groups = self.keys().map(|key| map.group_of(slot(key)));
+        let first = groups.next().unwrap_or(GroupId(0));
+        if groups.all(|group| group == first) {
+            return Ok(vec![(first, self.clone())]);
+        }
+        let Some(args_per_key) = request.and_then(|(command, _)| command.args_per_key()) else { return Ok(Vec::new()) };
+        let (name, operands) = self.args.split_at(1);
+        let part = |operands: &[Bytes]| {
+            let step = Self { db: self.db, args: [name, operands].concat(), ..Self::default() };
+            Some((map.group_of(slot(operands.first()?)), step))
+        };
+        Ok(operands.chunks(args_per_key).filter_map(part).collect())
+    }
+
+    /// Combines the results of the steps from [`Self::split`], in their order, into the result of this one.
+    pub fn merge(&self, mut parts: Vec<StepResult>) -> StepResult {
+        if let Some(failed) = parts.iter().position(|part| part.reply.starts_with(b"-")) {
+            return parts.swap_remove(failed);
+        }
+        let mut reply = Vec::new();
+        // Arrays and integers are the same in both protocols.
+        let mut out = Writer::new(&mut reply, Protocol::Resp2);
+        match self.request().filter(|_| parts.len() > 1).map(|(command, _)| command.name) {
+            None | Some("mset") => return parts.pop().unwrap_or_default(),
+            Some("mget") => {
+                out.array(parts.len());
+                parts.iter().for_each(|part| out.raw(part.reply.strip_prefix(b"*1\r\n").unwrap_or_default()));
+            }
+            Some(_) => {
+                let count = |part: &StepResult| parse_int(part.reply.strip_prefix(b":")?.trim_ascii_end());
+                out.int(parts.iter().filter_map(count).sum());
+            }
+        }
+        StepResult { reply: reply.into(), ..StepResult::default() }
+    }
+
+    /// Appends the commands that do this step, and returns their number. The first one's reply gives the result.
+    fn encode_requests(&self, out: &mut Vec<u8>) -> usize {
+        if self.is_command() {
+            encode_request(&slices(&self.args), out);
+            return 1;
+        }
+        encode_request(&[if self.reads { b"get" } else { b"exists" }, &self.key], out);
+        // `SET` would refuse 0, and a deadline that overflows.
+        let ttl_ms = self.ttl_ms.map(|ttl_ms| ttl_ms.clamp(1, 1 << 62).to_string());
+        match (&self.value, ttl_ms) {
+            _ if !self.writes => return 1,
+            (None, _) => encode_request(&[b"del", &self.key], out),
+            (Some(value), None) => encode_request(&[b"set", &self.key, value], out),
+            (Some(value), Some(ttl_ms)) => encode_request(&[b"set", &self.key, value, b"px", ttl_ms.as_bytes()], out),
+        }
+        2
+    }
+
+    /// Reads the first reply to [`Self::encode_requests`].
+    pub(super) fn result(&self, reply: Bytes) -> StepResult {
+        if self.is_command() {
+            return StepResult { reply, ..StepResult::default() };
+        }
+        let existed = !matches!(&*reply, b"" | b":0\r\n" | b"$-1\r\n" | b"_\r\n");
+        let header_end = reply.iter().position(|byte| *byte == b'\n').filter(|_| existed && reply.starts_with(b"$"));
+        StepResult { existed, value: header_end.map(|end| reply.slice(end + 1..reply.len() - 2)), reply: Bytes::new() }
+    }
+
+    /// The databases in which it can use its keys. For `MOVE` and `COPY`, any number among the options may be one.
+    pub(super) fn databases(&self) -> BTreeSet<u32> {
+        let names_another = self.request().is_some_and(|(command, _)| matches!(command.name, "move" | "copy"));
+        let options = self.args.iter().skip(2).filter(|_| names_another);
+        options.filter_map(|option| parse_int(option)?.try_into().ok()).chain([self.db]).collect()
+    }
+
+    pub(super) fn is_command(&self) -> bool {
+        !self.args.is_empty()
+    }
+
+    /// Returns `None` unless the step is a command.
+    pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
+        let args = self.is_command().then(|| slices(&self.args))?;
+        Some((Command::resolve(&args).ok()?, args))
+    }
+}
+
+impl Command {
+    /// Whether the command can be a step in this database.
+    pub(crate) fn fits_transaction(&self, db: u8, classes: Classes) -> bool {
+        match classes.of(db) {
+            Class::Memory => matches!(self.name, "get" | "set" | "del" | "unlink"),
+            Class::Durable => self.name != "flushall" || !classes.has(Class::Memory),
+        }
+    }
+
+    /// Whether the request can use keys that it does not name.
+    pub(crate) fn reaches_any_key(&self, args: &[&[u8]]) -> bool {
+        self.spans_slots() || self.option_with_key_pattern(args).is_some()
+    }
+
+    /// How many arguments belong to each key, if the command treats its keys independently.
+    pub(crate) fn args_per_key(&self) -> Option<usize> {
+        match self.name {
+            "del" | "unlink" | "exists" | "touch" | "mget" => Some(1),
+            "mset" => Some(2),
+            _ => None,
+        }
+    }
+}
+
+impl Txn {
+    /// Whether it has anything that is unknown to a member from before commands were steps.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn has_commands_or_watches(&self) -> bool {
+        !self.watches.is_empty() || self.all_steps().any(Step::is_command)
+    }
+
+    /// Refuses the commands that cannot run whatever the keys hold. A failed guard must not hide such a mistake.
+    pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
+        for step in self.all_steps() {
+            let Some((command, args)) = step.request() else { continue };
+            if !command.fits_transaction(step.db as u8, self.classes()) {
+                return Err(TxnError::MemoryCommand);
+            }
+            if !has_all_slots && command.reaches_any_key(&args) {
+                return Err(TxnError::SpansGroups);
+            }
+        }
+        Ok(())
+    }
+
+    /// If a branch has a durable command, returns its durable steps as the body of a `MULTI`, and the position in it
+    /// of each step's reply. The other steps become commands too, because nothing can be predicted after a command.
+    pub(super) fn batch(&self, held: bool) -> Option<(Batch, Vec<usize>)> {
+        let (first_db, _) = self.steps(held, Class::Durable).find(|(_, step)| step.is_command())?;
+        let (mut commands, mut positions, mut selected, mut count) = (Vec::new(), Vec::new(), first_db, 0);
+        for (db, step) in self.steps(held, Class::Durable) {
+            if std::mem::replace(&mut selected, db) != db {
+                encode_request(&[b"select", db.to_string().as_bytes()], &mut commands);
+                count += 1;
+            }
+            positions.push(count);
+            count += step.encode_requests(&mut commands);
+        }
+        let batch = Batch {
+            db: first_db.into(),
+            resp3: self.resp3,
+            commands: commands.into(),
+            multi: true,
+            bytes_max: self.bytes_max,
+            revision: self.revision.unwrap_or(4),
+            stream_node_entries: crate::model::keyspace::STREAM_NODE_ENTRIES,
+            ..Batch::default()
+        };
+        Some((batch, positions))
+    }
+}

@@ -1,0 +1,155 @@
+//! What every replica does with a transaction: it compares, checks the branch, and runs it.
+//!
+//! All refusals come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
+
+use bytes::Bytes;
+
+use super::preview::Part;
+use super::{Step, StepResult, Txn, TxnError};
+use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::command::Flags;
+use crate::store::durable::{Budget, Durable, KEY, Replies, Run, Stamp, removal_cost};
+
+/// A checked branch on its way through [`Durable::resume_commit`].
+#[derive(Debug)]
+pub struct Commit {
+    txn: Txn,
+    held: bool,
+    stamp: Stamp,
+    /// The durable commands, and the position of each among the replies. `None` if the branch has none.
+    commands: Option<(Run, Vec<usize>)>,
+    /// The results of the durable steps, if the branch has no commands.
+    results: Vec<StepResult>,
+}
+
+impl Commit {
+    /// `held` selects a branch that has passed [`Durable::check`]. Since then, its keys may only have expired.
+    ///
+    /// Without `replies_wanted`, durable commands that only read are skipped, and no durable command has a reply.
+    pub fn new(txn: Txn, held: bool, stamp: Stamp, replies_wanted: bool) -> Self {
+        let commands =
+            txn.batch(held).map(|(batch, positions)| (Run::checked(batch, stamp, replies_wanted), positions));
+        Self { txn, held, stamp, commands, results: Vec::new() }
+    }
+
+    /// The estimate of the commands, in the unit of [`Budget`].
+    pub fn work(&self) -> u64 {
+        self.commands.as_ref().map_or(0, |(run, _)| run.work())
+    }
+
+    /// Returns a result for each step of the branch, once it has run.
+    pub fn finish(self) -> Vec<StepResult> {
+        let Self { txn, held, commands, results, .. } = self;
+        let from_replies = |(run, at): (Run, Vec<usize>)| {
+            let steps = txn.steps(held, Class::Durable).zip(replies_at(run.into_replies(), &at));
+            steps.map(|((_, step), reply)| step.result(reply)).collect()
+        };
+        let mut durable = commands.map_or(results, from_replies).into_iter();
+        let mut memory = txn.memory_results(held).unwrap_or_default().iter().cloned();
+        let next =
+            |step: &Step| if txn.in_class(step.db, Class::Memory).is_some() { memory.next() } else { durable.next() };
+        txn.branch(held).iter().map(next).map(Option::unwrap_or_default).collect()
+    }
+}
+
+impl Durable {
+    /// Evaluates the compares and the watches of both classes.
+    pub fn compares_hold(&self, txn: &Txn, now_ms: u64) -> bool {
+        let place = (self.ownership().layout.home().0, None);
+        txn.memory.as_ref().is_none_or(|memory| memory.held)
+            && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), place)
+    }
+
+    /// Finds out whether a branch can run, without running it.
+    ///
+    /// # Errors
+    /// If it cannot.
+    pub fn check(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), TxnError> {
+        if txn.databases().any(|db| db >= DATABASES.into()) {
+            return Err(TxnError::NoSuchDatabase);
+        }
+        let is_outdated = |now: Classes| txn.databases().any(|db| txn.in_class(db, now.of(db as u8)).is_none());
+        if self.classes().is_some_and(is_outdated) {
+            return Err(TxnError::NotEvaluated);
+        }
+        let keyspace = self.keyspace();
+        txn.check_commands(keyspace.has_all_slots())?;
+        if !keyspace.has_all_slots() && !txn.all_keys().all(|(_, key)| keyspace.holds_key(key)) {
+            return Err(TxnError::OtherGroup);
+        }
+        let is_full = txn.bytes_max > 0 && keyspace.exceeds(txn.bytes_max.saturating_add(keyspace.headroom()));
+        if let Some(writeback) = &txn.writeback {
+            writeback.check(txn, held, keyspace, now_ms)?;
+            if is_full && writeback.writes(held).adds_data {
+                return Err(TxnError::OutOfMemory);
+            }
+        }
+        match txn.batch(held) {
+            Some((batch, _)) if is_full && batch.has(Flags::DENYOOM) => return Err(TxnError::OutOfMemory),
+            // Reads count too: unlike those of a batch, they cannot be left to another thread.
+            Some((batch, _)) if batch.estimate(keyspace, now_ms, keyspace.work_max) > keyspace.work_max => {
+                return Err(TxnError::TooMuchWork);
+            }
+            Some(_) => {}
+            None => _ = Part { txn, class: Class::Durable, now_ms }.preview(keyspace, held, is_full)?,
+        }
+        let is_evaluated = txn.memory_results(held)?.len() == txn.steps(held, Class::Memory).count();
+        if is_evaluated { Ok(()) } else { Err(TxnError::NotEvaluated) }
+    }
+
+    /// Checks a branch, writes its durable keys, and returns a result for each of its steps.
+    ///
+    /// # Errors
+    /// Exactly when [`Self::check`] fails.
+    pub fn commit(&mut self, txn: &Txn, held: bool, stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
+        self.check(txn, held, stamp.now_ms)?;
+        let mut commit = Commit::new(txn.clone(), held, stamp, true);
+        self.resume_commit(&mut commit, &mut { Budget::UNLIMITED });
+        Ok(commit.finish())
+    }
+
+    /// Writes the durable keys of a checked branch. Returns false at the first work that the budget does not cover.
+    /// Nothing else may use the replica until a later call has returned true.
+    pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
+        let Commit { txn, held, stamp, commands, results } = commit;
+        self.advance(*stamp);
+        self.choose_classes(txn.memory_databases);
+        if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*held)) {
+            if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
+                return false;
+            }
+            writes.apply(self.advance(*stamp));
+            // The other steps may pause, and this must not happen again when they resume.
+            txn.writeback = None;
+        }
+        if let Some((run, _)) = commands {
+            return self.resume(run, budget);
+        }
+        if !budget.spend(|| self.replacement_cost(txn)) {
+            return false;
+        }
+        let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
+        *results = part.preview(self.keyspace(), *held, false).expect("the branch was checked").results;
+        part.write(self.advance(*stamp), *held, &[]);
+        true
+    }
+
+    /// A step may replace a large collection.
+    fn replacement_cost(&self, txn: &Txn) -> u64 {
+        let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
+        stored.map(|entry| entry.map_or(KEY, |entry| removal_cost(self.keyspace(), entry))).sum()
+    }
+}
+
+/// Picks the replies at these positions.
+fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<Bytes> {
+    let bytes = Bytes::from(bytes);
+    let reply = |at: usize| {
+        let start = at.checked_sub(1).map_or(Some(&0), |before| ends.get(before))?;
+        Some(bytes.slice(*start..*ends.get(at)?))
+    };
+    positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
+}
+
+/// In the unit of [`Budget`], as in the move of a slot.
+const UNPACKING_PER_BYTE: u64 = 64;

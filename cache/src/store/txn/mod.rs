@@ -1,0 +1,458 @@
+//! The cache's part of a transaction over several stores.
+//!
+//! Every member evaluates durable keys when it applies the entry. Only the leader has the memory class, so it
+//! evaluates both branches beforehand and logs the results:
+//!
+//! ```text
+//! leader:        fence the keys ─ Keyspace::evaluate ─▶ log                      ┌▶ Keyspace::commit ─ lift the fence
+//! every member:                  Durable::compares_hold ─ check ─ commit ────────┘
+//! ```
+//!
+//! A step can be a Redis command. In the durable class, those of a branch run like the body of a `MULTI`.
+//! `optimistic.rs` has the commands whose own keys lie in several groups.
+
+mod commands;
+mod commit;
+mod optimistic;
+mod preview;
+
+use bytes::Bytes;
+use triune_transport::GroupId;
+
+pub use self::commit::Commit;
+pub use self::optimistic::{Copies, Optimistic, Writeback};
+use self::preview::Part;
+use crate::model::acl::{Denial, Rules};
+use crate::model::classes::{Class, Classes, DATABASES};
+use crate::model::command::Flags;
+use crate::model::error::Error;
+use crate::model::keyspace::{Entry, Keyspace};
+
+/// Identifies a transaction. The embedder never reuses one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TxnId(pub u64);
+
+impl TxnId {
+    /// Each group numbers its own transactions. `number` must be below 2^48.
+    pub const fn new(group: GroupId, number: u64) -> Self {
+        Self((group.0 as u64) << 48 | number)
+    }
+
+    /// The group whose owner has the keys.
+    pub const fn group(self) -> GroupId {
+        GroupId((self.0 >> 48) as u32)
+    }
+}
+
+/// Compares, and the steps to take if they hold or fail. Compares of other stores also decide the branch.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Txn {
+    /// All must hold for the success branch.
+    #[prost(message, repeated, tag = "1")]
+    pub compares: Vec<Compare>,
+    /// Steps run in order and see the effects of earlier steps.
+    #[prost(message, repeated, tag = "2")]
+    pub success: Vec<Step>,
+    /// Runs if a compare fails.
+    #[prost(message, repeated, tag = "3")]
+    pub failure: Vec<Step>,
+    /// The limit of the durable class, or 0. Each group logs its own part of it.
+    #[prost(uint64, tag = "4")]
+    pub bytes_max: u64,
+    /// The leader's results. Required if a key is in the memory class.
+    #[prost(message, optional, tag = "5")]
+    pub memory: Option<Evaluation>,
+    /// Whether the replies to [commands](Step::command) use RESP3.
+    #[prost(bool, tag = "6")]
+    pub resp3: bool,
+    /// A key that has changed counts as a failed compare.
+    #[prost(message, repeated, tag = "7")]
+    pub watches: Vec<Watched>,
+    /// See [`Batch::tracker`](crate::Batch::tracker).
+    #[prost(fixed64, optional, tag = "8")]
+    pub tracker: Option<u64>,
+    /// See [`Self::with_classes`].
+    #[prost(uint32, optional, tag = "14")]
+    pub memory_databases: Option<u32>,
+    /// Set if other groups have keys of the transaction too. The entry then only holds these keys and votes.
+    #[prost(message, optional, tag = "15")]
+    pub prepare: Option<Prepare>,
+    /// Set if some steps of the transaction have run on copies of this group's keys. They are not in the branches.
+    #[prost(message, optional, boxed, tag = "16")]
+    pub writeback: Option<Box<Writeback>>,
+    /// The [revision](crate::Batch::REVISION) of the commands. Without it, they have revision 4.
+    #[prost(uint32, optional, tag = "17")]
+    pub revision: Option<u32>,
+}
+
+/// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Prepare {
+    /// The same in all groups.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The last log time at which the transaction can be decided.
+    #[prost(uint64, tag = "2")]
+    pub deadline_ms: u64,
+    /// See [`Txn::may_wait`].
+    #[prost(bool, tag = "3")]
+    pub waits: bool,
+}
+
+/// A condition on one key.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Compare {
+    #[prost(uint32, tag = "1")]
+    db: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+    #[prost(enumeration = "Test", tag = "3")]
+    test: i32,
+    #[prost(bytes = "bytes", tag = "4")]
+    value: Bytes,
+}
+
+/// What a [`Compare`] requires. A test of the value fails if the key is missing or not a string.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+pub enum Test {
+    /// The key holds a value of any type.
+    Exists = 0,
+    /// The key does not exist or has expired.
+    Missing = 1,
+    /// The stored string equals the given one.
+    Equal = 2,
+    /// The stored string differs from the given one.
+    NotEqual = 3,
+    /// The stored string sorts before the given one, byte by byte.
+    Less = 4,
+    /// The stored string sorts after the given one.
+    Greater = 5,
+}
+
+/// A key as `WATCH` saw it, and where. Versions from different places are not comparable.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Watched {
+    /// The database that was selected at the time.
+    #[prost(uint32, tag = "1")]
+    pub db: u32,
+    /// It need not exist.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// See [`Keyspace::version`].
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The group that gave the version.
+    #[prost(uint32, tag = "4")]
+    pub group: u32,
+    /// The term of the owner that gave it. `None` in the durable class.
+    #[prost(uint64, optional, tag = "5")]
+    pub epoch: Option<u64>,
+}
+
+/// A `GET`, `SET` or `DEL` of one key, or a Redis command.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Step {
+    #[prost(uint32, tag = "1")]
+    db: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    key: Bytes,
+    #[prost(bool, tag = "3")]
+    reads: bool,
+    #[prost(bool, tag = "4")]
+    writes: bool,
+    /// A write without a value deletes.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    value: Option<Bytes>,
+    #[prost(uint64, optional, tag = "6")]
+    ttl_ms: Option<u64>,
+    /// A Redis command with its name. Of the other fields, only `db` is set then.
+    #[prost(bytes = "bytes", repeated, tag = "7")]
+    args: Vec<Bytes>,
+}
+
+/// The state of a key just before a [`Step`], or the reply to a command.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct StepResult {
+    /// True for a value of any type.
+    #[prost(bool, tag = "1")]
+    pub existed: bool,
+    /// Set if the key existed and the step asked for its value.
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    pub value: Option<Bytes>,
+    /// The RESP reply to a [command](Step::command), which may be an error. Empty for other steps.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub reply: Bytes,
+}
+
+/// What the compares and both branches yield for the keys of the memory class.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Evaluation {
+    #[prost(bool, tag = "1")]
+    held: bool,
+    #[prost(message, required, tag = "2")]
+    success: Preview,
+    #[prost(message, required, tag = "3")]
+    failure: Preview,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct Preview {
+    #[prost(message, repeated, tag = "1")]
+    results: Vec<StepResult>,
+    #[prost(enumeration = "TxnError", optional, tag = "2")]
+    error: Option<i32>,
+    /// One for each command that is a `SET`.
+    #[prost(message, repeated, tag = "3")]
+    sets: Vec<SetOutcome>,
+}
+
+/// What the options of a `SET` came to.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct SetOutcome {
+    #[prost(bool, tag = "1")]
+    is_stored: bool,
+    #[prost(uint64, optional, tag = "2")]
+    deadline: Option<u64>,
+}
+
+/// Why a branch cannot run. Nothing has changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, prost::Enumeration)]
+#[non_exhaustive]
+pub enum TxnError {
+    /// Correct the request.
+    #[error("cache databases are numbered from 0 to 15")]
+    NoSuchDatabase = 0,
+    /// A step reads a key that is not a string. Use a Redis command instead.
+    #[error("{}", Error::WRONG_TYPE)]
+    WrongType = 1,
+    /// Delete keys or raise the limit, then retry.
+    #[error("{}", Error::OOM)]
+    OutOfMemory = 2,
+    /// Use Redis commands for values of this size.
+    #[error("a transaction can read at most 1 MiB from the cache's memory databases and 32 MiB from durable ones")]
+    TooLarge = 3,
+    /// Retry.
+    #[error("the leader could not evaluate the cache keys; try again")]
+    NotEvaluated = 4,
+    /// Find the key's group, then retry.
+    #[error("the slot of a cache key is in another group")]
+    OtherGroup = 8,
+    /// Use another command, or a durable database.
+    #[error(
+        "a transaction across stores, classes or groups allows only GET, SET, DEL and UNLINK in the databases that \
+         --cache-memory-databases names"
+    )]
+    MemoryCommand = 20,
+    /// Split the transaction, or raise the limit.
+    #[error("the transaction would hold up the log for too long and was not run; split it, or raise --cache-work-max")]
+    TooMuchWork = 21,
+    /// Use commands that name their keys.
+    #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]
+    SpansGroups = 22,
+    /// A key has changed since it was [copied](Optimistic). Copy it again.
+    #[error("a cache key has changed since it was copied; try again")]
+    Stale = 23,
+    /// Give the keys of the command one hash tag.
+    #[error(
+        "commands with keys in several groups run on copies, which are limited to 1 MiB and about 100 ms of work; \
+         give the keys the same hash tag"
+    )]
+    CopiesTooLarge = 24,
+    /// Scan the key outside the transaction.
+    #[error("a transaction cannot scan a key and also use it in a command with keys in several groups")]
+    ScanOfCopy = 25,
+}
+
+impl Txn {
+    /// Creates a transaction without a limit that the leader has not evaluated yet.
+    pub fn new(compares: Vec<Compare>, success: Vec<Step>, failure: Vec<Step>) -> Self {
+        Self { compares, success, failure, revision: Some(crate::Batch::REVISION), ..Self::default() }
+    }
+
+    /// Records the classes that the leader knows, and its revision. The transaction fails if one of its keys has
+    /// another class by then.
+    #[must_use]
+    pub fn with_classes(self, classes: Classes) -> Self {
+        Self { memory_databases: classes.to_field(), revision: Some(crate::Batch::REVISION), ..self }
+    }
+
+    /// Iterates over the keys of one class in the compares, the watches and both branches. A key may repeat.
+    pub fn keys(&self, class: Class) -> impl Iterator<Item = (u8, &Bytes)> {
+        self.all_keys().filter_map(move |(db, key)| Some((self.in_class(db, class)?, key)))
+    }
+
+    /// Whether a compare, a watch or a step is in this class. Unlike [`Self::keys`], it sees commands without keys.
+    pub fn uses(&self, class: Class) -> bool {
+        self.databases().any(|db| self.in_class(db, class).is_some())
+    }
+
+    /// Returns the first key for which the rules forbid a watch, a command, or the `GET`, `SET` or `DEL` that a compare
+    /// or another step stands for. For a forbidden command without keys, it returns the command's name.
+    pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
+        let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !rules.allows(&[b"get", key]));
+        let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
+        compared
+            .or_else(|| self.watches.iter().map(|watch| &watch.key).find(|key| !rules.allows(&[b"watch", key])))
+            .or_else(|| self.all_steps().chain(on_copies).find_map(|step| step.denied_key(rules)))
+    }
+
+    /// Iterates over the keys of both classes, without their databases. A key may repeat.
+    pub fn key_names(&self) -> impl Iterator<Item = &Bytes> {
+        self.all_keys().map(|(_, key)| key)
+    }
+
+    /// Whether it may wait for another transaction. If it is being prepared in several groups at once, that could
+    /// deadlock.
+    pub fn may_wait(&self) -> bool {
+        self.prepare.is_none_or(|prepare| prepare.waits)
+    }
+
+    /// Whether a branch sets a key, or has another command that may add data.
+    pub fn adds_data(&self) -> bool {
+        self.all_steps().any(Step::adds_data)
+            || self.writeback.as_ref().is_some_and(|it| it.writes(true).adds_data || it.writes(false).adds_data)
+    }
+
+    /// The memory-class keys that `WATCH` and `GET` look at. If they are bound, they must be loaded first.
+    pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
+        let reads = self.all_steps().filter(|step| step.request().is_some_and(|(command, _)| !command.is_write()));
+        let reads = reads.flat_map(|step| step.keys().map(|key| (step.db, key)));
+        let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
+        watched.chain(reads).filter_map(|(db, key)| Some((self.in_class(db, Class::Memory)?, key)))
+    }
+
+    fn all_steps(&self) -> impl Iterator<Item = &Step> {
+        self.success.iter().chain(&self.failure)
+    }
+
+    fn all_keys(&self) -> impl Iterator<Item = (u32, &Bytes)> {
+        let steps = self.all_steps().flat_map(|step| step.keys().map(|key| (step.db, key)));
+        let watched = self.watches.iter().map(|watch| (watch.db, &watch.key));
+        self.compares.iter().map(|compare| (compare.db, &compare.key)).chain(watched).chain(steps).chain(self.copied())
+    }
+
+    fn copied(&self) -> impl Iterator<Item = (u32, &Bytes)> {
+        self.writeback.iter().flat_map(|writeback| &writeback.reads).map(|read| (read.db, &read.key))
+    }
+
+    fn databases(&self) -> impl Iterator<Item = u32> {
+        let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
+        guards.chain(self.all_steps().map(|step| step.db)).chain(self.copied().map(|(db, _)| db))
+    }
+
+    fn classes(&self) -> Classes {
+        Classes::from_field(self.memory_databases)
+    }
+
+    fn in_class(&self, db: u32, class: Class) -> Option<u8> {
+        u8::try_from(db).ok().filter(|&db| db < DATABASES && self.classes().of(db) == class)
+    }
+
+    fn branch(&self, held: bool) -> &[Step] {
+        if held { &self.success } else { &self.failure }
+    }
+
+    fn steps(&self, held: bool, class: Class) -> impl Iterator<Item = (u8, &Step)> {
+        self.branch(held).iter().filter_map(move |step| Some((self.in_class(step.db, class)?, step)))
+    }
+
+    fn memory_preview(&self, held: bool) -> Option<&Preview> {
+        self.memory.as_ref().map(|memory| if held { &memory.success } else { &memory.failure })
+    }
+
+    fn memory_results(&self, held: bool) -> Result<&[StepResult], TxnError> {
+        match self.memory_preview(held) {
+            Some(preview) if preview.error.is_some() => Err(preview.error()),
+            Some(preview) => Ok(&preview.results),
+            None if self.uses(Class::Memory) => Err(TxnError::NotEvaluated),
+            None => Ok(&[]),
+        }
+    }
+}
+
+impl Compare {
+    /// The tests for existence ignore `value`.
+    pub fn new(db: u8, key: Bytes, test: Test, value: Bytes) -> Self {
+        Self { db: db.into(), key, test: test.into(), value }
+    }
+
+    /// The key decides which group evaluates it.
+    pub fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    fn holds(&self, entry: Option<&Entry>) -> bool {
+        match (self.test(), entry.and_then(|entry| entry.string().ok())) {
+            (Test::Exists, _) => entry.is_some(),
+            (Test::Missing, _) => entry.is_none(),
+            (_, None) => false,
+            (Test::Equal, Some(stored)) => stored == self.value,
+            (Test::NotEqual, Some(stored)) => stored != self.value,
+            (Test::Less, Some(stored)) => stored < self.value,
+            (Test::Greater, Some(stored)) => stored > self.value,
+        }
+    }
+}
+
+impl Step {
+    /// Reads a string.
+    pub fn get(db: u8, key: Bytes) -> Self {
+        Self { db: db.into(), key, reads: true, ..Self::default() }
+    }
+
+    /// Stores a string in place of any value. Without `ttl_ms` it does not expire.
+    pub fn set(db: u8, key: Bytes, value: Bytes, ttl_ms: Option<u64>) -> Self {
+        Self { value: Some(value), ttl_ms, ..Self::delete(db, key) }
+    }
+
+    /// Removes a value of any type.
+    pub fn delete(db: u8, key: Bytes) -> Self {
+        Self { db: db.into(), key, writes: true, ..Self::default() }
+    }
+
+    /// Makes a write return the string that it replaces.
+    #[must_use]
+    pub fn with_previous(self, wanted: bool) -> Self {
+        Self { reads: self.reads || wanted, ..self }
+    }
+
+    fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
+        if let Some((command, args)) = self.request() {
+            let index = if let Denial::Key(index, _) = rules.check(command, &args).err()? { index } else { 0 };
+            return self.keys().nth(index).or(self.args.first());
+        }
+        let may_write = || match &self.value {
+            Some(value) => rules.allows(&[b"set", &self.key, value]),
+            None => rules.allows(&[b"del", &self.key]),
+        };
+        let is_denied = (self.reads && !rules.allows(&[b"get", &self.key])) || (self.writes && !may_write());
+        is_denied.then_some(&self.key)
+    }
+
+    fn adds_data(&self) -> bool {
+        self.value.is_some() || self.request().is_some_and(|(command, _)| command.flags.contains(Flags::DENYOOM))
+    }
+
+    fn deadline(&self, now_ms: u64) -> Option<u64> {
+        self.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms).min(i64::MAX as u64))
+    }
+}
+
+impl Keyspace {
+    /// Evaluates the memory-class keys of `txn`. No command may use them until the transaction is decided.
+    ///
+    /// `group` and `epoch` identify the owner of this keyspace. A watch from another owner fails.
+    pub fn evaluate(&self, txn: &Txn, group: GroupId, epoch: u64, now_ms: u64) -> Evaluation {
+        let part = Part { txn, class: Class::Memory, now_ms };
+        let refused = |error: TxnError| Preview { error: Some(error.into()), ..Preview::default() };
+        let preview = |held| part.preview(self, held, self.is_full()).unwrap_or_else(refused);
+        let held = part.compares_hold(self, (group.0, Some(epoch)));
+        Evaluation { held, success: preview(true), failure: preview(false) }
+    }
+
+    /// Writes the memory-class keys of the branch that was taken. `txn` must carry its [evaluation](Txn::memory).
+    pub fn commit(&mut self, txn: &Txn, held: bool, now_ms: u64) {
+        let sets = txn.memory_preview(held).map_or(&[][..], |preview| &preview.sets);
+        Part { txn, class: Class::Memory, now_ms }.write(self, held, sets);
+    }
+}

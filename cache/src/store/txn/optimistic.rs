@@ -1,0 +1,303 @@
+//! Runs the commands of a transaction whose own keys lie in several groups, such as a `RENAME` or a `SUNIONSTORE`.
+//!
+//! No group can run such a command, so the coordinator runs it on copies of the keys, and the groups store the values
+//! that result. This is optimistic concurrency control (Kung and Robinson, 1981). The commit protocol does not change:
+//!
+//! ```text
+//! coordinator   Optimistic::take ─┐                    ┌▶ Optimistic::run ─┐
+//! each group                      └▶ Durable::copies ──┘                   └▶ Writeback: validate, hold, write
+//! ```
+//! 1. A step that shares a key with such a command runs on the copies too, and so on. All other steps use other keys,
+//!    so it does not matter whether they run before or after.
+//! 2. A group validates the versions when it votes, and holds the keys from then on. If one has changed or expired, the
+//!    attempt ends with [`TxnError::Stale`]. The copies may therefore come from a replica that lags.
+//! 3. The log gets values, not commands, so the coordinator's time, seed and version do not affect the replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use triune_transport::GroupId;
+
+use super::{Step, StepResult, Txn, TxnError};
+use crate::model::classes::{Class, Classes};
+use crate::model::keyspace::{Entry, Keyspace, Notice, Watch};
+use crate::model::partition::SlotMap;
+use crate::model::slot::slot;
+use crate::store::durable::{Durable, Stamp};
+
+/// The steps of one attempt at a transaction that run on copies.
+#[derive(Debug)]
+pub struct Optimistic {
+    /// It has only those steps.
+    txn: Txn,
+    map: SlotMap,
+    writebacks: BTreeMap<GroupId, Writeback>,
+    /// Those of the failure branch, and those of the success branch.
+    results: [Vec<StepResult>; 2],
+}
+
+/// Some keys of one replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Copies {
+    /// A missing key has the version 0.
+    keys: Vec<Watch>,
+    /// The memory that the keys take.
+    bytes: u64,
+    /// Empty if that is too much.
+    packed: Bytes,
+    clock_ms: u64,
+    day_offset_ms: Option<i64>,
+}
+
+/// One group's share of what the steps have done to the copies.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct Writeback {
+    /// The keys that the steps can use, each with the version of its copy, or 0 if it was missing.
+    #[prost(message, repeated, tag = "1")]
+    pub(super) reads: Vec<Watch>,
+    /// The user needs the rights for these steps, not for the writes. Every group checks them before it holds a key.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) steps: Vec<Step>,
+    #[prost(message, required, tag = "3")]
+    success: Writes,
+    #[prost(message, required, tag = "4")]
+    failure: Writes,
+    /// The time at which the steps ran.
+    #[prost(uint64, tag = "9")]
+    now_ms: u64,
+}
+
+/// What one branch does in one group.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Writes {
+    /// The new values and the deletions, encoded as in the move of a slot.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) packed: Bytes,
+    #[prost(message, repeated, tag = "2")]
+    notices: Vec<LoggedNotice>,
+    /// Whether a full group refuses them. As in Redis, that depends on the commands.
+    #[prost(bool, tag = "3")]
+    pub(super) adds_data: bool,
+    /// It is logged, because it counts only if the user has the rights and the compares select this branch.
+    #[prost(enumeration = "TxnError", optional, tag = "4")]
+    error: Option<i32>,
+}
+
+/// A [`Notice`].
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct LoggedNotice {
+    #[prost(uint32, tag = "1")]
+    class: u32,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint32, tag = "3")]
+    db: u32,
+    #[prost(bytes = "bytes", tag = "4")]
+    key: Bytes,
+}
+
+impl Optimistic {
+    /// `resp3` is that of the transaction.
+    pub fn new(map: SlotMap, classes: Classes, resp3: bool) -> Self {
+        let txn = Txn { resp3, ..Txn::default() }.with_classes(classes);
+        Self { txn, map, writebacks: BTreeMap::new(), results: Default::default() }
+    }
+
+    /// Takes the steps of a branch that must run on copies, and returns their positions. `spanning` has the positions
+    /// of those that [`Step::split`] could not divide. O(keys log keys), and O(1) if there is none.
+    ///
+    /// # Errors
+    /// If such a step cannot run on copies.
+    pub fn take(&mut self, held: bool, steps: &[Step], mut spanning: Vec<usize>) -> Result<BTreeSet<usize>, TxnError> {
+        let (mut users, mut taken) = (BTreeMap::<_, Vec<usize>>::new(), BTreeSet::new());
+        if spanning.is_empty() {
+            return Ok(taken);
+        }
+        for (at, step) in steps.iter().enumerate() {
+            self.durable_keys(step).into_iter().for_each(|key| users.entry(key).or_default().push(at));
+        }
+        while let Some(at) = spanning.pop() {
+            let Some(step) = steps.get(at).filter(|_| taken.insert(at)) else { continue };
+            self.txn.in_class(step.db, Class::Durable).ok_or(TxnError::MemoryCommand)?;
+            // A cursor follows the hash function of the key's own group, so it means nothing in a copy.
+            if step.request().is_some_and(|(command, _)| command.name.ends_with("scan")) {
+                return Err(TxnError::ScanOfCopy);
+            }
+            for (db, key) in self.durable_keys(step) {
+                let Some(others) = users.remove(&(db, key)) else { continue };
+                spanning.extend(others);
+                let read = Watch { db: db.into(), key: key.clone(), version: 0 };
+                self.writebacks.entry(self.map.group_of(slot(key))).or_default().reads.push(read);
+            }
+        }
+        // The other branch may use the same keys.
+        for Writeback { reads, .. } in self.writebacks.values_mut() {
+            reads.sort_unstable_by(|a, b| (a.db, &a.key).cmp(&(b.db, &b.key)));
+            reads.dedup();
+        }
+        let branch = if held { &mut self.txn.success } else { &mut self.txn.failure };
+        branch.extend(taken.iter().filter_map(|at| steps.get(*at)).cloned());
+        Ok(taken)
+    }
+
+    /// Lists the keys that each group must [copy](Durable::copies).
+    pub fn wanted(&self) -> impl Iterator<Item = (GroupId, &[Watch])> {
+        self.writebacks.iter().map(|(group, writeback)| (*group, writeback.reads.as_slice()))
+    }
+
+    /// Runs both branches. `copies` must be in the order of [`Self::wanted`].
+    pub fn run(&mut self, copies: &[Copies], stamp: Stamp) {
+        // The steps must not run before the writes that they see.
+        let stamp = Stamp { now_ms: copies.iter().map(|it| it.clock_ms).fold(stamp.now_ms, u64::max), ..stamp };
+        self.writebacks.values_mut().zip(copies).for_each(|(writeback, it)| writeback.reads.clone_from(&it.keys));
+        self.results = [false, true].map(|held| {
+            self.run_branch(held, copies, stamp).unwrap_or_else(|error| {
+                let refused = Writes { error: Some(error.into()), ..Writes::default() };
+                self.writebacks.values_mut().for_each(|writeback| *writeback.writes_mut(held) = refused.clone());
+                Vec::new()
+            })
+        });
+        for writeback in self.writebacks.values_mut() {
+            writeback.steps = self.txn.all_steps().cloned().collect();
+            // No branch has used the copies then. If a busy key were validated, it would hide the refusal for good.
+            if are_too_large(copies) {
+                writeback.reads.clear();
+            }
+        }
+    }
+
+    /// For [`Txn::writeback`] in this group's share.
+    pub fn writeback(&self, group: GroupId) -> Option<Box<Writeback>> {
+        self.writebacks.get(&group).cloned().map(Box::new)
+    }
+
+    /// Returns a result for each step that was taken from this branch.
+    pub fn results(&self, held: bool) -> &[StepResult] {
+        let [failure, success] = &self.results;
+        if held { success } else { failure }
+    }
+
+    fn run_branch(&mut self, held: bool, copies: &[Copies], stamp: Stamp) -> Result<Vec<StepResult>, TxnError> {
+        if self.txn.branch(held).is_empty() {
+            return Ok(Vec::new());
+        }
+        let (mut scratch, now_ms) = (self.load(copies, stamp)?, stamp.now_ms);
+        let mut before = BTreeMap::new();
+        self.writebacks.values_mut().for_each(|writeback| writeback.now_ms = now_ms);
+        for read in self.writebacks.values_mut().flat_map(|writeback| &mut writeback.reads) {
+            let version = scratch.keyspace().value_version(read.db as u8, &read.key, now_ms);
+            // It may have expired since its replica's last entry. The group must then find it expired too.
+            read.version = if version == 0 { 0 } else { read.version };
+            before.insert((read.db as u8, read.key.clone()), version);
+        }
+        let too_large = |error| if error == TxnError::TooMuchWork { TxnError::CopiesTooLarge } else { error };
+        let results = scratch.commit(&self.txn, held, stamp).map_err(too_large)?;
+        let (notices, keyspace) = (scratch.take_changes(None).unwrap_or_default().notices, scratch.keyspace());
+        before.retain(|(db, key), version| keyspace.value_version(*db, key, now_ms) != *version);
+        let changed = || before.keys().map(|(db, key)| (*db, key));
+        if size(keyspace, changed(), now_ms) > BYTES_MAX {
+            return Err(TxnError::CopiesTooLarge);
+        }
+        let adds_data = self.txn.branch(held).iter().any(Step::adds_data);
+        for (group, writeback) in &mut self.writebacks {
+            let is_own = |key: &Bytes| self.map.group_of(slot(key)) == *group;
+            let packed = keyspace.pack_all(changed().filter(|(_, key)| is_own(key)), now_ms);
+            let notices = notices.iter().filter(|notice| is_own(&notice.key)).map(LoggedNotice::of).collect();
+            let adds_data = adds_data && !packed.is_empty();
+            *writeback.writes_mut(held) = Writes { packed, notices, adds_data, error: None };
+        }
+        Ok(results)
+    }
+
+    /// Builds a replica that has all slots, and no keys but the copies.
+    fn load(&self, copies: &[Copies], stamp: Stamp) -> Result<Durable, TxnError> {
+        if are_too_large(copies) {
+            return Err(TxnError::CopiesTooLarge);
+        }
+        let mut scratch = Durable::default();
+        scratch.set_work_max(WORK_MAX);
+        copies.iter().find_map(|it| it.day_offset_ms).into_iter().for_each(|ms| scratch.set_day_offset(0, ms));
+        scratch.advance(stamp);
+        scratch.choose_classes(self.txn.memory_databases);
+        copies.iter().for_each(|it| scratch.advance(stamp).unpack(&it.packed).expect("this process has packed them"));
+        // The groups report these expiries themselves.
+        scratch.expire(stamp, usize::MAX);
+        scratch.take_changes(None);
+        Ok(scratch)
+    }
+
+    fn durable_keys<'a>(&self, step: &'a Step) -> Vec<(u8, &'a Bytes)> {
+        let databases = step.databases().into_iter().filter_map(|db| self.txn.in_class(db, Class::Durable));
+        databases.flat_map(|db| step.keys().map(move |key| (db, key))).collect()
+    }
+}
+
+impl Writeback {
+    /// Validates the copies, and then refuses a branch that could not run on them. `txn` is the share that has `self`.
+    pub(super) fn check(&self, txn: &Txn, held: bool, keyspace: &Keyspace, now_ms: u64) -> Result<(), TxnError> {
+        let is_unchanged = |read: &Watch| {
+            let db = txn.in_class(read.db, Class::Durable);
+            // A field that expires leaves the version as it is, until it is removed.
+            let between = self.now_ms.min(now_ms)..self.now_ms.max(now_ms);
+            let is_disputed =
+                |db| keyspace.stored(db, &read.key).is_some_and(|it| keyspace.field_expires_within(it, &between));
+            db.is_some_and(|db| keyspace.value_version(db, &read.key, now_ms) == read.version && !is_disputed(db))
+        };
+        if !self.reads.iter().all(is_unchanged) {
+            return Err(TxnError::Stale);
+        }
+        let writes = self.writes(held);
+        if writes.error.is_some() { Err(writes.error()) } else { Ok(()) }
+    }
+
+    pub(super) const fn writes(&self, held: bool) -> &Writes {
+        if held { &self.success } else { &self.failure }
+    }
+
+    const fn writes_mut(&mut self, held: bool) -> &mut Writes {
+        if held { &mut self.success } else { &mut self.failure }
+    }
+}
+
+impl Writes {
+    /// Blocked clients, watches and tracking notice a replaced value like any other write.
+    pub(super) fn apply(&self, keyspace: &mut Keyspace) {
+        // Every replica would stop at the same malformed byte, and the vote allows no refusal.
+        keyspace.unpack(&self.packed);
+        for LoggedNotice { class, name, db, key } in self.notices.iter().cloned() {
+            let event = (char::from_u32(class).unwrap_or_default(), name.into());
+            keyspace.push_notice(Notice { event, db: db as u8, key });
+        }
+    }
+}
+
+impl LoggedNotice {
+    fn of(Notice { event: (class, name), db, key }: &Notice) -> Self {
+        Self { class: (*class).into(), name: name.to_string(), db: (*db).into(), key: key.clone() }
+    }
+}
+
+impl Durable {
+    /// Copies the keys of [`Optimistic::wanted`]. They may be held or in another group: the validation finds that out.
+    pub fn copies(&self, mut keys: Vec<Watch>) -> Copies {
+        let (keyspace, clock_ms) = (self.keyspace(), self.clock_ms());
+        keys.iter_mut().for_each(|it| it.version = keyspace.value_version(it.db as u8, &it.key, clock_ms));
+        let found = || keys.iter().filter(|it| it.version != 0).map(|it| (it.db as u8, &it.key));
+        let bytes = size(keyspace, found(), clock_ms);
+        let packed = keyspace.pack_all(found().filter(|_| bytes <= BYTES_MAX), clock_ms);
+        Copies { keys, bytes, packed, clock_ms, day_offset_ms: keyspace.day_offset_ms() }
+    }
+}
+
+fn are_too_large(copies: &[Copies]) -> bool {
+    copies.iter().map(|it| it.bytes).sum::<u64>() > BYTES_MAX
+}
+
+fn size<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = (u8, &'a Bytes)>, now_ms: u64) -> u64 {
+    keys.filter_map(|(db, key)| keyspace.peek(db, key, now_ms)).map(Entry::bytes).sum()
+}
+
+/// The memory of the keys that are copied, and of those that are written. The latter travel whole in a log entry.
+const BYTES_MAX: u64 = 1 << 20;
+/// About 100 ms, for which the steps occupy a thread of the coordinator's member.
+const WORK_MAX: u64 = 100_000_000;

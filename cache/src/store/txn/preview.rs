@@ -1,0 +1,186 @@
+//! Works out what the steps of one class will return without changing a key, and later makes their changes.
+//!
+//! The commands of the durable class are not handled here: they run as a batch, in `commit.rs`.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{Preview, SetOutcome, Step, StepResult, Txn, TxnError};
+use crate::model::classes::Class;
+use crate::model::command::Call;
+use crate::model::error::Error;
+use crate::model::families::strings::SetOptions;
+use crate::model::keyspace::{Access, Keyspace};
+use crate::model::resp::{Protocol, Writer};
+
+/// The compares and steps that concern one class.
+pub(super) struct Part<'a> {
+    pub(super) txn: &'a Txn,
+    pub(super) class: Class,
+    pub(super) now_ms: u64,
+}
+
+/// A keyspace as it will be after some steps.
+struct Overlay<'a> {
+    keyspace: &'a Keyspace,
+    now_ms: u64,
+    /// `None` stands for a deletion.
+    written: BTreeMap<(u8, &'a [u8]), Option<Found<'a>>>,
+    /// What the steps may still read.
+    bytes_left: usize,
+    sets: Vec<SetOutcome>,
+}
+
+#[derive(Clone, Copy)]
+struct Found<'a> {
+    /// `None` for a value of another type.
+    string: Option<&'a [u8]>,
+    deadline: Option<u64>,
+}
+
+impl Part<'_> {
+    /// `place` is the keyspace's group and, in the memory class, the term of its owner.
+    pub(super) fn compares_hold(&self, keyspace: &Keyspace, place: (u32, Option<u64>)) -> bool {
+        let Self { txn, class, now_ms } = *self;
+        txn.compares.iter().all(|compare| {
+            txn.in_class(compare.db, class).is_none_or(|db| compare.holds(keyspace.peek(db, &compare.key, now_ms)))
+        }) && txn.watches.iter().all(|watch| {
+            txn.in_class(watch.db, class).is_none_or(|db| {
+                (watch.group, watch.epoch) == place && keyspace.version(db, &watch.key, now_ms) == watch.version
+            })
+        })
+    }
+
+    pub(super) fn preview(&self, keyspace: &Keyspace, held: bool, is_full: bool) -> Result<Preview, TxnError> {
+        let bytes_left = if self.class == Class::Memory { MEMORY_READ_BYTES_MAX } else { DURABLE_READ_BYTES_MAX };
+        let mut overlay = Overlay { keyspace, now_ms: self.now_ms, written: BTreeMap::new(), bytes_left, sets: vec![] };
+        let protocol = if self.txn.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let mut results = Vec::new();
+        for (db, step) in self.txn.steps(held, self.class) {
+            if is_full && step.adds_data() {
+                return Err(TxnError::OutOfMemory);
+            }
+            results.push(if step.is_command() { overlay.command(db, step, protocol) } else { overlay.step(db, step) }?);
+        }
+        Ok(Preview { results, error: None, sets: overlay.sets })
+    }
+
+    /// `sets` comes from the preview. A key may have expired or been evicted since, but the replies have been decided.
+    pub(super) fn write(&self, keyspace: &mut Keyspace, held: bool, sets: &[SetOutcome]) {
+        let mut sets = sets.iter();
+        for (db, step) in self.txn.steps(held, self.class) {
+            let mut db = keyspace.view(db, self.now_ms, Access::Write);
+            db.report_as(('$', "set"));
+            match (step.request().as_ref().map(|(command, args)| (command.name, args.as_slice())), &step.value) {
+                (None, _) if !step.writes => {}
+                (None, Some(value)) => db.set(&step.key, value, step.deadline(self.now_ms)),
+                (None, None) => _ = db.delete(&step.key),
+                (Some(("del" | "unlink", [_, keys @ ..])), _) => keys.iter().for_each(|key| _ = db.delete(key)),
+                (Some(("set", [_, key, value, options @ ..])), _) => {
+                    let Some(outcome) = sets.next().filter(|outcome| outcome.is_stored) else { continue };
+                    db.set(key, value, outcome.deadline);
+                    if SetOptions::parse(options).is_ok_and(|options| options.sets_time()) {
+                        db.notify(('g', "expire"), key);
+                    }
+                }
+                (Some(_), _) => {}
+            }
+        }
+    }
+}
+
+impl<'a> Overlay<'a> {
+    fn step(&mut self, db: u8, step: &'a Step) -> Result<StepResult, TxnError> {
+        let found = self.find(db, &step.key);
+        let value = found.filter(|_| step.reads).map(|found| found.string.ok_or(TxnError::WrongType)).transpose()?;
+        self.count_read(value.map_or(0, <[u8]>::len))?;
+        if step.writes {
+            let deadline = step.deadline(self.now_ms);
+            let new = step.value.as_deref().map(|value| Found { string: Some(value), deadline });
+            self.written.insert((db, &step.key), new);
+        }
+        Ok(StepResult { existed: found.is_some(), value: value.map(Bytes::copy_from_slice), reply: Bytes::new() })
+    }
+
+    fn command(&mut self, db: u8, step: &'a Step, protocol: Protocol) -> Result<StepResult, TxnError> {
+        let (command, args) = step.request().ok_or(TxnError::MemoryCommand)?;
+        let call = Call { command, args: &args, db, now_ms: self.now_ms, in_multi: true };
+        let (allowed, mut reply) = (self.keyspace.check_bound_keys(&call), Vec::new());
+        let mut out = Writer::new(&mut reply, protocol);
+        let result = match (command.name, args.as_slice()) {
+            ("get", [_, key]) => {
+                let value = allowed.and_then(|()| string_of(self.find(db, key)));
+                self.count_read(value.as_ref().map_or(0, |value| value.unwrap_or_default().len()))?;
+                value.map(|value| out.optional(value))
+            }
+            ("set", [_, key, value, options @ ..]) => {
+                let outcome = allowed.and_then(|()| self.set((db, key), value, options, &mut out));
+                self.count_read(out.buffer.len())?;
+                self.sets.push(outcome.clone().unwrap_or_default());
+                outcome.map(drop)
+            }
+            ("del" | "unlink", [_, keys @ ..]) => {
+                out.count(keys.iter().filter(|key| self.delete(db, key)).count());
+                Ok(())
+            }
+            _ => return Err(TxnError::MemoryCommand),
+        };
+        if let Err(error) = result {
+            out.error(error);
+        }
+        Ok(StepResult { reply: reply.into(), ..StepResult::default() })
+    }
+
+    /// Follows [`strings::set`](crate::model::families::strings::set).
+    fn set(
+        &mut self,
+        (db, key): (u8, &'a [u8]),
+        value: &'a [u8],
+        options: &[&[u8]],
+        out: &mut Writer<'_>,
+    ) -> Result<SetOutcome, Error> {
+        let (options, found) = (SetOptions::parse(options)?, self.find(db, key));
+        let deadline = options.expiry.deadline_at(self.keyspace, self.now_ms, "set", || found?.deadline)?;
+        let is_stored = options.allows(string_of(found).transpose())?;
+        match (options.returns_old, is_stored) {
+            (true, _) => out.optional(string_of(found)?),
+            (false, true) => out.ok(),
+            (false, false) => out.null(),
+        }
+        if is_stored {
+            self.written.insert((db, key), Some(Found { string: Some(value), deadline }));
+        }
+        Ok(SetOutcome { is_stored, deadline })
+    }
+
+    /// Returns whether the key existed.
+    fn delete(&mut self, db: u8, key: &'a [u8]) -> bool {
+        let existed = self.find(db, key).is_some();
+        self.written.insert((db, key), None);
+        existed
+    }
+
+    fn find(&self, db: u8, key: &'a [u8]) -> Option<Found<'a>> {
+        let Some(written) = self.written.get(&(db, key)) else {
+            let entry = self.keyspace.peek(db, key, self.now_ms)?;
+            return Some(Found { string: entry.string().ok(), deadline: entry.deadline() });
+        };
+        // `SET` takes a time of day that has passed.
+        written.filter(|found| found.deadline.is_none_or(|deadline| self.keyspace.resolve(deadline) >= self.now_ms))
+    }
+
+    fn count_read(&mut self, bytes: usize) -> Result<(), TxnError> {
+        self.bytes_left = self.bytes_left.checked_sub(bytes).ok_or(TxnError::TooLarge)?;
+        Ok(())
+    }
+}
+
+fn string_of(found: Option<Found<'_>>) -> Result<Option<&[u8]>, Error> {
+    found.map(|found| found.string.ok_or(Error::WRONG_TYPE)).transpose()
+}
+
+/// Values read from the memory class travel in the log entry.
+const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
+/// Every member copies the values read from the durable class.
+const DURABLE_READ_BYTES_MAX: usize = 32 << 20;

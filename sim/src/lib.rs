@@ -15,7 +15,6 @@
 //! | [`Swarm`], [`Chaos`], [`Fault`] | a schedule of survivable faults for each seed |
 //! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
 //! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
-//! | [`SimNetwork`], [`SimTransport`] | the async `Transport` trait on top, with a poll-only executor |
 //! | [`checker`] | checks histories for linearizability and against a watch's order |
 //! | [`explore`] | every state of a small world, breadth first, with a shortest trace to what breaks |
 //!
@@ -85,7 +84,6 @@ mod rng;
 mod runner;
 mod threads;
 mod trace;
-mod transport;
 
 pub use clock::{Clock, DRIFT_PPM_MAX, WALL_ORIGIN_MS};
 pub use counters::{Counters, NeverHappened};
@@ -96,7 +94,6 @@ pub use queue::EventQueue;
 pub use rng::{Ppm, Rng};
 pub use runner::{Plan, SeedFailure, SeedRun, Summary};
 pub use trace::{Trace, TraceHash, TraceHasher};
-pub use transport::{FRAME_BYTES_MAX, SimNetwork, SimTransport};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

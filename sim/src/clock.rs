@@ -22,10 +22,10 @@ pub struct Clock {
 }
 
 /// The greatest drift a clock may have: 20 %, far beyond real crystals, so that drift bounds can be broken on purpose.
-pub const DRIFT_PPM_MAX: i32 = 200_000;
+const DRIFT_PPM_MAX: i32 = 200_000;
 
 /// Wall time at true time zero unless set otherwise: 2026-01-01T00:00:00Z, in ms.
-pub const WALL_ORIGIN_MS: i64 = 1_767_225_600_000;
+const WALL_ORIGIN_MS: i64 = 1_767_225_600_000;
 
 const MILLION: u128 = 1_000_000;
 
@@ -36,7 +36,7 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// A clock that shows `skew` at true time zero and drifts by `drift_ppm` (cut to ±[`DRIFT_PPM_MAX`]).
+    /// A clock that shows `skew` at true time zero and drifts by `drift_ppm` (at most ±200,000).
     pub fn new(skew: Nanos, drift_ppm: i32) -> Self {
         Self {
             base_true: Nanos::ZERO,
@@ -73,11 +73,6 @@ impl Clock {
             wall_origin_ms: self.wall_origin_ms,
         };
         debug_assert_eq!(self.now_at(t), local);
-    }
-
-    /// The drift in force, in parts per million.
-    pub const fn drift_ppm(&self) -> i32 {
-        self.drift_ppm
     }
 
     /// Wall time in ms since 1970 at true time `t`.

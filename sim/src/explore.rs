@@ -73,7 +73,8 @@ use std::time::Duration;
 
 use self::graph::Graph;
 use self::visited::{Id, Visited};
-use crate::{Counters, TraceHasher};
+use crate::Counters;
+use crate::trace::TraceHasher;
 
 /// A finite model for exhaustive search.
 pub trait World: Clone {

@@ -129,11 +129,6 @@ impl Swarm {
         Self { classes, gap_mean: rng.span(Nanos(gap_mean.0 / 2), Nanos(gap_mean.0.saturating_mul(2))) }
     }
 
-    /// Whether the class is on.
-    pub fn is_on(&self, class: FaultClass) -> bool {
-        self.classes.contains_key(&class)
-    }
-
     /// The strength of a class; 0 when it is off.
     pub fn strength(&self, class: FaultClass) -> Ppm {
         self.classes.get(&class).copied().unwrap_or(Ppm::NEVER)
@@ -276,11 +271,6 @@ impl Chaos {
         self.drawn
     }
 
-    /// The nodes that count as damaged.
-    pub const fn damaged(&self) -> &BTreeSet<NodeId> {
-        &self.damaged
-    }
-
     /// Reports that a node's disk was repaired or replaced, so that another can be damaged.
     pub fn repaired(&mut self, node: NodeId) {
         self.damaged.remove(&node);
@@ -397,9 +387,9 @@ mod tests {
         while all.len() < 500 {
             let Some(at) = chaos.next_at() else { break };
             while let Some(fault) = chaos.next(at) {
-                assert!(chaos.damaged().len() <= 1, "a minority of three");
+                assert!(chaos.damaged.len() <= 1, "a minority of three");
                 if all.len() % 50 == 49 {
-                    chaos.damaged().clone().into_iter().for_each(|node| chaos.repaired(node));
+                    chaos.damaged.clone().into_iter().for_each(|node| chaos.repaired(node));
                 }
                 all.push((at, fault));
             }
@@ -452,7 +442,7 @@ mod tests {
         let texts: BTreeSet<_> = (0..20).map(|seed| draw(seed).to_string()).collect();
         assert_eq!(texts.len(), 20);
         assert_eq!(Swarm::calm().to_string(), "swarm calm");
-        let on = (0..1_000).filter(|seed| draw(*seed).is_on(FaultClass::BitFlip)).count();
+        let on = (0..1_000).filter(|seed| draw(*seed).strength(FaultClass::BitFlip) != Ppm::NEVER).count();
         assert!((450..550).contains(&on), "{on}");
         let lossy = Swarm::of(&[FaultClass::Loss], Nanos::from_secs(1));
         assert_eq!((lossy.net_config(true).loss, lossy.net_config(false).loss), (Ppm(10_000), Ppm(200_000)));

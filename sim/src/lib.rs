@@ -11,7 +11,7 @@
 //! | [`Rng`] | the only source of randomness, stable across releases |
 //! | [`EventQueue`], [`Clock`] | virtual time, true and as each node sees it |
 //! | [`Net`], [`Topology`] | frame delay and loss, link sessions, full and partial partitions |
-//! | [`SimDisk`], [`DiskImage`] | live and durable bytes and names, power cuts, faults; a `storage::Disk` |
+//! | [`SimDisk`] | live and durable bytes and names, power cuts, faults; a `storage::Disk` |
 //! | [`Swarm`], [`Chaos`], [`Fault`] | a schedule of survivable faults for each seed |
 //! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
 //! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
@@ -85,15 +85,15 @@ mod runner;
 mod threads;
 mod trace;
 
-pub use clock::{Clock, DRIFT_PPM_MAX, WALL_ORIGIN_MS};
+pub use clock::Clock;
 pub use counters::{Counters, NeverHappened};
-pub use disk::{CrashReport, DiskFaults, DiskImage, DiskOp, DiskStats, SECTOR_BYTES, SimDisk};
+pub use disk::{DiskFaults, DiskOp, DiskStats, SimDisk};
 pub use faults::{Chaos, Fault, FaultClass, Swarm};
 pub use net::{Arrival, Delivery, Net, NetConfig, NetEvent, NetStats, Refused, Topology};
 pub use queue::EventQueue;
 pub use rng::{Ppm, Rng};
 pub use runner::{Plan, SeedFailure, SeedRun, Summary};
-pub use trace::{Trace, TraceHash, TraceHasher};
+pub use trace::{Trace, TraceHash};
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

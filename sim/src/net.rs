@@ -376,7 +376,7 @@ impl Net {
     }
 
     /// Whether both nodes are up and nothing blocks frames from `from` to `to`.
-    pub fn reaches(&self, from: NodeId, to: NodeId) -> bool {
+    fn reaches(&self, from: NodeId, to: NodeId) -> bool {
         let up = |node| self.nodes.get(&node).copied().unwrap_or(false);
         up(from) && up(to) && !self.blocked.contains(&(from, to))
     }

@@ -76,7 +76,7 @@ impl<T> EventQueue<T> {
     }
 
     /// The earliest event if it is due by `until`; otherwise the clock moves to `until` and there is none.
-    pub fn pop_until(&mut self, until: Nanos) -> Option<(Nanos, T)> {
+    pub(crate) fn pop_until(&mut self, until: Nanos) -> Option<(Nanos, T)> {
         if self.peek_at().is_some_and(|at| at <= until) {
             return self.pop();
         }

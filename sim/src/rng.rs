@@ -28,11 +28,6 @@ impl Ppm {
     pub const fn percent(n: u32) -> Self {
         Self(n.saturating_mul(10_000))
     }
-
-    /// Whether it can happen at all.
-    pub const fn is_on(self) -> bool {
-        self.0 > 0
-    }
 }
 
 impl fmt::Debug for Ppm {

@@ -103,7 +103,7 @@ impl Trace {
 /// It implements [`Hasher`], so that whatever derives `Hash` can be recorded; integers are hashed by value, so a run on
 /// another byte order gives the same hash.
 #[derive(Clone, Debug)]
-pub struct TraceHasher {
+pub(crate) struct TraceHasher {
     low: u64,
     high: u64,
 }
@@ -116,12 +116,12 @@ impl Default for TraceHasher {
 
 impl TraceHasher {
     /// Creates an empty hasher.
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self { low: 0x243f_6a88_85a3_08d3, high: 0x1319_8a2e_0370_7344 }
     }
 
     /// All 128 bits, with `tail` (a count of what was hashed) folded in.
-    pub fn finish128(&self, tail: u64) -> TraceHash {
+    pub(crate) fn finish128(&self, tail: u64) -> TraceHash {
         let mut end = self.clone();
         end.write_u64(tail);
         TraceHash((u128::from(mix64(end.high)) << 64) | u128::from(mix64(end.low)))

@@ -6,7 +6,7 @@
 //!
 //! ```
 //! use triune_storage::conformance::{self, MemPower};
-//! conformance::check_disk_contract(&mut || Ok(MemPower::new().disk_arc()))?;
+//! conformance::check_disk_contract(&mut || Ok(std::sync::Arc::new(triune_storage::MemDisk::new())))?;
 //! conformance::disk_survives_power_loss(&mut || Ok(Box::new(MemPower::new())), 20)?;
 //! # Ok::<(), conformance::Violation>(())
 //! ```
@@ -62,16 +62,11 @@ impl MemPower {
     pub fn new() -> Self {
         Self::default()
     }
-
-    /// The disk, for the checks that need no power loss.
-    pub fn disk_arc(&self) -> Arc<dyn Disk> {
-        Arc::new(self.disk.clone())
-    }
 }
 
 impl PowerLoss for MemPower {
     fn disk(&mut self) -> Result<Arc<dyn Disk>, Violation> {
-        Ok(self.disk_arc())
+        Ok(Arc::new(self.disk.clone()))
     }
 
     fn cut(&mut self, seed: u64) {

@@ -48,28 +48,6 @@ pub struct StreamBatch {
     pub state: Option<Bytes>,
 }
 
-/// Where a piece of an entry is stored on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Location {
-    /// The segment's sequence number.
-    pub segment: u64,
-    /// Byte offset in the segment's file.
-    pub offset: u64,
-    /// Length in bytes.
-    pub len: u32,
-    /// CRC32C of those bytes.
-    pub crc: u32,
-}
-
-/// Which piece of an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Section {
-    /// The bytes of [`Entry::head`].
-    Head,
-    /// A payload section, from 0.
-    Payload(u16),
-}
-
 /// A run of consecutive entries of one epoch: `first ..= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {

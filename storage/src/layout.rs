@@ -23,7 +23,7 @@ pub const DEV_MARK: &str = "CREATED-BY-DEV";
 /// The identity file.
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
-pub const IDENTITY_NEW: &str = "identity.new";
+pub(crate) const IDENTITY_NEW: &str = "identity.new";
 /// The log's directory.
 pub const WAL: &str = "wal";
 /// The groups' directory.

@@ -38,7 +38,7 @@
 //! `watermark`). A disk that falsely reports a successful `sync` is not detected.
 //!
 //! **Features.** `file`: the real disk and the lossy one. `redb`: an ordered store on disk. `conformance`: the suite
-//! that an implementation of [`Disk`] or [`OrderedStore`] should pass.
+//! that an implementation of [`Disk`] or [`OrderedStore`] should pass. `testing`: what simulators and fuzzers need.
 
 #![forbid(unsafe_code)]
 
@@ -54,6 +54,7 @@ mod file;
 mod guarded;
 mod identity;
 mod ids;
+mod image;
 pub mod layout;
 #[cfg(feature = "file")]
 mod lossy;
@@ -69,15 +70,16 @@ mod testdir;
 mod wal;
 
 pub use disk::{Disk, DiskError, DiskFile, DiskSpace, OpenMode};
-pub use entry::{Entry, Location, Run, Section, StreamBatch};
+pub use entry::{Entry, Run, StreamBatch};
 #[cfg(feature = "file")]
 pub use file::{FileDisk, LockError};
 pub use identity::{Forcing, Identity, IdentityError, ListedMember};
 pub use ids::{Epoch, Index, IoSeq, Position, StreamId};
+pub use image::Fate;
 #[cfg(feature = "file")]
-pub use lossy::{DiskMode, DiskModeError, LossyDisk};
+pub use lossy::{DiskMode, DiskModeError};
 pub use lsm::{LsmConfig, LsmStore};
-pub use mem::{Fate, MemDisk, SECTOR};
+pub use mem::MemDisk;
 #[cfg(feature = "redb")]
 pub use redb_store::{Defragmentation, RedbConfig, RedbStore};
 pub use state_file::{
@@ -86,9 +88,16 @@ pub use state_file::{
 pub use store::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{
-    Appended, Hole, LENT_BYTES_MIN, LoggedSections, OpenError, Pin, ReadError, Recovered, RecoveredStream, Verdicts,
-    Wal, WalConfig, WalError, WalReader,
+    Appended, Hole, LENT_BYTES_MIN, LoggedSections, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal,
+    WalConfig, WalError, WalReader,
 };
+
+/// What only simulators, fuzzers and tests need: the disk model under [`MemDisk`], and a look inside the log.
+#[cfg(feature = "testing")]
+pub mod testing {
+    pub use crate::image::{CrashReport, DiskImage, Inode, SECTOR_BYTES};
+    pub use crate::wal::{Location, Pin, Section};
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

@@ -71,7 +71,7 @@ impl DiskMode {
 
 /// A disk wrapper that keeps unsynced writes in memory. Clones share it.
 #[derive(Clone)]
-pub struct LossyDisk {
+struct LossyDisk {
     shared: Arc<Shared>,
 }
 
@@ -133,7 +133,7 @@ struct Inode {
 
 impl LossyDisk {
     /// Wraps `under`, which receives writes only when they are synced.
-    pub fn new(under: Arc<dyn Disk>, mode: DiskMode) -> Self {
+    fn new(under: Arc<dyn Disk>, mode: DiskMode) -> Self {
         let shared = Shared { under, mode, syncs: AtomicU64::new(0), names: Mutex::default() };
         Self { shared: Arc::new(shared) }
     }

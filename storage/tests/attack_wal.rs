@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_sim::{DiskImage, DiskOp, Rng, SimDisk};
+use triune_sim::{DiskOp, Rng, SimDisk};
+use triune_storage::testing::{DiskImage, Location, Pin, Section};
 use triune_storage::{
-    Entry, Epoch, Index, IoSeq, Location, OpenError, Pin, Position, Recovered, Section, StreamBatch, StreamId, Wal,
-    WalConfig, WalError,
+    Entry, Epoch, Index, IoSeq, OpenError, Position, Recovered, StreamBatch, StreamId, Wal, WalConfig, WalError,
 };
 
 const SEGMENT_BYTES: u64 = 8 << 10;

@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use triune_storage::testing::Section;
 use triune_storage::{
-    Disk as _, Entry, Forcing, Identity, Index, MemDisk, OpenMode, Position, Section, StreamBatch, StreamId, Wal,
-    WalConfig, layout,
+    Disk as _, Entry, Forcing, Identity, Index, MemDisk, OpenMode, Position, StreamBatch, StreamId, Wal, WalConfig,
+    layout,
 };
 
 use super::cap::Cap;

@@ -10,7 +10,7 @@ use std::hash::{BuildHasherDefault, Hash};
 use std::marker::PhantomData;
 
 use super::wgl::{Hindsight, Model};
-use crate::TraceHasher;
+use crate::trace::TraceHasher;
 
 /// The model; `V` is the value, unique per write where the workload can make it so.
 #[derive(Clone, Copy, Debug)]

@@ -24,7 +24,7 @@ use std::hash::{BuildHasherDefault, Hash};
 use triune_transport::Nanos;
 
 use super::{Malformed, Operation, validate};
-use crate::TraceHasher;
+use crate::trace::TraceHasher;
 
 /// The sequential specification.
 pub trait Model {
@@ -136,12 +136,12 @@ pub struct Report<K, M: Model> {
     pub ops: usize,
     /// States tried, all keys together.
     pub states: usize,
-    /// The keys that did not pass; at most [`FAILURES_MAX`].
+    /// The keys that did not pass; at most four, after which the check stops.
     pub failures: Vec<(K, Verdict<M>)>,
 }
 
 /// Failing keys that a [`Report`] holds; the check stops there.
-pub const FAILURES_MAX: usize = 4;
+const FAILURES_MAX: usize = 4;
 
 impl<K, M: Model> Report<K, M> {
     /// Whether every key passed.

@@ -1,10 +1,13 @@
-//! A disk image behind a device that fails: draws the faults, counts them, and knows which handles are still alive.
+//! The device of a simulated disk: a disk image, the faults that it draws, and the files that are open on it.
+//!
+//! `SimDisk` calls it under a lock. A fault happens by chance ([`DiskFaults`]) or at a scheduled operation
+//! ([`DiskOp`]). Each kill or crash begins a new *generation*, and a file from an earlier one returns only errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use triune_storage::{DiskError, OpenMode};
+use triune_storage::testing::{CrashReport, DiskImage, Inode, SECTOR_BYTES};
+use triune_storage::{DiskError, Fate, OpenMode};
 
-use super::image::{CrashReport, DiskImage, Ino, SECTOR_BYTES, io};
 use crate::{Ppm, Rng};
 
 /// Which faults happen by chance, per operation. All off by default.
@@ -20,7 +23,7 @@ pub struct DiskFaults {
     pub misdirected_write: Ppm,
     /// A sync of a file or directory fails with EIO; a random part of what it covered becomes durable, the rest never.
     pub sync_error: Ppm,
-    /// A sync says `Ok` and does nothing: a disk with a volatile cache, or a program built without fsync.
+    /// A sync returns `Ok` and does nothing, like a disk with a volatile cache.
     pub lying_sync: bool,
 }
 
@@ -72,22 +75,23 @@ pub(super) struct Device {
     pub(super) faults: DiskFaults,
     pub(super) stats: DiskStats,
     pub(super) capacity_bytes: Option<u64>,
+    /// Whether the next write is misdirected.
     pub(super) misdirect_next: bool,
     rng: Rng,
-    /// Operations to go until one of this kind fails; 1 is the next.
+    /// The number of operations of each kind up to the one that fails. 1 is the next.
     countdown: BTreeMap<DiskOp, u64>,
     /// Handles from another generation belong to a dead process.
     generation: u64,
-    open: BTreeMap<Ino, u32>,
+    open: BTreeMap<Inode, u32>,
 }
 
-/// What a handle holds.
+/// The device's view of one open file.
 #[derive(Clone, Debug)]
 pub(super) struct OpenFile {
     pub(super) path: String,
-    ino: Ino,
+    inode: Inode,
     generation: u64,
-    writable: bool,
+    is_writable: bool,
 }
 
 impl Device {
@@ -109,18 +113,36 @@ impl Device {
         self.countdown.insert(op, n);
     }
 
+    /// Ends the process: all open files become invalid.
     pub(super) fn kill(&mut self) {
         self.generation += 1;
         self.open.clear();
-        self.image.collect(&BTreeSet::new());
+        self.image.drop_unnamed(&BTreeSet::new());
     }
 
-    pub(super) fn restore(&mut self, image: DiskImage) {
-        self.image = image;
-        self.kill();
+    /// Cuts the power, and keeps a random choice of the unsynced pieces: none, all, a prefix or a subset.
+    pub(super) fn crash(&mut self, rng: &mut Rng) -> CrashReport {
+        match rng.below(4) {
+            0 => self.crash_keeping(&mut |_| false),
+            1 => self.crash_keeping(&mut |_| true),
+            2 => {
+                let kept = rng.range(0, self.image.pending_pieces() as u64);
+                self.crash_keeping(&mut |piece| (piece as u64) < kept)
+            }
+            _ => {
+                let chance = Ppm::percent(rng.range(5, 95) as u32);
+                self.crash_keeping(&mut |_| rng.chance(chance))
+            }
+        }
     }
 
-    pub(super) fn crashed(&mut self, report: CrashReport) -> CrashReport {
+    /// Cuts the power, and keeps the unsynced pieces whose numbers `keep` accepts.
+    pub(super) fn crash_keeping(&mut self, keep: &mut dyn FnMut(usize) -> bool) -> CrashReport {
+        let mut asked = 0;
+        let report = self.image.lose_power(&mut || {
+            asked += 1;
+            kept_if(keep(asked - 1))
+        });
         self.stats.crashes += 1;
         self.stats.torn_writes += report.torn_writes;
         self.stats.lost += report.lost + report.names_lost;
@@ -128,42 +150,43 @@ impl Device {
         report
     }
 
+    /// Flips one durable bit. Returns `false` if there is no such byte.
     pub(super) fn flip(&mut self, path: &str, offset: u64, bit: u8) -> bool {
-        let flipped = self.image.flip_bit(path, offset, bit);
+        let flipped = self.image.flip(path, offset, 1 << (bit % 8));
         self.stats.flips += u64::from(flipped);
         flipped
     }
 
     pub(super) fn open(&mut self, path: &str, mode: OpenMode) -> Result<OpenFile, DiskError> {
-        let ino = self.image.open(path, mode)?;
-        *self.open.entry(ino).or_insert(0) += 1;
-        Ok(OpenFile { path: path.into(), ino, generation: self.generation, writable: mode != OpenMode::Read })
+        let inode = self.image.open(path, mode)?;
+        *self.open.entry(inode).or_insert(0) += 1;
+        Ok(OpenFile { path: path.into(), inode, generation: self.generation, is_writable: mode != OpenMode::Read })
     }
 
     pub(super) fn close(&mut self, file: &OpenFile) {
         if file.generation != self.generation {
             return;
         }
-        if let Some(count) = self.open.get_mut(&file.ino) {
+        if let Some(count) = self.open.get_mut(&file.inode) {
             *count -= 1;
             if *count == 0 {
-                self.open.remove(&file.ino);
+                self.open.remove(&file.inode);
             }
         }
     }
 
     pub(super) fn len(&self, file: &OpenFile) -> Result<u64, DiskError> {
-        self.alive(file, "len")?;
-        Ok(self.image.len(file.ino))
+        self.check_alive(file, "len")?;
+        Ok(self.image.file_len(file.inode))
     }
 
     pub(super) fn read(&mut self, file: &OpenFile, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
-        self.alive(file, "read")?;
+        self.check_alive(file, "read")?;
         self.stats.reads += 1;
-        if self.fails(DiskOp::Read, self.faults.read_error) {
-            return Err(io(&file.path, "read", EIO));
+        if self.draw_failure(DiskOp::Read, self.faults.read_error) {
+            return Err(io_error(&file.path, "read", EIO));
         }
-        let mut n = self.image.read(file.ino, offset, buf);
+        let mut n = self.image.read(file.inode, offset, buf);
         if n > 1 && self.rng.chance(self.faults.short_read) {
             self.stats.short_reads += 1;
             n = self.rng.range(1, n as u64 - 1) as usize;
@@ -172,116 +195,123 @@ impl Device {
     }
 
     pub(super) fn write(&mut self, file: &OpenFile, offset: u64, data: &[u8]) -> Result<(), DiskError> {
-        self.writable(file, "write")?;
+        self.check_writable(file, "write")?;
         self.stats.writes += 1;
-        if self.fails(DiskOp::Write, self.faults.write_error) {
+        if self.draw_failure(DiskOp::Write, self.faults.write_error) {
             let part = self.rng.range(0, data.len() as u64) as usize;
             let written = data.get(..part).unwrap_or_default();
-            if self.room(file, offset + part as u64).is_ok() {
-                self.image.write(file.ino, offset, written, offset);
+            if self.check_space(file, offset + part as u64).is_ok() {
+                self.image.write(file.inode, offset, written, offset);
             }
-            return Err(io(&file.path, "write", EIO));
+            return Err(io_error(&file.path, "write", EIO));
         }
-        self.room(file, offset + data.len() as u64)?;
+        self.check_space(file, offset + data.len() as u64)?;
         let lands_at = self.draw_landing(file, offset);
-        self.image.write(file.ino, offset, data, lands_at);
+        self.image.write(file.inode, offset, data, lands_at);
         Ok(())
     }
 
     pub(super) fn set_len(&mut self, file: &OpenFile, len: u64) -> Result<(), DiskError> {
-        self.writable(file, "set_len")?;
-        if self.fails(DiskOp::Write, self.faults.write_error) {
-            return Err(io(&file.path, "set_len", EIO));
+        self.check_writable(file, "set_len")?;
+        if self.draw_failure(DiskOp::Write, self.faults.write_error) {
+            return Err(io_error(&file.path, "set_len", EIO));
         }
-        self.image.set_len(file.ino, len);
+        self.image.set_len(file.inode, len);
         Ok(())
     }
 
     pub(super) fn allocate(&mut self, file: &OpenFile, len: u64) -> Result<(), DiskError> {
-        self.writable(file, "allocate")?;
-        if self.fails(DiskOp::Write, self.faults.write_error) {
-            return Err(io(&file.path, "allocate", EIO));
+        self.check_writable(file, "allocate")?;
+        if self.draw_failure(DiskOp::Write, self.faults.write_error) {
+            return Err(io_error(&file.path, "allocate", EIO));
         }
-        self.room(file, len)?;
-        self.image.allocate(file.ino, len);
+        self.check_space(file, len)?;
+        self.image.allocate(file.inode, len);
         Ok(())
     }
 
     pub(super) fn sync(&mut self, file: &OpenFile) -> Result<(), DiskError> {
-        self.alive(file, "sync")?;
+        self.check_alive(file, "sync")?;
         self.stats.syncs += 1;
-        if self.fails(DiskOp::Sync, self.faults.sync_error) {
-            self.image.sync_failing(file.ino, &mut self.rng);
-            return Err(io(&file.path, "sync", EIO));
+        if self.draw_failure(DiskOp::Sync, self.faults.sync_error) {
+            self.image.sync_partly(file.inode, &mut || kept_if(self.rng.coin()));
+            return Err(io_error(&file.path, "sync", EIO));
         }
         if !self.faults.lying_sync {
-            self.image.sync(file.ino);
+            self.image.sync(file.inode);
         }
         Ok(())
     }
 
     pub(super) fn sync_dir(&mut self, dir: &str) -> Result<(), DiskError> {
         self.stats.dir_syncs += 1;
-        if self.fails(DiskOp::SyncDir, self.faults.sync_error) {
-            self.image.sync_dir(dir, Some(&mut self.rng))?;
-            return Err(io(dir, "sync_dir", EIO));
+        if self.draw_failure(DiskOp::SyncDir, self.faults.sync_error) {
+            self.image.sync_dir(dir, &mut || kept_if(self.rng.coin()))?;
+            return Err(io_error(dir, "sync_dir", EIO));
         }
         if !self.faults.lying_sync {
-            self.image.sync_dir(dir, None)?;
+            self.image.sync_dir(dir, &mut || Fate::Kept)?;
             let open = self.open.keys().copied().collect();
-            self.image.collect(&open);
+            self.image.drop_unnamed(&open);
         }
         Ok(())
     }
 
-    fn alive(&self, file: &OpenFile, op: &'static str) -> Result<(), DiskError> {
-        if file.generation == self.generation { Ok(()) } else { Err(io(&file.path, op, GONE)) }
+    fn check_alive(&self, file: &OpenFile, op: &'static str) -> Result<(), DiskError> {
+        if file.generation == self.generation { Ok(()) } else { Err(io_error(&file.path, op, GONE)) }
     }
 
-    fn writable(&self, file: &OpenFile, op: &'static str) -> Result<(), DiskError> {
-        self.alive(file, op)?;
-        if file.writable { Ok(()) } else { Err(io(&file.path, op, "the file is read-only")) }
+    fn check_writable(&self, file: &OpenFile, op: &'static str) -> Result<(), DiskError> {
+        self.check_alive(file, op)?;
+        if file.is_writable { Ok(()) } else { Err(io_error(&file.path, op, "the file is read-only")) }
     }
 
-    fn fails(&mut self, op: DiskOp, by_chance: Ppm) -> bool {
-        let by_number = match self.countdown.get_mut(&op) {
-            Some(1) => {
+    /// Decides whether this operation fails, as scheduled or by chance.
+    fn draw_failure(&mut self, op: DiskOp, by_chance: Ppm) -> bool {
+        let mut is_scheduled = false;
+        if let Some(left) = self.countdown.get_mut(&op) {
+            *left -= 1;
+            if *left == 0 {
                 self.countdown.remove(&op);
-                true
+                is_scheduled = true;
             }
-            Some(n) => {
-                *n -= 1;
-                false
-            }
-            None => false,
-        };
-        let fails = by_number || self.rng.chance(by_chance);
+        }
+        let fails = is_scheduled || self.rng.chance(by_chance);
         self.stats.errors += u64::from(fails);
         fails
     }
 
-    fn room(&mut self, file: &OpenFile, end: u64) -> Result<(), DiskError> {
+    /// Fails if the file cannot grow to `end` bytes.
+    fn check_space(&mut self, file: &OpenFile, end: u64) -> Result<(), DiskError> {
         let Some(capacity) = self.capacity_bytes else { return Ok(()) };
-        let growth = self.image.growth(file.ino, end);
-        if growth > 0 && self.image.used_bytes() + growth > capacity {
+        let growth = self.image.space_needed(file.inode, end);
+        if growth > 0 && self.image.reserved_bytes() + growth > capacity {
             self.stats.no_space += 1;
             return Err(DiskError::NoSpace { path: file.path.clone() });
         }
         Ok(())
     }
 
-    /// Where a write lands: `offset`, or now and then the same place of another sector of the file.
+    /// Draws where a write lands on the device: at `offset`, or if misdirected in another sector of the file.
     fn draw_landing(&mut self, file: &OpenFile, offset: u64) -> u64 {
         let once = std::mem::take(&mut self.misdirect_next);
         if !self.rng.chance(self.faults.misdirected_write) && !once {
             return offset;
         }
-        let file_sectors = self.image.len(file.ino) / SECTOR_BYTES;
+        let file_sectors = self.image.file_len(file.inode) / SECTOR_BYTES;
         let sector = self.rng.below(file_sectors);
         let lands_at = sector * SECTOR_BYTES + offset % SECTOR_BYTES;
         self.stats.misdirected += u64::from(lands_at != offset);
         lands_at
     }
+}
+
+const fn kept_if(is_kept: bool) -> Fate {
+    if is_kept { Fate::Kept } else { Fate::Lost }
+}
+
+pub(super) fn io_error(path: &str, op: &'static str, reason: &str) -> DiskError {
+    DiskError::Io { path: path.into(), op, reason: reason.into() }
 }
 
 const EIO: &str = "input/output error (simulated)";

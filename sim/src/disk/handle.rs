@@ -1,14 +1,14 @@
-//! `SimDisk` behind the `Disk` trait: a shared handle on one simulated device, and nothing else.
+//! [`SimDisk`]: a shared handle on one simulated device, which implements the `Disk` trait.
 //!
-//! The trait asks for `&self` from any thread, so there is a lock here, and here only; one thread uses it.
+//! The trait takes `&self` from any thread, so the device is behind a lock. A simulation uses it from one thread.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use triune_storage::testing::{CrashReport, DiskImage};
 use triune_storage::{Disk, DiskError, DiskFile, OpenMode};
 
-use super::device::{Device, DiskFaults, DiskOp, DiskStats, OpenFile};
-use super::image::{CrashReport, DiskImage, io};
+use super::device::{Device, DiskFaults, DiskOp, DiskStats, OpenFile, io_error};
 use crate::Rng;
 
 /// A simulated disk. Clones share it, as processes on one machine do.
@@ -20,10 +20,10 @@ pub struct SimDisk {
 impl SimDisk {
     /// A blank disk whose faults are drawn from `seed`.
     pub fn new(seed: &Rng) -> Self {
-        Self::from_image(DiskImage::new(), seed)
+        Self::from_image(DiskImage::default(), seed)
     }
 
-    /// A disk with this content.
+    /// Creates a disk from a [`snapshot`](Self::snapshot) of another one.
     pub fn from_image(image: DiskImage, seed: &Rng) -> Self {
         Self { device: Arc::new(Mutex::new(Device::new(image, seed))) }
     }
@@ -31,11 +31,6 @@ impl SimDisk {
     /// Sets which faults happen by chance from now on.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.device().faults = faults;
-    }
-
-    /// Which faults happen by chance.
-    pub fn faults(&self) -> DiskFaults {
-        self.device().faults
     }
 
     /// Makes the `n`-th operation of this kind from now fail once; 1 is the next one.
@@ -48,29 +43,24 @@ impl SimDisk {
         self.device().misdirect_next = true;
     }
 
-    /// Limits the space; `None` is no limit.
+    /// Limits [`used_bytes`](Self::used_bytes). `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.device().capacity_bytes = bytes;
     }
 
-    /// Space taken, in bytes.
+    /// The space that the files take, in bytes: each up to its highest byte that was written or allocated.
     pub fn used_bytes(&self) -> u64 {
-        self.device().image.used_bytes()
+        self.device().image.reserved_bytes()
     }
 
-    /// Power fails: any subset of what was not synced is lost. All handles die.
+    /// Cuts the power: a random part of what was not synced is lost. All open files become invalid.
     pub fn crash(&self, rng: &mut Rng) -> CrashReport {
-        let mut device = self.device();
-        let report = device.image.crash(rng);
-        device.crashed(report)
+        self.device().crash(rng)
     }
 
-    /// Power fails, and of what was not synced those pieces survive for which `keep` is true; see
-    /// [`DiskImage::crash_keeping`].
+    /// Cuts the power. The unsynced sectors, lengths and names are numbered from 0, and `keep` selects the survivors.
     pub fn crash_keeping(&self, keep: &mut dyn FnMut(usize) -> bool) -> CrashReport {
-        let mut device = self.device();
-        let report = device.image.crash_keeping(keep);
-        device.crashed(report)
+        self.device().crash_keeping(keep)
     }
 
     /// Kills the process but not the machine. No data is lost, and all handles become invalid.
@@ -78,19 +68,9 @@ impl SimDisk {
         self.device().kill();
     }
 
-    /// The number of unsynced pieces that a crash may keep or lose.
-    pub fn pending(&self) -> usize {
-        self.device().image.pending()
-    }
-
     /// A snapshot of the disk, unsynced writes included. Cheap: pages are shared.
     pub fn snapshot(&self) -> DiskImage {
         self.device().image.clone()
-    }
-
-    /// Puts the disk back to a snapshot. All handles die; faults, counters and random state stay as they are.
-    pub fn restore(&self, image: &DiskImage) {
-        self.device().restore(image.clone());
     }
 
     /// Flips bit `bit` (0 to 7) of the durable byte at `offset`; false when there is none.
@@ -102,19 +82,15 @@ impl SimDisk {
     /// location.
     pub fn flip_random(&self, path: Option<&str>, range: std::ops::Range<u64>, rng: &mut Rng) -> Option<(String, u64)> {
         let mut device = self.device();
-        let candidates: Vec<_> = match path {
-            Some(path) => vec![path.to_owned()],
-            None => device.image.files(),
-        };
-        let len = |path: &String| device.image.durable_bytes(path).map_or(0, |bytes| bytes.len() as u64);
-        let files: Vec<_> = candidates.into_iter().map(|p| (len(&p), p)).filter(|(l, _)| *l > range.start).collect();
-        let (len, path) = rng.pick(&files)?.clone();
+        let mut files = device.image.durable_lengths();
+        files.retain(|(name, len)| path.is_none_or(|path| path == name) && *len > range.start);
+        let (path, len) = rng.pick(&files)?.clone();
         let offset = rng.range(range.start, len.min(range.end).saturating_sub(1));
         let bit = rng.below(8) as u8;
         device.flip(&path, offset, bit).then_some((path, offset))
     }
 
-    /// What happened so far.
+    /// The operations and faults so far.
     pub fn stats(&self) -> DiskStats {
         self.device().stats
     }
@@ -127,46 +103,46 @@ impl SimDisk {
 
 impl Disk for SimDisk {
     fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn DiskFile>, DiskError> {
-        check(path, "open")?;
+        check_path(path, "open")?;
         let file = self.device().open(path, mode)?;
         Ok(Arc::new(SimFile { disk: self.clone(), file }))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
-        check(dir, "list")?;
+        check_path(dir, "list")?;
         Ok(self.device().image.list(dir))
     }
 
     fn create_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        check(dir, "create_dir_all")?;
+        check_path(dir, "create_dir_all")?;
         self.device().image.create_dir_all(dir)
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        check(from, "rename")?;
-        check(to, "rename")?;
+        check_path(from, "rename")?;
+        check_path(to, "rename")?;
         self.device().image.rename(from, to)
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
-        check(path, "remove")?;
+        check_path(path, "remove")?;
         self.device().image.remove(path)
     }
 
     fn remove_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        check(dir, "remove_dir_all")?;
+        check_path(dir, "remove_dir_all")?;
         self.device().image.remove_dir_all(dir)
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
-        check(dir, "sync_dir")?;
+        check_path(dir, "sync_dir")?;
         self.device().sync_dir(dir)
     }
 }
 
 impl fmt::Debug for SimDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimDisk").field("files", &self.device().image.files().len()).finish_non_exhaustive()
+        f.debug_struct("SimDisk").field("stats", &self.stats()).finish_non_exhaustive()
     }
 }
 
@@ -214,9 +190,9 @@ impl fmt::Debug for SimFile {
 }
 
 /// Rejects a path that leaves the data directory.
-fn check(path: &str, op: &'static str) -> Result<(), DiskError> {
+fn check_path(path: &str, op: &'static str) -> Result<(), DiskError> {
     if path.split('/').any(|name| name == "..") {
-        return Err(io(path, op, "the path is outside the data directory"));
+        return Err(io_error(path, op, "the path is outside the data directory"));
     }
     Ok(())
 }

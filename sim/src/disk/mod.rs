@@ -1,36 +1,20 @@
-//! The simulated disk: what a program wrote, what would survive a power cut, and the faults in between.
+//! The simulated disk: the disk model of `triune_storage`, with faults that a seed chooses.
 //!
-//! Every file has a *live* image (what reads return: page cache) and a *durable* one (what the platter holds), and a
-//! list of writes that are in the first and not yet in the second. Names have the same: a created, renamed or removed
-//! name is durable only after its directory was synced.
+//! | layer | file | adds |
+//! |---|---|---|
+//! | `DiskImage` | `storage/src/image` | live and durable bytes and names; what a power loss can leave |
+//! | `Device` | `device.rs` | random and scheduled faults, a capacity, counters, open files |
+//! | [`SimDisk`] | `handle.rs` | a lock, and the `Disk` trait |
 //!
-//! ```text
-//!   write ──▶ live ──▶ pending ── sync ok ───────────────▶ durable
-//!                        │  ├─── sync fails: any subset ──▶ durable; the rest stays live and never becomes durable
-//!                        │  └─── crash: any subset of 512-byte sectors ──▶ durable; live becomes durable
-//!                        └────── kill: the process dies, the page cache stays
-//! ```
-//!
-//! 1. What was synced survives every crash, unless a fault that says otherwise was asked for (a bit flip, a misdirected
-//!    write, an fsync that lies).
-//! 2. A sector is old or new, never a mixture; a write of several sectors may be torn between them, and of two unsynced
-//!    writes the later may survive without the earlier.
-//! 3. A rename happens or does not: it never loses both names.
-//! 4. A handle dies with its process: after a crash, a kill or a restore it answers with an error.
-//!
-//! Space is counted by the highest byte reserved or written, without regard to holes.
-//!
-//! Source of the failure model: Pillai et al., "All file systems are not created equal" (OSDI 2014); Rebello et al.,
-//! "Can applications recover from fsync failures?" (ATC 2020).
+//! 1. What was synced survives every crash, unless a bit flip, a misdirected write or a lying sync was requested.
+//! 2. A crash leaves each sector old or new, never a mixture. A write of several sectors may be torn between them.
+//! 3. An open file dies with its process: after a crash or a kill it returns errors. A kill keeps the page cache.
 
-mod content;
 mod device;
 mod handle;
-mod image;
 
 pub use self::device::{DiskFaults, DiskOp, DiskStats};
 pub use self::handle::SimDisk;
-pub use self::image::{CrashReport, DiskImage, SECTOR_BYTES};
 
 #[cfg(test)]
 mod tests;

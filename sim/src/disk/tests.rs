@@ -79,7 +79,7 @@ fn a_later_unsynced_write_can_survive_without_an_earlier_one() {
     let file = durable(&disk, "log", &[0; 1024]);
     file.write_at(0, &[1; 512]).unwrap();
     file.write_at(512, &[2; 512]).unwrap();
-    assert_eq!(disk.pending(), 2);
+    assert_eq!(disk.snapshot().pending_pieces(), 2);
     disk.crash_keeping(&mut |n| n == 1);
     assert_eq!(content(&disk, "log").unwrap(), [[0; 512], [2; 512]].concat());
 }
@@ -111,9 +111,9 @@ fn a_synced_rename_brings_the_creation_along() {
     create(&disk, "a/x", b"1").sync().unwrap();
     disk.rename("a/x", "a/b/y").unwrap();
     disk.sync_dir("a/b").unwrap();
-    assert_eq!(disk.pending(), 0);
+    assert_eq!(disk.snapshot().pending_pieces(), 0);
     disk.crash_keeping(&mut |_| false);
-    assert_eq!(disk.snapshot().files(), ["a/b/y"]);
+    assert_eq!(disk.snapshot().durable_lengths(), [("a/b/y".to_owned(), 1)]);
 }
 
 #[test]
@@ -215,7 +215,8 @@ fn a_bit_flip_hits_the_platter_and_spares_a_newer_page() {
     file.write_at(0, &[0; 8]).unwrap();
     assert!(disk.flip_bit("log", 4, 7));
     assert_eq!(content(&disk, "log").unwrap(), [0; 8], "the cache still holds what was written");
-    assert_eq!(disk.snapshot().durable_bytes("log").unwrap(), [0, 0, 0, 1, 128, 0, 0, 0]);
+    disk.crash_keeping(&mut |_| false);
+    assert_eq!(content(&disk, "log").unwrap(), [0, 0, 0, 1, 128, 0, 0, 0]);
     assert!(!disk.flip_bit("log", 8, 0));
     let (path, at) = disk.flip_random(None, 2..4, &mut Rng::new(1)).unwrap();
     assert!(path == "log" && (2..4).contains(&at));
@@ -275,18 +276,19 @@ fn the_modes_of_opening() {
 }
 
 #[test]
-fn every_crash_state_of_a_small_history_is_enumerated() {
+fn a_crash_of_a_copy_leaves_its_snapshot_alone() {
     let disk = disk(18);
     let file = durable(&disk, "log", &[0; 1536]);
     file.write_at(0, &[1; 1536]).unwrap();
     let snapshot = disk.snapshot();
-    let states = snapshot.crash_states(1_000, &mut Rng::new(0));
-    let distinct: BTreeSet<_> = states.iter().map(|image| image.live_bytes("log").unwrap()).collect();
-    assert_eq!((states.len(), distinct.len()), (8, 8));
-    assert_eq!(snapshot.crash_states(5, &mut Rng::new(0)).len(), 5);
-    disk.restore(&states[5]);
-    assert_eq!(content(&disk, "log").unwrap(), [[1; 512], [0; 512], [1; 512]].concat());
-    assert_eq!(snapshot.live_bytes("log").unwrap(), [1; 1536], "a snapshot is a picture");
+    let crashed = |kept: usize| {
+        let copy = SimDisk::from_image(snapshot.clone(), &Rng::new(0));
+        copy.crash_keeping(&mut |piece| kept >> piece & 1 == 1);
+        content(&copy, "log").unwrap()
+    };
+    assert_eq!((0..8).map(crashed).collect::<BTreeSet<_>>().len(), 8);
+    assert_eq!(crashed(5), [[1; 512], [0; 512], [1; 512]].concat());
+    assert_eq!(content(&disk, "log").unwrap(), [1; 1536]);
 }
 
 #[test]

@@ -1,528 +1,595 @@
-//! The state of one disk, live and durable, as a value: clone it for a snapshot, crash the clone to see what is left.
+//! The model of a disk: what a program reads, and what would survive a power loss.
+//!
+//! [`DiskImage`] is a plain value without locks, faults or randomness. `MemDisk` wraps it with faults that a test
+//! chooses, and the simulator's `SimDisk` with faults that a seed chooses.
+//!
+//! Each file has *live* bytes (the page cache, which reads return), *durable* bytes (the device), and a list of
+//! *pending* changes that are in the first but not yet in the second. Directories work the same way for names. A
+//! *piece* is the unit that a power loss keeps or loses: one sector of a write, one change of length, or one name.
+//!
+//! ```text
+//! write ──▶ live ──▶ pending ─┬─ sync ─────────────────────────▶ durable
+//!                             ├─ failed sync: some pieces ─────▶ durable; the rest stays live, and is never durable
+//!                             └─ power loss: some pieces ──────▶ durable; then live is reset to durable
+//! ```
+//!
+//! 1. What was synced survives every power loss, unless a byte was corrupted or a write misdirected on request.
+//! 2. Pieces are independent: of two unsynced writes or names, the later may survive without the earlier.
+//! 3. A rename is one piece, so it never loses both names.
+//! 4. A directory is a name in its parent. If that name is lost, so are the synced files in the directory.
+//!
+//! Source: Pillai et al., "All file systems are not created equal" (OSDI 2014); Rebello et al., "Can applications
+//! recover from fsync failures?" (ATC 2020).
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, dead_code, reason = "only the feature `testing` exports the model to the simulator")
+)]
+
+mod content;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use triune_storage::{DiskError, OpenMode};
+use self::content::Content;
+use crate::{DiskError, OpenMode};
 
-use super::content::Content;
-use crate::Rng;
-
-/// The unit of atomic writes: a crash leaves a sector old or new.
+/// The bytes that a device writes or loses together.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// Everything on one disk, and what of it is durable. Cloning shares all pages.
+/// Everything on one disk, and which part of it is durable. A clone is a cheap snapshot, because it shares all pages.
 #[derive(Clone, Debug)]
 pub struct DiskImage {
-    files: BTreeMap<Ino, Arc<File>>,
-    live: BTreeMap<Ino, Dir>,
-    durable: BTreeMap<Ino, Dir>,
+    files: BTreeMap<Inode, Arc<File>>,
+    /// The directories as a program sees them.
+    live: BTreeMap<Inode, Dir>,
+    /// The directories as the device has them.
+    durable: BTreeMap<Inode, Dir>,
     /// Changes of names that no directory sync has covered yet, oldest first.
-    names: Vec<NameOp>,
-    next_ino: u64,
+    pending_names: Vec<NameChange>,
+    last_inode: u64,
 }
 
-/// What a crash kept and lost.
+/// What a power loss does to one unsynced sector, change of length, or change of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// The change never reached the device.
+    Lost,
+    /// The change reached the device completely.
+    Kept,
+    /// Only the first half of the sector's new bytes was written. For lengths and names, the same as `Kept`.
+    Torn,
+}
+
+/// What a power loss kept and lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CrashReport {
-    /// Unsynced sectors and lengths that survived.
+    /// Unsynced sectors and lengths that survived, at least in part.
     pub kept: u64,
-    /// Unsynced sectors and lengths that did not.
+    /// Unsynced sectors and lengths that were lost.
     pub lost: u64,
-    /// Writes of which some sectors survived and some did not.
+    /// Writes of which some sectors survived and some were lost.
     pub torn_writes: u64,
-    /// Unsynced names that survived.
-    pub names_kept: u64,
-    /// Unsynced names that did not.
+    /// Unsynced changes of names that were lost.
     pub names_lost: u64,
 }
 
+/// Identifies a file or directory of a [`DiskImage`], whatever its names are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ino(u64);
+pub struct Inode(u64);
 
-type Dir = BTreeMap<String, Ino>;
+const ROOT: Inode = Inode(0);
+
+type Dir = BTreeMap<String, Inode>;
 
 #[derive(Clone, Debug, Default)]
 struct File {
     live: Content,
     durable: Content,
-    pending: Vec<Pending>,
-    /// Space taken, in bytes: writes below it cannot run out of space.
-    reserved: u64,
+    pending: Vec<FileChange>,
+    /// The highest offset that was written or allocated. Growing a file with `set_len` reserves nothing.
+    reserved_bytes: u64,
 }
 
 #[derive(Clone, Debug)]
-enum Pending {
-    Bytes { offset: u64, data: Vec<u8> },
+enum FileChange {
+    Write {
+        offset: u64,
+        bytes: Vec<u8>,
+    },
     SetLen(u64),
+    /// Raises the length to at least this.
     Grow(u64),
 }
 
 #[derive(Clone, Debug)]
-enum NameOp {
-    Link { at: Name, ino: Ino },
+enum NameChange {
+    Link { at: Name, inode: Inode },
     Unlink { at: Name },
-    Move { from: Name, to: Name, ino: Ino },
+    Move { from: Name, to: Name, inode: Inode },
 }
 
+/// An entry of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
-    dir: Ino,
+    dir: Inode,
     name: String,
 }
 
-const ROOT: Ino = Ino(0);
-
 impl Default for DiskImage {
     fn default() -> Self {
-        Self::new()
+        let dirs = BTreeMap::from([(ROOT, Dir::new())]);
+        Self { files: BTreeMap::new(), live: dirs.clone(), durable: dirs, pending_names: Vec::new(), last_inode: 0 }
     }
 }
 
+// Power loss and corruption.
 impl DiskImage {
-    /// A blank disk.
-    pub fn new() -> Self {
-        let dirs: BTreeMap<_, _> = [(ROOT, Dir::new())].into();
-        Self { files: BTreeMap::new(), live: dirs.clone(), durable: dirs, names: Vec::new(), next_ino: 1 }
+    /// The number of unsynced pieces: sectors, changes of length, and changes of names.
+    pub fn pending_pieces(&self) -> usize {
+        let changes = self.files.values().flat_map(|file| &file.pending);
+        changes.map(FileChange::pieces).sum::<usize>() + self.pending_names.len()
     }
 
-    /// The paths of all files, sorted.
-    pub fn files(&self) -> Vec<String> {
-        let mut paths = Vec::new();
-        self.walk(ROOT, "", &mut paths);
-        paths
-    }
-
-    /// What a program reads of the whole file.
-    pub fn live_bytes(&self, path: &str) -> Option<Vec<u8>> {
-        Some(self.file_at(path)?.live.bytes())
-    }
-
-    /// What of the file's bytes would survive if everything unsynced were lost. (Its name may be unsynced too.)
-    pub fn durable_bytes(&self, path: &str) -> Option<Vec<u8>> {
-        Some(self.file_at(path)?.durable.bytes())
-    }
-
-    /// The number of unsynced sectors, lengths and names.
-    pub fn pending(&self) -> usize {
-        let pieces = |op: &Pending| match op {
-            Pending::Bytes { offset, data } => sectors(*offset, data).count(),
-            Pending::SetLen(_) | Pending::Grow(_) => 1,
-        };
-        self.files.values().flat_map(|f| &f.pending).map(pieces).sum::<usize>() + self.names.len()
-    }
-
-    /// Power fails: of the unsynced things, numbered from 0 to [`DiskImage::pending`], those survive for which `keep`
-    /// is true. Live becomes durable.
-    pub fn crash_keeping(&mut self, keep: &mut dyn FnMut(usize) -> bool) -> CrashReport {
+    /// Cuts the power. `fate` is called once for each unsynced piece: file by file in write order, and then the names.
+    pub fn lose_power(&mut self, fate: &mut dyn FnMut() -> Fate) -> CrashReport {
         let mut report = CrashReport::default();
-        let mut n = 0;
-        let mut decide = || {
-            n += 1;
-            keep(n - 1)
-        };
-        for file in self.files.values_mut().filter(|f| !f.pending.is_empty() || f.live != f.durable) {
-            let file = Arc::make_mut(file);
-            for op in std::mem::take(&mut file.pending) {
-                file.crash_op(&op, &mut decide, &mut report);
+        for file in self.files.values_mut() {
+            // After a failed sync or a misdirected write, the two differ although nothing is pending.
+            if file.pending.is_empty() && file.live == file.durable {
+                continue;
             }
+            let file = Arc::make_mut(file);
+            file.persist_some(fate, &mut report);
             file.live = file.durable.clone();
         }
-        for op in std::mem::take(&mut self.names) {
-            if decide() {
-                report.names_kept += 1;
-                op.apply(&mut self.durable);
-            } else {
+
+        for change in std::mem::take(&mut self.pending_names) {
+            if fate() == Fate::Lost {
                 report.names_lost += 1;
+            } else {
+                change.apply(&mut self.durable);
             }
         }
         self.live = self.durable.clone();
-        self.collect(&BTreeSet::new());
+        self.drop_unnamed(&BTreeSet::new());
         report
     }
 
-    /// Cuts the power. At random, it keeps none, all, a prefix or a subset of the unsynced pieces.
-    pub fn crash(&mut self, rng: &mut Rng) -> CrashReport {
-        let pending = self.pending() as u64;
-        match rng.below(4) {
-            0 => self.crash_keeping(&mut |_| false),
-            1 => self.crash_keeping(&mut |_| true),
-            2 => {
-                let cut = rng.range(0, pending);
-                self.crash_keeping(&mut |n| (n as u64) < cut)
-            }
-            _ => {
-                let keep = crate::Ppm::percent(rng.range(5, 95) as u32);
-                self.crash_keeping(&mut |_| rng.chance(keep))
-            }
+    /// Flips the bits of `mask` in a durable byte. Reads see that too, unless an unsynced write covers the byte.
+    /// Returns `false` if there is no such durable byte.
+    pub fn flip(&mut self, path: &str, offset: u64, mask: u8) -> bool {
+        let Some(file) = self.lookup(path).and_then(|inode| self.file_mut(inode)) else { return false };
+        if !file.durable.flip(offset, mask) {
+            return false;
         }
+        if !file.pending.iter().any(|change| change.covers(offset)) {
+            file.live.flip(offset, mask);
+        }
+        true
     }
 
-    /// The disks that a power cut now could leave: all of them when they are at most `limit`, else nothing kept,
-    /// everything kept, each prefix, each single survivor, each single loss, and random subsets up to `limit`.
-    pub fn crash_states(&self, limit: usize, rng: &mut Rng) -> Vec<Self> {
-        let pending = self.pending();
-        let crashed = |keep: &mut dyn FnMut(usize) -> bool| {
-            let mut image = self.clone();
-            image.crash_keeping(keep);
-            image
-        };
-        if pending < usize::BITS as usize - 1 && 1_usize << pending <= limit {
-            return (0..1_usize << pending).map(|mask| crashed(&mut |n| mask >> n & 1 == 1)).collect();
-        }
-        let mut states: Vec<_> = (0..=pending).map(|cut| crashed(&mut |n| n < cut)).collect();
-        states.extend((0..pending).map(|only| crashed(&mut |n| n == only)));
-        states.extend((0..pending).map(|but| crashed(&mut |n| n != but)));
-        states.truncate(limit);
-        while states.len() < limit {
-            states.push(crashed(&mut |_| rng.coin()));
-        }
-        states
+    /// The path and the durable length of every file, directory by directory in the order of names.
+    pub fn durable_lengths(&self) -> Vec<(String, u64)> {
+        let mut found = Vec::new();
+        self.collect_lengths(ROOT, "", &mut found);
+        found
     }
 
-    /// Flips a bit of what is on the platter, and of what reads return unless the page cache holds a newer version.
-    /// False when there is no such byte.
-    pub fn flip_bit(&mut self, path: &str, offset: u64, bit: u8) -> bool {
-        let Some(file) = self.lookup(path).and_then(|ino| self.files.get_mut(&ino)) else { return false };
-        let file = Arc::make_mut(file);
-        let dirty = file.pending.iter().any(|op| op.covers(offset));
-        let flipped = file.durable.flip(offset, bit);
-        if flipped && !dirty {
-            file.live.flip(offset, bit);
-        }
-        flipped
-    }
-
-    pub(super) fn open(&mut self, path: &str, mode: OpenMode) -> Result<Ino, DiskError> {
-        let found = self.lookup(path);
-        match (found, mode) {
-            (Some(_), OpenMode::CreateNew) => Err(DiskError::Exists { path: path.into() }),
-            (Some(ino), _) if self.files.contains_key(&ino) => Ok(ino),
-            (Some(_), _) => Err(io(path, "open", "is a directory")),
-            (None, OpenMode::Read | OpenMode::Write) => Err(DiskError::NotFound { path: path.into() }),
-            (None, OpenMode::Create | OpenMode::CreateNew) => {
-                let at = self.parent(path)?;
-                let ino = self.new_ino();
-                self.files.insert(ino, Arc::default());
-                self.change(NameOp::Link { at, ino });
-                Ok(ino)
+    fn collect_lengths(&self, dir: Inode, prefix: &str, found: &mut Vec<(String, u64)>) {
+        for (name, inode) in self.live.get(&dir).into_iter().flatten() {
+            match self.files.get(inode) {
+                Some(file) => found.push((format!("{prefix}{name}"), file.durable.len())),
+                None => self.collect_lengths(*inode, &format!("{prefix}{name}/"), found),
             }
         }
     }
+}
 
-    pub(super) fn len(&self, ino: Ino) -> u64 {
-        self.files.get(&ino).map_or(0, |f| f.live.len())
+// The bytes of files. An inode that is no file reads as empty and ignores changes.
+impl DiskImage {
+    /// The live length of a file, in bytes.
+    pub fn file_len(&self, inode: Inode) -> u64 {
+        self.files.get(&inode).map_or(0, |file| file.live.len())
     }
 
-    pub(super) fn read(&self, ino: Ino, offset: u64, buf: &mut [u8]) -> usize {
-        self.files.get(&ino).map_or(0, |f| f.live.read(offset, buf))
+    /// Reads live bytes, as [`DiskFile::read_at`](crate::DiskFile::read_at) does.
+    pub fn read(&self, inode: Inode, offset: u64, buf: &mut [u8]) -> usize {
+        self.files.get(&inode).map_or(0, |file| file.live.read(offset, buf))
     }
 
-    /// Writes to the live image. `lands_at` is where the bytes will go on the platter: elsewhere if misdirected.
-    pub(super) fn write(&mut self, ino: Ino, offset: u64, data: &[u8], lands_at: u64) {
-        let Some(file) = self.file_mut(ino) else { return };
-        if data.is_empty() {
+    /// Writes live bytes at `offset`. On the device they go to `lands_at`, which differs for a misdirected write.
+    pub fn write(&mut self, inode: Inode, offset: u64, bytes: &[u8], lands_at: u64) {
+        let Some(file) = self.file_mut(inode) else { return };
+        if bytes.is_empty() {
             return;
         }
-        let end = offset + data.len() as u64;
+        let end = offset + bytes.len() as u64;
         if end > file.live.len() {
-            file.pending.push(Pending::Grow(end));
+            file.pending.push(FileChange::Grow(end));
         }
-        file.live.write(offset, data);
-        file.reserved = file.reserved.max(end);
-        file.pending.push(Pending::Bytes { offset: lands_at, data: data.to_vec() });
+        file.live.write(offset, bytes);
+        file.reserved_bytes = file.reserved_bytes.max(end);
+        file.pending.push(FileChange::Write { offset: lands_at, bytes: bytes.to_vec() });
     }
 
-    pub(super) fn set_len(&mut self, ino: Ino, len: u64) {
-        let Some(file) = self.file_mut(ino) else { return };
+    /// Cuts a file, or extends it with a hole.
+    pub fn set_len(&mut self, inode: Inode, len: u64) {
+        let Some(file) = self.file_mut(inode) else { return };
         file.live.set_len(len);
-        file.reserved = file.reserved.min(len);
-        file.pending.push(Pending::SetLen(len));
+        file.reserved_bytes = file.reserved_bytes.min(len);
+        file.pending.push(FileChange::SetLen(len));
     }
 
-    pub(super) fn allocate(&mut self, ino: Ino, len: u64) {
-        let Some(file) = self.file_mut(ino) else { return };
-        file.reserved = file.reserved.max(len);
+    /// Reserves the first `len` bytes of a file, and extends it if it is shorter.
+    pub fn allocate(&mut self, inode: Inode, len: u64) {
+        let Some(file) = self.file_mut(inode) else { return };
+        file.reserved_bytes = file.reserved_bytes.max(len);
         if len > file.live.len() {
             file.live.grow(len);
-            file.pending.push(Pending::Grow(len));
+            file.pending.push(FileChange::Grow(len));
         }
     }
 
-    /// Space a write or reservation up to `end` would take on top of what the file has.
-    pub(super) fn growth(&self, ino: Ino, end: u64) -> u64 {
-        self.files.get(&ino).map_or(0, |f| end.saturating_sub(f.reserved))
-    }
-
-    /// Space taken by all files that have a name.
-    pub(super) fn used_bytes(&self) -> u64 {
-        let inos: BTreeSet<_> = self.live.values().flat_map(BTreeMap::values).collect();
-        inos.into_iter().filter_map(|ino| self.files.get(ino)).map(|f| f.reserved).sum()
-    }
-
-    pub(super) fn sync(&mut self, ino: Ino) {
-        let Some(file) = self.file_mut(ino) else { return };
-        for op in std::mem::take(&mut file.pending) {
-            op.apply(&mut file.durable);
+    /// Makes a file's pending changes durable.
+    pub fn sync(&mut self, inode: Inode) {
+        let Some(file) = self.file_mut(inode) else { return };
+        for change in std::mem::take(&mut file.pending) {
+            change.apply(&mut file.durable);
         }
     }
 
-    /// A failed sync makes a random part durable. The rest stays readable but never becomes durable.
-    pub(super) fn sync_failing(&mut self, ino: Ino, rng: &mut Rng) {
-        let Some(file) = self.file_mut(ino) else { return };
-        let mut report = CrashReport::default();
-        for op in std::mem::take(&mut file.pending) {
-            file.crash_op(&op, &mut || rng.coin(), &mut report);
+    /// Models a failed sync, in which `fate` decides each piece. Lost pieces stay readable, but never become durable.
+    pub fn sync_partly(&mut self, inode: Inode, fate: &mut dyn FnMut() -> Fate) {
+        if let Some(file) = self.file_mut(inode) {
+            file.persist_some(fate, &mut CrashReport::default());
         }
     }
 
-    pub(super) fn sync_dir(&mut self, dir: &str, rng_on_failure: Option<&mut Rng>) -> Result<(), DiskError> {
-        let ino = self.dir(dir)?;
-        // A change of the directory brings along earlier changes of the same names, wherever they were made.
-        let mut touched = BTreeSet::new();
-        let mut chosen = vec![false; self.names.len()];
-        for (op, chosen) in self.names.iter().zip(&mut chosen).rev() {
-            if op.names().any(|name| name.dir == ino || touched.contains(name)) {
-                *chosen = true;
-                touched.extend(op.names().cloned());
+    /// The additional space that a file needs for a write or an allocation up to `end`, in bytes.
+    pub fn space_needed(&self, inode: Inode, end: u64) -> u64 {
+        self.files.get(&inode).map_or(0, |file| end.saturating_sub(file.reserved_bytes))
+    }
+
+    /// The space that all named files take, in bytes. A hole at the end of a file takes none.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.named_files().map(|file| file.reserved_bytes).sum()
+    }
+
+    /// The sum of the lengths of all named files, in bytes.
+    pub(crate) fn length_bytes(&self) -> u64 {
+        self.named_files().map(|file| file.live.len()).sum()
+    }
+
+    /// Each file that has a live name, once.
+    fn named_files(&self) -> impl Iterator<Item = &File> {
+        let inodes: BTreeSet<_> = self.live.values().flat_map(BTreeMap::values).collect();
+        inodes.into_iter().filter_map(|inode| self.files.get(inode)).map(Arc::as_ref)
+    }
+
+    fn file_mut(&mut self, inode: Inode) -> Option<&mut File> {
+        self.files.get_mut(&inode).map(Arc::make_mut)
+    }
+}
+
+// Names. The methods fail as those of `Disk` with the same names do.
+impl DiskImage {
+    /// Finds or creates a file.
+    ///
+    /// # Errors
+    /// If `mode` does not allow the outcome, the path names a directory, or its parent is missing.
+    pub fn open(&mut self, path: &str, mode: OpenMode) -> Result<Inode, DiskError> {
+        match (self.lookup(path), mode) {
+            (Some(_), OpenMode::CreateNew) => Err(DiskError::Exists { path: path.into() }),
+            (Some(inode), _) if self.files.contains_key(&inode) => Ok(inode),
+            (Some(_), _) => Err(io_error(path, "open", "is a directory")),
+            (None, OpenMode::Read | OpenMode::Write) => Err(DiskError::NotFound { path: path.into() }),
+            (None, OpenMode::Create | OpenMode::CreateNew) => {
+                let at = self.name_of(path)?;
+                let inode = self.new_inode();
+                self.files.insert(inode, Arc::default());
+                self.change_name(NameChange::Link { at, inode });
+                Ok(inode)
             }
         }
-        let mut lossy = rng_on_failure;
-        for (op, chosen) in std::mem::take(&mut self.names).into_iter().zip(chosen) {
-            if !chosen {
-                self.names.push(op);
-            } else if lossy.as_mut().is_none_or(|rng| rng.coin()) {
-                op.apply(&mut self.durable);
-            }
-        }
-        Ok(())
     }
 
-    pub(super) fn list(&self, dir: &str) -> Vec<String> {
-        let names = self.lookup(dir).and_then(|ino| self.live.get(&ino));
+    /// The sorted names in a directory. An absent directory is empty.
+    pub fn list(&self, dir: &str) -> Vec<String> {
+        let names = self.lookup(dir).and_then(|inode| self.live.get(&inode));
         names.map(|names| names.keys().cloned().collect()).unwrap_or_default()
     }
 
-    pub(super) fn create_dir_all(&mut self, dir: &str) -> Result<(), DiskError> {
-        let mut at = ROOT;
+    /// Makes a directory and its parents. Each is durable only after a sync of its own parent.
+    ///
+    /// # Errors
+    /// If a part of the path is a file.
+    pub fn create_dir_all(&mut self, dir: &str) -> Result<(), DiskError> {
+        let mut parent = ROOT;
         for name in components(dir) {
-            let next = self.live.get(&at).and_then(|names| names.get(name)).copied();
-            at = match next {
-                Some(ino) if self.live.contains_key(&ino) => ino,
-                Some(_) => return Err(io(dir, "create_dir_all", "a path component is not a directory")),
+            parent = match self.child(parent, name) {
+                Some(inode) if self.is_dir(inode) => inode,
+                Some(_) => return Err(io_error(dir, "create_dir_all", "a path component is not a directory")),
                 None => {
-                    let ino = self.new_ino();
-                    self.live.insert(ino, Dir::new());
-                    self.durable.insert(ino, Dir::new());
-                    self.change(NameOp::Link { at: Name { dir: at, name: name.into() }, ino });
-                    ino
+                    let inode = self.new_inode();
+                    self.live.insert(inode, Dir::new());
+                    self.durable.insert(inode, Dir::new());
+                    self.change_name(NameChange::Link { at: Name { dir: parent, name: name.into() }, inode });
+                    inode
                 }
             };
         }
         Ok(())
     }
 
-    pub(super) fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
-        let ino = self.lookup(from).ok_or_else(|| DiskError::NotFound { path: from.into() })?;
-        let (from_name, to_name) = (self.parent(from)?, self.parent(to)?);
-        if self.lookup(to).is_some_and(|target| target != ino && self.live.contains_key(&target)) {
-            return Err(io(to, "rename", "is a directory"));
+    /// Renames a file or directory, and replaces a file at `to`.
+    ///
+    /// # Errors
+    /// If `from` or the parent of `to` is missing, or `to` is another directory.
+    pub fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
+        let inode = self.require(from)?;
+        let old_name = self.name_of(from)?;
+        let new_name = self.name_of(to)?;
+        if self.lookup(to).is_some_and(|target| target != inode && self.is_dir(target)) {
+            return Err(io_error(to, "rename", "is a directory"));
         }
-        if from_name != to_name {
-            self.change(NameOp::Move { from: from_name, to: to_name, ino });
+        if old_name != new_name {
+            self.change_name(NameChange::Move { from: old_name, to: new_name, inode });
         }
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, path: &str) -> Result<(), DiskError> {
-        let ino = self.lookup(path).ok_or_else(|| DiskError::NotFound { path: path.into() })?;
-        if self.live.contains_key(&ino) {
-            return Err(io(path, "remove", "is a directory"));
+    /// Gives a file a second name.
+    pub(crate) fn link(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
+        let inode = self.require(from)?;
+        if self.lookup(to).is_some() {
+            return Err(DiskError::Exists { path: to.into() });
         }
-        let at = self.parent(path)?;
-        self.change(NameOp::Unlink { at });
+        let at = self.name_of(to)?;
+        self.change_name(NameChange::Link { at, inode });
         Ok(())
     }
 
-    pub(super) fn remove_dir_all(&mut self, dir: &str) -> Result<(), DiskError> {
-        let Some(ino) = self.lookup(dir) else { return Ok(()) };
-        if ino == ROOT {
-            return Err(io(dir, "remove_dir_all", "is the data directory itself"));
+    /// The number of a file's live names.
+    pub(crate) fn link_count(&self, inode: Inode) -> usize {
+        self.live.values().flat_map(BTreeMap::values).filter(|named| **named == inode).count()
+    }
+
+    /// Removes a file's name. The file stays readable through its inode.
+    ///
+    /// # Errors
+    /// If the path is missing or names a directory.
+    pub fn remove(&mut self, path: &str) -> Result<(), DiskError> {
+        if self.is_dir(self.require(path)?) {
+            return Err(io_error(path, "remove", "is a directory"));
         }
-        if !self.live.contains_key(&ino) {
-            return Err(io(dir, "remove_dir_all", "is a file"));
+        let at = self.name_of(path)?;
+        self.change_name(NameChange::Unlink { at });
+        Ok(())
+    }
+
+    /// Removes a directory, if it exists, and all below it. Each name is a piece of its own.
+    ///
+    /// # Errors
+    /// If the path names a file or the root.
+    pub fn remove_dir_all(&mut self, dir: &str) -> Result<(), DiskError> {
+        let Some(inode) = self.lookup(dir) else { return Ok(()) };
+        if inode == ROOT {
+            return Err(io_error(dir, "remove_dir_all", "is the data directory itself"));
         }
+        if !self.is_dir(inode) {
+            return Err(io_error(dir, "remove_dir_all", "is a file"));
+        }
+
         for name in self.list(dir) {
             let path = format!("{dir}/{name}");
-            let child = self.lookup(&path);
-            if child.is_some_and(|child| self.live.contains_key(&child)) {
+            if self.is_dir(self.require(&path)?) {
                 self.remove_dir_all(&path)?;
             } else {
                 self.remove(&path)?;
             }
         }
-        let at = self.parent(dir)?;
-        self.change(NameOp::Unlink { at });
+        let at = self.name_of(dir)?;
+        self.change_name(NameChange::Unlink { at });
         Ok(())
     }
 
-    /// Drops closed files that have no live, durable or pending name.
-    pub(super) fn collect(&mut self, open: &BTreeSet<Ino>) {
-        let mut named: BTreeSet<Ino> = open.clone();
-        named.insert(ROOT);
-        named.extend(self.live.values().chain(self.durable.values()).flat_map(BTreeMap::values));
-        named.extend(self.names.iter().filter_map(NameOp::ino));
-        self.files.retain(|ino, _| named.contains(ino));
-        self.live.retain(|ino, _| named.contains(ino));
-        self.durable.retain(|ino, _| named.contains(ino));
-    }
+    /// Syncs the names in `dir`. `fate` decides each change: all are kept in a successful sync. A lost change stays
+    /// visible, but never becomes durable.
+    ///
+    /// # Errors
+    /// If the directory is missing.
+    pub fn sync_dir(&mut self, dir: &str, fate: &mut dyn FnMut() -> Fate) -> Result<(), DiskError> {
+        let dir = self.require_dir(dir)?;
 
-    fn change(&mut self, op: NameOp) {
-        op.apply(&mut self.live);
-        self.names.push(op);
-    }
-
-    const fn new_ino(&mut self) -> Ino {
-        self.next_ino += 1;
-        Ino(self.next_ino)
-    }
-
-    fn file_mut(&mut self, ino: Ino) -> Option<&mut File> {
-        self.files.get_mut(&ino).map(Arc::make_mut)
-    }
-
-    fn file_at(&self, path: &str) -> Option<&File> {
-        self.lookup(path).and_then(|ino| self.files.get(&ino)).map(Arc::as_ref)
-    }
-
-    fn lookup(&self, path: &str) -> Option<Ino> {
-        components(path).try_fold(ROOT, |at, name| self.live.get(&at)?.get(name).copied())
-    }
-
-    fn dir(&self, path: &str) -> Result<Ino, DiskError> {
-        let found = self.lookup(path).filter(|ino| self.live.contains_key(ino));
-        found.ok_or_else(|| DiskError::NotFound { path: path.into() })
-    }
-
-    fn parent(&self, path: &str) -> Result<Name, DiskError> {
-        let path = path.trim_matches('/');
-        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
-        Ok(Name { dir: self.dir(dir)?, name: name.into() })
-    }
-
-    fn walk(&self, dir: Ino, prefix: &str, paths: &mut Vec<String>) {
-        for (name, ino) in self.live.get(&dir).into_iter().flatten() {
-            let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
-            if self.files.contains_key(ino) {
-                paths.push(path);
-            } else {
-                self.walk(*ino, &path, paths);
+        // A rename has a name in another directory too. Earlier changes of that name must be synced with it, or they
+        // would later be applied after the rename. So walk backwards, and collect the names that are involved.
+        let mut involved = BTreeSet::new();
+        let mut is_covered = vec![false; self.pending_names.len()];
+        for (change, is_covered) in self.pending_names.iter().zip(&mut is_covered).rev() {
+            if change.names().any(|name| name.dir == dir || involved.contains(name)) {
+                *is_covered = true;
+                involved.extend(change.names().cloned());
             }
         }
+
+        for (change, is_covered) in std::mem::take(&mut self.pending_names).into_iter().zip(is_covered) {
+            if !is_covered {
+                self.pending_names.push(change);
+            } else if fate() != Fate::Lost {
+                change.apply(&mut self.durable);
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the memory of the files and directories that are not `open` and have no live, durable or pending name.
+    pub fn drop_unnamed(&mut self, open: &BTreeSet<Inode>) {
+        let mut used = open.clone();
+        used.insert(ROOT);
+        used.extend(self.live.values().chain(self.durable.values()).flat_map(BTreeMap::values));
+        used.extend(self.pending_names.iter().filter_map(NameChange::inode));
+
+        self.files.retain(|inode, _| used.contains(inode));
+        self.live.retain(|inode, _| used.contains(inode));
+        self.durable.retain(|inode, _| used.contains(inode));
+    }
+
+    /// The file or directory that has this live path.
+    pub(crate) fn lookup(&self, path: &str) -> Option<Inode> {
+        components(path).try_fold(ROOT, |dir, name| self.child(dir, name))
+    }
+
+    fn require(&self, path: &str) -> Result<Inode, DiskError> {
+        self.lookup(path).ok_or_else(|| DiskError::NotFound { path: path.into() })
+    }
+
+    fn require_dir(&self, path: &str) -> Result<Inode, DiskError> {
+        let dir = self.lookup(path).filter(|inode| self.is_dir(*inode));
+        dir.ok_or_else(|| DiskError::NotFound { path: path.into() })
+    }
+
+    /// The directory entry that `path` refers to. Only its directory has to exist.
+    fn name_of(&self, path: &str) -> Result<Name, DiskError> {
+        let path = path.trim_matches('/');
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok(Name { dir: self.require_dir(dir)?, name: name.into() })
+    }
+
+    fn child(&self, dir: Inode, name: &str) -> Option<Inode> {
+        self.live.get(&dir)?.get(name).copied()
+    }
+
+    fn is_dir(&self, inode: Inode) -> bool {
+        self.live.contains_key(&inode)
+    }
+
+    fn change_name(&mut self, change: NameChange) {
+        change.apply(&mut self.live);
+        self.pending_names.push(change);
+    }
+
+    const fn new_inode(&mut self) -> Inode {
+        self.last_inode += 1;
+        Inode(self.last_inode)
     }
 }
 
 impl File {
-    /// Applies to the durable image those pieces of `op` for which `keep` is true.
-    fn crash_op(&mut self, op: &Pending, keep: &mut dyn FnMut() -> bool, report: &mut CrashReport) {
-        let (mut kept, mut lost) = (0, 0);
-        match op {
-            Pending::Bytes { offset, data } => {
-                for (at, piece) in sectors(*offset, data) {
-                    if keep() {
-                        kept += 1;
-                        self.durable.write(at, piece);
-                    } else {
-                        lost += 1;
-                    }
-                }
+    /// Empties the pending changes, and makes those of their pieces durable that `fate` keeps.
+    fn persist_some(&mut self, fate: &mut dyn FnMut() -> Fate, report: &mut CrashReport) {
+        for change in std::mem::take(&mut self.pending) {
+            if let FileChange::Write { offset, bytes } = &change {
+                self.persist_some_sectors(*offset, bytes, fate, report);
+            } else if fate() == Fate::Lost {
+                report.lost += 1;
+            } else {
+                change.apply(&mut self.durable);
+                report.kept += 1;
             }
-            Pending::SetLen(_) | Pending::Grow(_) if keep() => {
-                kept = 1;
-                op.apply(&mut self.durable);
-            }
-            Pending::SetLen(_) | Pending::Grow(_) => lost = 1,
         }
-        report.kept += kept;
-        report.lost += lost;
-        report.torn_writes += u64::from(kept > 0 && lost > 0);
+    }
+
+    fn persist_some_sectors(
+        &mut self,
+        offset: u64,
+        bytes: &[u8],
+        fate: &mut dyn FnMut() -> Fate,
+        report: &mut CrashReport,
+    ) {
+        let before = *report;
+        for (at, sector) in sectors(offset, bytes) {
+            let written = match fate() {
+                Fate::Kept => sector,
+                Fate::Torn => sector.split_at(sector.len() / 2).0,
+                Fate::Lost => {
+                    report.lost += 1;
+                    continue;
+                }
+            };
+            self.durable.write(at, written);
+            report.kept += 1;
+        }
+        if report.kept > before.kept && report.lost > before.lost {
+            report.torn_writes += 1;
+        }
     }
 }
 
-impl Pending {
-    fn apply(&self, to: &mut Content) {
+impl FileChange {
+    fn apply(&self, content: &mut Content) {
         match self {
-            Self::Bytes { offset, data } => to.write(*offset, data),
-            Self::SetLen(len) => to.set_len(*len),
-            Self::Grow(len) => to.grow(*len),
+            Self::Write { offset, bytes } => content.write(*offset, bytes),
+            Self::SetLen(len) => content.set_len(*len),
+            Self::Grow(len) => content.grow(*len),
         }
     }
 
+    fn pieces(&self) -> usize {
+        match self {
+            Self::Write { offset, bytes } => sectors(*offset, bytes).count(),
+            Self::SetLen(_) | Self::Grow(_) => 1,
+        }
+    }
+
+    /// Whether the change writes the byte at offset `at`.
     const fn covers(&self, at: u64) -> bool {
         match self {
-            Self::Bytes { offset, data } => *offset <= at && at < *offset + data.len() as u64,
+            Self::Write { offset, bytes } => *offset <= at && at < *offset + bytes.len() as u64,
             Self::SetLen(_) | Self::Grow(_) => false,
         }
     }
 }
 
-impl NameOp {
-    fn apply(&self, dirs: &mut BTreeMap<Ino, Dir>) {
-        let mut link = |at: &Name, ino: Ino| {
-            dirs.entry(at.dir).or_default().insert(at.name.clone(), ino);
-        };
+impl NameChange {
+    fn apply(&self, dirs: &mut BTreeMap<Inode, Dir>) {
         match self {
-            Self::Link { at, ino } => link(at, *ino),
-            Self::Move { from, to, ino } => {
-                link(to, *ino);
-                let old = dirs.entry(from.dir).or_default();
-                if old.get(&from.name) == Some(ino) {
-                    old.remove(&from.name);
-                }
+            Self::Link { at, inode } => {
+                dirs.entry(at.dir).or_default().insert(at.name.clone(), *inode);
             }
             Self::Unlink { at } => {
                 dirs.entry(at.dir).or_default().remove(&at.name);
             }
+            Self::Move { from, to, inode } => {
+                dirs.entry(to.dir).or_default().insert(to.name.clone(), *inode);
+                // If an earlier change was lost, the old name may belong to another file.
+                let old_dir = dirs.entry(from.dir).or_default();
+                if old_dir.get(&from.name) == Some(inode) {
+                    old_dir.remove(&from.name);
+                }
+            }
         }
     }
 
+    /// The directory entries that the change touches.
     fn names(&self) -> impl Iterator<Item = &Name> {
-        let (first, second) = match self {
-            Self::Link { at, .. } | Self::Unlink { at } => (at, None),
-            Self::Move { from, to, .. } => (from, Some(to)),
+        let names = match self {
+            Self::Link { at, .. } | Self::Unlink { at } => [Some(at), None],
+            Self::Move { from, to, .. } => [Some(from), Some(to)],
         };
-        std::iter::once(first).chain(second)
+        names.into_iter().flatten()
     }
 
-    const fn ino(&self) -> Option<Ino> {
+    /// The file or directory to which the change gives a name.
+    const fn inode(&self) -> Option<Inode> {
         match self {
-            Self::Link { ino, .. } | Self::Move { ino, .. } => Some(*ino),
+            Self::Link { inode, .. } | Self::Move { inode, .. } => Some(*inode),
             Self::Unlink { .. } => None,
         }
     }
 }
 
-/// The pieces of a write that reach the platter whole, with their offsets.
-fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
-    let mut rest = data;
-    let mut at = offset;
-    std::iter::from_fn(move || {
-        if rest.is_empty() {
-            return None;
-        }
-        let room = (SECTOR_BYTES - at % SECTOR_BYTES) as usize;
-        let (piece, later) = rest.split_at(room.min(rest.len()));
-        let place = at;
-        rest = later;
-        at += piece.len() as u64;
-        Some((place, piece))
-    })
+/// Cuts a write at the boundaries of sectors. Yields each part with its offset.
+fn sectors(offset: u64, bytes: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
+    let first_len = ((SECTOR_BYTES - offset % SECTOR_BYTES) as usize).min(bytes.len());
+    let (first, rest) = bytes.split_at(first_len);
+    let rest_offsets = (offset + first_len as u64..).step_by(SECTOR_BYTES as usize);
+    std::iter::once((offset, first)).chain(rest_offsets.zip(rest.chunks(SECTOR_BYTES as usize)))
 }
 
 fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|name| !name.is_empty() && *name != ".")
 }
 
-pub(super) fn io(path: &str, op: &'static str, reason: &str) -> DiskError {
+pub(crate) fn io_error(path: &str, op: &'static str, reason: &str) -> DiskError {
     DiskError::Io { path: path.into(), op, reason: reason.into() }
 }

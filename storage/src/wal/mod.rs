@@ -17,6 +17,8 @@
 
 mod format;
 mod index;
+#[cfg(feature = "testing")]
+mod inspect;
 mod lending;
 mod pool;
 mod reader;
@@ -34,10 +36,12 @@ use self::format::{
     Piece, RecordWriter, Salt, SegmentHeader, TableRecord, WriteRecord,
 };
 use self::index::{LogIndex, Segment, Slot, StreamLog};
+#[cfg(feature = "testing")]
+pub use self::inspect::{Location, Pin, Section};
 use self::lending::Lending;
 pub use self::lending::{LENT_BYTES_MIN, LoggedSections};
 use self::pool::Pool;
-pub use self::reader::{Pin, WalReader};
+pub use self::reader::WalReader;
 use self::recovery::Replay;
 pub use self::types::{
     Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, WalConfig, WalError,
@@ -326,7 +330,7 @@ impl Wal {
     }
 
     /// Forgets the entries of `stream` up to `upto`, at most all it has. Durable with the next synced batch, which also
-    /// frees the space. The entries are unreadable at once, except through a [`Pin`].
+    /// frees the space. The entries are unreadable at once.
     pub fn release(&mut self, stream: StreamId, upto: Index) {
         let Some(tail) = self.tails.get_mut(&stream) else { return };
         let mut index = self.shared.write();
@@ -342,11 +346,6 @@ impl Wal {
     /// A reader; it stays valid when the writer is poisoned or dropped.
     pub fn reader(&self) -> WalReader {
         WalReader::new(Arc::clone(&self.shared))
-    }
-
-    /// The number of the last batch appended, and of the last one durable.
-    pub fn progress(&self) -> (u64, u64) {
-        (self.next_seq - 1, self.durable)
     }
 
     /// Bytes of the segments in use, spares and reserve not counted.

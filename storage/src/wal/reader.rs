@@ -10,18 +10,12 @@ use super::Shared;
 use super::format::{Body, EntryRecord, Piece, Record, entry_record_len};
 use super::index::{LogIndex, Segment, Slot, StreamLog};
 use super::types::ReadError;
-use crate::{Entry, Index, Location, Position, Run, Section, StreamId};
+use crate::{Entry, Index, Position, StreamId};
 
 /// Reads entries, appended or synced, from any thread. Cheap to clone.
 #[derive(Clone)]
 pub struct WalReader {
     pub(super) shared: Arc<Shared>,
-}
-
-/// Keeps the segments of a range of entries from being reused, so that a [`Location`] in it stays true even when the
-/// entries are released meanwhile. Drop it soon: it holds disk space.
-pub struct Pin {
-    segments: Vec<Arc<Segment>>,
 }
 
 /// Entries whose records, and whose payloads, lie side by side in one segment.
@@ -58,59 +52,6 @@ impl WalReader {
         Ok(entries)
     }
 
-    /// Where a piece of an entry is stored. `None` when there is no such section. One small disk read.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
-    pub fn locate(&self, stream: StreamId, index: Index, section: Section) -> Result<Option<Location>, ReadError> {
-        let (segment, slot) = {
-            let shared = self.shared.read();
-            let slot = *live_slot(&shared, stream, index)?;
-            (segment_of(&shared, stream, index, &slot)?, slot)
-        };
-        let record = read_exact(&segment, slot.record, entry_record_len(slot.sections.into()), stream, index)?;
-        let entry = entry_at(&segment, &record, 0, stream, index)?;
-        let nth = match section {
-            Section::Head => 0,
-            Section::Payload(n) => usize::from(n) + 1,
-        };
-        let found = entry.pieces().nth(nth);
-        Ok(found.map(|p| Location { segment: segment.seq, offset: p.offset.into(), len: p.len, crc: p.crc }))
-    }
-
-    /// Keeps the segments of `range` readable until the pin is dropped.
-    ///
-    /// # Errors
-    /// See [`ReadError`]; the whole range must be there.
-    pub fn pin(&self, stream: StreamId, range: RangeInclusive<Index>) -> Result<Pin, ReadError> {
-        let shared = self.shared.read();
-        let mut segments: Vec<Arc<Segment>> = Vec::new();
-        let mut index = *range.start();
-        while index <= *range.end() {
-            let slot = live_slot(&shared, stream, index)?;
-            if segments.last().is_none_or(|last| last.seq != u64::from(slot.segment)) {
-                segments.push(segment_of(&shared, stream, index, slot)?);
-            }
-            index = index.next();
-        }
-        Ok(Pin { segments })
-    }
-
-    /// The intact entries of `stream` by epoch, ascending. Empty for an unknown stream.
-    pub fn runs(&self, stream: StreamId) -> Vec<Run> {
-        self.shared.read().streams.get(&stream).map(|log| log.runs().collect()).unwrap_or_default()
-    }
-
-    /// Base and last position of `stream`; `None` when it is unknown.
-    pub fn bounds(&self, stream: StreamId) -> Option<(Position, Position)> {
-        self.shared.read().streams.get(&stream).map(|log| (log.base, log.last()))
-    }
-
-    /// The segments in use, by number, with the path of each file.
-    pub fn segments(&self) -> Vec<(u64, String)> {
-        self.shared.read().segments.values().map(|segment| (segment.seq, segment.path.clone())).collect()
-    }
-
     fn spans(&self, stream: StreamId, range: &RangeInclusive<Index>, bytes_max: usize) -> Result<Vec<Span>, ReadError> {
         let shared = self.shared.read();
         let mut index = *range.start();
@@ -140,27 +81,6 @@ impl WalReader {
 impl fmt::Debug for WalReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WalReader").finish_non_exhaustive()
-    }
-}
-
-impl Pin {
-    /// The bytes at `location`, checked.
-    ///
-    /// # Errors
-    /// [`ReadError::Disk`]; [`ReadError::Faulty`] with stream and index 0 when the location is not in a pinned segment
-    /// or its bytes fail their checksum.
-    pub fn read(&self, location: Location) -> Result<Bytes, ReadError> {
-        let lost = || ReadError::Faulty { stream: StreamId::default(), index: Index::ZERO };
-        let segment = self.segments.iter().find(|s| s.seq == location.segment).ok_or_else(lost)?;
-        let offset = u32::try_from(location.offset).map_err(|_| lost())?;
-        let bytes = read_exact(segment, offset, location.len as usize, StreamId::default(), Index::ZERO)?;
-        if crc32c::crc32c(&bytes) == location.crc { Ok(bytes) } else { Err(lost()) }
-    }
-}
-
-impl fmt::Debug for Pin {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.segments.iter().map(|segment| segment.seq)).finish()
     }
 }
 
@@ -199,7 +119,7 @@ impl Span {
     }
 }
 
-fn live_slot(shared: &LogIndex, stream: StreamId, index: Index) -> Result<&Slot, ReadError> {
+pub(super) fn live_slot(shared: &LogIndex, stream: StreamId, index: Index) -> Result<&Slot, ReadError> {
     let log = shared.streams.get(&stream).ok_or(ReadError::Absent { stream, index, last: Index::ZERO })?;
     if index <= log.base.index {
         return Err(ReadError::Released { stream, base: log.base });
@@ -211,18 +131,29 @@ fn live_slot(shared: &LogIndex, stream: StreamId, index: Index) -> Result<&Slot,
     log.slot(index).ok_or(ReadError::Faulty { stream, index })
 }
 
-fn segment_of(shared: &LogIndex, stream: StreamId, index: Index, slot: &Slot) -> Result<Arc<Segment>, ReadError> {
+pub(super) fn segment_of(
+    shared: &LogIndex,
+    stream: StreamId,
+    index: Index,
+    slot: &Slot,
+) -> Result<Arc<Segment>, ReadError> {
     let segment = shared.segments.get(&u64::from(slot.segment));
     segment.cloned().ok_or(ReadError::Faulty { stream, index })
 }
 
-fn read_exact(segment: &Segment, offset: u32, len: usize, stream: StreamId, index: Index) -> Result<Bytes, ReadError> {
+pub(super) fn read_exact(
+    segment: &Segment,
+    offset: u32,
+    len: usize,
+    stream: StreamId,
+    index: Index,
+) -> Result<Bytes, ReadError> {
     let mut buf = vec![0; len];
     let got = segment.file.read_at(offset.into(), &mut buf)?;
     if got < len { Err(ReadError::Faulty { stream, index }) } else { Ok(buf.into()) }
 }
 
-fn entry_at<'b>(
+pub(super) fn entry_at<'b>(
     segment: &Segment,
     records: &'b [u8],
     at: usize,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
-use crate::{Entry, Fate, Location, MemDisk, Section};
+use crate::{Entry, Fate, MemDisk};
 
 /// splitmix64, so that a seed reproduces a failure.
 struct Rng(u64);
@@ -626,9 +626,9 @@ fn entries_that_leave_a_gap_are_refused_and_change_nothing() {
     wal.release(StreamId(1), Index(2));
     let refused = |wal: &mut Wal, batch: StreamBatch| {
         let batch = StreamBatch { stream: StreamId(1), ..batch };
-        let progress = wal.progress();
+        let progress = (wal.next_seq, wal.durable);
         assert!(matches!(wal.append(&[batch]), Err(WalError::Gap { .. })));
-        assert_eq!(wal.progress(), progress);
+        assert_eq!((wal.next_seq, wal.durable), progress);
     };
     refused(&mut wal, StreamBatch { entries: vec![entry(1, 5, 0, 1, 0)], ..StreamBatch::default() });
     refused(&mut wal, StreamBatch { entries: vec![entry(1, 3, 0, 1, 0)], ..StreamBatch::default() });

@@ -6,12 +6,14 @@
 //!
 //! ```text
 //! 0   8  magic "TRIUNEID"
-//! 8   2  format version, little-endian: 1, or 2 where a field says what a program that reads only 1 must not miss
+//! 8   2  format version (3), little-endian
 //! 10  2  zero
 //! 12  4  length n of the body
 //! 16  4  CRC32C of bytes 0..16 and the body
 //! 20  n  the body, prost
 //! ```
+//!
+//! A member reads this file before it changes anything, so the version stands for the format of the whole directory.
 
 use prost::Message;
 
@@ -57,13 +59,13 @@ pub struct Identity {
     /// The peer addresses known at the last join or rejoin. Used until the current ones are learned.
     #[prost(string, repeated, tag = "12")]
     pub peers: Vec<String>,
-    /// The consensus protocols, as written in the settings. Empty in older directories, which use Raft.
+    /// The consensus protocols, as written in the settings.
     #[prost(string, tag = "13")]
     pub protocols: String,
-    /// The number of groups at the first start. 0 in older directories that did not record it.
+    /// The number of groups at the first start.
     #[prost(uint32, tag = "14")]
     pub groups: u32,
-    /// The ids of the member's stores, sorted. Empty in older directories that did not record them.
+    /// The ids of the member's stores, sorted. Empty until they are recorded.
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
 }
@@ -101,6 +103,13 @@ pub enum IdentityError {
     /// A newer release created this directory. Use that release.
     #[error("identity: unsupported format version {found} (newest supported: {supported}); use a newer release")]
     Version { found: u16, supported: u16 },
+    /// An earlier build created this directory, in a format that cannot be read. Move the data with that build.
+    #[error(
+        "identity: the data directory has format {found}, from an earlier build, and this one reads only format \
+         {supported}. Nothing was changed. Start with an empty directory, and copy the data from a server that runs \
+         the earlier build"
+    )]
+    Outdated { found: u16, supported: u16 },
     /// The file is damaged. Set the directory aside and rejoin with a new disk id.
     #[error("identity: the file is damaged; set the data directory aside and start with an empty one")]
     Damaged,
@@ -175,8 +184,7 @@ impl Identity {
         let body = self.encode_to_vec();
         let mut out = Vec::with_capacity(HEADER + body.len());
         out.extend_from_slice(MAGIC);
-        let plain = self.log_salt == 0 && self.forcing.is_none() && !self.removed;
-        out.extend_from_slice(&if plain { VERSION_PLAIN } else { VERSION }.to_le_bytes());
+        out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 2]);
         out.extend_from_slice(&u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes());
         let crc = crc32c::crc32c_append(crc32c::crc32c(&out), &body);
@@ -202,6 +210,10 @@ impl Identity {
         if crc32c::crc32c_append(crc32c::crc32c(head), body) != crc {
             return Err(IdentityError::Damaged);
         }
+        // Checked after the checksum, so that a flipped bit is reported as damage.
+        if version < VERSION {
+            return Err(IdentityError::Outdated { found: version, supported: VERSION });
+        }
         Self::decode(body).map_err(|_| IdentityError::Damaged)
     }
 }
@@ -211,9 +223,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], IdentityErr
 }
 
 const MAGIC: &[u8; 8] = b"TRIUNEID";
-const VERSION: u16 = 2;
-/// Of a file without the fields that came with version 2.
-const VERSION_PLAIN: u16 = 1;
+const VERSION: u16 = 3;
 const HEADER: usize = 20;
 /// Enough for a few hundred members. A longer file is rejected.
 const BYTES_MAX: u64 = 1 << 20;
@@ -270,20 +280,23 @@ mod tests {
     #[test]
     fn newer_version_is_refused_with_its_number() {
         let mut bytes = sample().encode_file();
-        bytes[8] = 3;
-        assert_eq!(Identity::decode_file(&bytes), Err(IdentityError::Version { found: 3, supported: 2 }));
+        bytes[8] = 4;
+        assert_eq!(Identity::decode_file(&bytes), Err(IdentityError::Version { found: 4, supported: 3 }));
     }
 
     #[test]
-    fn a_program_that_knows_no_removal_does_not_start_a_removed_directory() {
-        assert_eq!(sample().encode_file()[8], 1);
-        for marked in [
-            Identity { removed: true, ..sample() },
-            Identity { forcing: Some(Forcing { disk: 1, cluster: 2 }), ..sample() },
-            sample().forced(Forcing { disk: 1, cluster: 2 }),
-        ] {
-            assert_eq!(marked.encode_file()[8], 2);
-            assert_eq!(Identity::decode_file(&marked.encode_file()), Ok(marked));
+    fn an_older_directory_is_refused_and_not_changed() {
+        for found in [1, 2] {
+            let mut bytes = sample().encode_file();
+            bytes[8] = found;
+            let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..16]), &bytes[HEADER..]);
+            bytes[16..HEADER].copy_from_slice(&crc.to_le_bytes());
+            let disk = MemDisk::new();
+            disk.open(layout::IDENTITY, OpenMode::Create).unwrap().write_at(0, &bytes).unwrap();
+
+            let ops = disk.ops();
+            assert_eq!(Identity::load(&disk), Err(IdentityError::Outdated { found: found.into(), supported: 3 }));
+            assert_eq!(disk.ops(), ops);
         }
     }
 

@@ -7,7 +7,7 @@
 //! wal/                  the log of all groups
 //! groups/<id>/state     a group's store
 //! groups/<id>/state.new its successor, while a snapshot arrives
-//! groups/light          one store for the states of all groups that fit into a row
+//! groups/shared         one store for all groups but group 0
 //! mq/<topic>-<n>.log    the queue's segment files
 //! mq/<topic>-<n>.ranges beside a segment file that is a hard link to a file of the log
 //! cache/
@@ -43,8 +43,8 @@ pub fn group_state(id: u32) -> String {
     format!("{GROUPS}/{id}/state")
 }
 
-/// The store file that all groups except group 0 share. The path is kept so that older directories still open.
-pub const SHARED_STATE: &str = "groups/light";
+/// The store file that all groups except group 0 share.
+pub const SHARED_STATE: &str = "groups/shared";
 
 /// The store file that a snapshot of group `id` is written to.
 pub fn group_successor(id: u32) -> String {

@@ -7,7 +7,7 @@
 //! groups/<id>/state              the store
 //! groups/<id>/state.new          a snapshot that is being received; renamed over `state` when whole
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
-//! groups/light                   the store of the groups beside 0
+//! groups/shared                  the store of the groups beside 0
 //! ```
 //! Between jobs it also returns unused space to the disk.
 //!

@@ -28,7 +28,7 @@ use crate::{
 pub struct Violation {
     /// The rule, as the trait documents it.
     pub rule: &'static str,
-    /// What was seen, with the seed.
+    /// What the check observed, with the seed.
     pub detail: String,
 }
 
@@ -70,8 +70,8 @@ impl PowerLoss for MemPower {
     }
 
     fn cut(&mut self, seed: u64) {
-        let mut draw = Draw(seed);
-        self.disk = self.disk.power_loss(&mut |_| match draw.below(3) {
+        let mut rng = SplitMix(seed);
+        self.disk = self.disk.power_loss(&mut |_| match rng.below(3) {
             0 => Fate::Lost,
             1 => Fate::Kept,
             _ => Fate::Torn,
@@ -79,69 +79,66 @@ impl PowerLoss for MemPower {
     }
 }
 
+/// Creates a new, empty instance of what is checked.
 type Make<'a, T> = &'a mut dyn FnMut() -> Result<T, Violation>;
 
-/// Reads, writes, names and errors of a disk, without power loss.
+/// Checks the reads, writes, names and errors of a disk, without power loss.
 ///
 /// # Errors
 /// The first rule broken.
 pub fn check_disk_contract(make: Make<'_, Arc<dyn Disk>>) -> Result<(), Violation> {
     let disk = make()?;
     let rule = "open modes";
-    expect(rule, matches!(disk.open("a", OpenMode::Read), Err(DiskError::NotFound { .. })), "read of an absent file")?;
-    expect(
+    require(rule, matches!(disk.open("a", OpenMode::Read), Err(DiskError::NotFound { .. })), "read of an absent file")?;
+    require(
         rule,
         matches!(disk.open("a", OpenMode::Write), Err(DiskError::NotFound { .. })),
         "write of an absent file",
     )?;
-    let file = or_violation(rule, disk.open("a", OpenMode::CreateNew))?;
-    expect(rule, matches!(disk.open("a", OpenMode::CreateNew), Err(DiskError::Exists { .. })), "create new twice")?;
-    or_violation(rule, disk.open("a", OpenMode::Create))?;
+    let file = must(rule, disk.open("a", OpenMode::CreateNew))?;
+    require(rule, matches!(disk.open("a", OpenMode::CreateNew), Err(DiskError::Exists { .. })), "create new twice")?;
+    must(rule, disk.open("a", OpenMode::Create))?;
 
     let rule = "writes are read back, gaps read as zero";
-    or_violation(rule, file.write_at(10, b"ten"))?;
-    or_violation(rule, file.write_vectored_at(20, &[b"twenty", b"", b" one"]))?;
+    must(rule, file.write_at(10, b"ten"))?;
+    must(rule, file.write_vectored_at(20, &[b"twenty", b"", b" one"]))?;
     let mut buf = [9; 40];
-    let got = or_violation(rule, file.read_at(0, &mut buf))?;
+    let got = must(rule, file.read_at(0, &mut buf))?;
     let mut wanted = [0; 30];
     wanted.get_mut(10..13).unwrap_or_default().copy_from_slice(b"ten");
     wanted.get_mut(20..30).unwrap_or_default().copy_from_slice(b"twenty one");
-    expect(rule, buf.get(..got) == Some(wanted.as_slice()), format!("{:?}", buf.get(..got)))?;
-    expect(rule, or_violation(rule, file.read_at(99, &mut buf))? == 0, "a read behind the end returns bytes")?;
+    require(rule, buf.get(..got) == Some(wanted.as_slice()), format!("{:?}", buf.get(..got)))?;
+    require(rule, must(rule, file.read_at(99, &mut buf))? == 0, "a read behind the end returns bytes")?;
 
     let rule = "lengths";
-    or_violation(rule, file.set_len(12))?;
-    or_violation(rule, file.set_len(20))?;
-    let got = or_violation(rule, file.read_at(10, &mut buf))?;
-    expect(rule, buf.get(..got) == Some(b"te\0\0\0\0\0\0\0\0".as_slice()), "cut bytes came back")?;
-    or_violation(rule, file.allocate(5000))?;
-    expect(rule, or_violation(rule, file.len())? == 5000, "allocate grows the file")?;
-    or_violation(rule, file.allocate(100))?;
-    expect(rule, or_violation(rule, file.len())? == 5000, "allocate does not shrink it")?;
+    must(rule, file.set_len(12))?;
+    must(rule, file.set_len(20))?;
+    let got = must(rule, file.read_at(10, &mut buf))?;
+    require(rule, buf.get(..got) == Some(b"te\0\0\0\0\0\0\0\0".as_slice()), "cut bytes came back")?;
+    must(rule, file.allocate(5000))?;
+    require(rule, must(rule, file.len())? == 5000, "allocate grows the file")?;
+    must(rule, file.allocate(100))?;
+    require(rule, must(rule, file.len())? == 5000, "allocate does not shrink it")?;
 
     let rule = "names";
-    or_violation(rule, disk.create_dir_all("d/e"))?;
-    or_violation(rule, disk.open("d/e/f", OpenMode::Create))?;
-    or_violation(rule, disk.open("d/b", OpenMode::Create))?;
-    expect(rule, or_violation(rule, disk.list("d"))? == ["b", "e"], "list is sorted, files and directories")?;
-    expect(rule, or_violation(rule, disk.list("nowhere"))?.is_empty(), "an absent directory is empty")?;
-    or_violation(rule, disk.rename("a", "d/b"))?;
-    expect(
-        rule,
-        or_violation(rule, or_violation(rule, disk.open("d/b", OpenMode::Read))?.len())? == 5000,
-        "rename replaces",
-    )?;
-    expect(rule, or_violation(rule, file.len())? == 5000, "an open file outlives its rename")?;
-    expect(rule, matches!(disk.rename("a", "z"), Err(DiskError::NotFound { .. })), "rename of an absent file")?;
-    or_violation(rule, disk.remove("d/b"))?;
-    or_violation(rule, file.read_at(0, &mut buf))?;
-    expect(rule, matches!(disk.remove("d/b"), Err(DiskError::NotFound { .. })), "remove of an absent file")?;
-    or_violation(rule, disk.rename("d", "moved"))?;
-    expect(rule, or_violation(rule, disk.list("moved/e"))? == ["f"], "a directory moves with all below")?;
-    or_violation(rule, disk.remove_dir_all("moved"))?;
-    or_violation(rule, disk.remove_dir_all("moved"))?;
-    expect(rule, or_violation(rule, disk.list("moved"))?.is_empty(), "remove_dir_all leaves something")?;
-    or_violation(rule, disk.sync_dir(""))
+    must(rule, disk.create_dir_all("d/e"))?;
+    must(rule, disk.open("d/e/f", OpenMode::Create))?;
+    must(rule, disk.open("d/b", OpenMode::Create))?;
+    require(rule, must(rule, disk.list("d"))? == ["b", "e"], "list is sorted, files and directories")?;
+    require(rule, must(rule, disk.list("nowhere"))?.is_empty(), "an absent directory is empty")?;
+    must(rule, disk.rename("a", "d/b"))?;
+    require(rule, must(rule, must(rule, disk.open("d/b", OpenMode::Read))?.len())? == 5000, "rename replaces")?;
+    require(rule, must(rule, file.len())? == 5000, "an open file outlives its rename")?;
+    require(rule, matches!(disk.rename("a", "z"), Err(DiskError::NotFound { .. })), "rename of an absent file")?;
+    must(rule, disk.remove("d/b"))?;
+    must(rule, file.read_at(0, &mut buf))?;
+    require(rule, matches!(disk.remove("d/b"), Err(DiskError::NotFound { .. })), "remove of an absent file")?;
+    must(rule, disk.rename("d", "moved"))?;
+    require(rule, must(rule, disk.list("moved/e"))? == ["f"], "a directory moves with all below")?;
+    must(rule, disk.remove_dir_all("moved"))?;
+    must(rule, disk.remove_dir_all("moved"))?;
+    require(rule, must(rule, disk.list("moved"))?.is_empty(), "remove_dir_all leaves something")?;
+    must(rule, disk.sync_dir(""))
 }
 
 /// Checks, for `seeds` rounds, that synced bytes and names survive a power loss, and that an unsynced rename leaves one
@@ -154,33 +151,33 @@ pub fn disk_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) 
         let mut power = make()?;
         let rule = "synced bytes under synced names survive";
         let disk = power.disk()?;
-        or_violation(rule, disk.create_dir_all("d"))?;
-        or_violation(rule, disk.sync_dir(""))?;
-        let file = or_violation(rule, disk.open("d/a", OpenMode::CreateNew))?;
-        let mut draw = Draw(seed);
-        let kept: Vec<u8> = (0..draw.below(20_000) + 1).map(|_| draw.next() as u8).collect();
-        or_violation(rule, file.write_at(0, &kept))?;
-        or_violation(rule, file.sync())?;
-        or_violation(rule, disk.sync_dir("d"))?;
+        must(rule, disk.create_dir_all("d"))?;
+        must(rule, disk.sync_dir(""))?;
+        let file = must(rule, disk.open("d/a", OpenMode::CreateNew))?;
+        let mut rng = SplitMix(seed);
+        let kept: Vec<u8> = (0..rng.below(20_000) + 1).map(|_| rng.next() as u8).collect();
+        must(rule, file.write_at(0, &kept))?;
+        must(rule, file.sync())?;
+        must(rule, disk.sync_dir("d"))?;
         // The remaining writes are unsynced. They follow the synced bytes, which must not change.
-        or_violation(rule, file.write_at(kept.len() as u64, &[7; 3000]))?;
-        or_violation(rule, disk.open("d/new", OpenMode::Create).map(drop))?;
-        or_violation(rule, disk.rename("d/a", "d/b"))?;
+        must(rule, file.write_at(kept.len() as u64, &[7; 3000]))?;
+        must(rule, disk.open("d/new", OpenMode::Create).map(drop))?;
+        must(rule, disk.rename("d/a", "d/b"))?;
         drop((file, disk));
         power.cut(seed);
 
         let disk = power.disk()?;
-        let names = or_violation(rule, disk.list("d"))?;
+        let names = must(rule, disk.list("d"))?;
         let rule = "a rename is all or nothing";
         let found: Vec<&String> = names.iter().filter(|name| *name == "a" || *name == "b").collect();
         let [name] = found.as_slice() else {
             return Err(Violation::new(rule, format!("seed {seed}: {names:?}")));
         };
         let rule = "synced bytes under synced names survive";
-        let file = or_violation(rule, disk.open(&format!("d/{name}"), OpenMode::Write))?;
+        let file = must(rule, disk.open(&format!("d/{name}"), OpenMode::Write))?;
         let mut back = vec![0; kept.len()];
-        let got = or_violation(rule, file.read_at(0, &mut back))?;
-        expect(rule, got == kept.len() && back == kept, format!("seed {seed}: {got} bytes read back, or others"))?;
+        let got = must(rule, file.read_at(0, &mut back))?;
+        require(rule, got == kept.len() && back == kept, format!("seed {seed}: {got} bytes read back, or others"))?;
     }
     Ok(())
 }
@@ -195,25 +192,29 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
     let config = || WalConfig { segment_bytes: 16 << 10, ..WalConfig::default() };
     for seed in 0..seeds {
         let mut power = make()?;
-        let mut draw = Draw(seed);
-        let (mut written, mut durable, mut base) = (0u64, 0u64, 0u64);
+        let mut rng = SplitMix(seed);
+        // The last index that was appended, the last that was synced, and the last that was released.
+        let mut written = 0u64;
+        let mut durable = 0u64;
+        let mut base = 0u64;
         for _ in 0..4 {
-            let (mut wal, recovered) = or_violation(rule, Wal::open(power.disk()?, "wal", config()))?;
+            let (mut wal, recovered) = must(rule, Wal::open(power.disk()?, "wal", config()))?;
             let stream = recovered.streams.get(&StreamId(1));
             let last = stream.map_or(0, |s| s.last.index.0);
             let seen = format!("seed {seed}: durable {durable}, written {written}, recovered {last}");
-            expect(rule, (durable..=written).contains(&last), &seen)?;
-            expect("power loss is not reported as damage", !recovered.is_faulty(), &seen)?;
+            require(rule, (durable..=written).contains(&last), &seen)?;
+            require("power loss is not reported as damage", !recovered.is_faulty(), &seen)?;
             base = base.max(stream.map_or(0, |s| s.base.index.0));
             if last > base {
-                let found =
-                    or_violation(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
+                let found = must(rule, wal.reader().read(StreamId(1), Index(base + 1)..=Index(last), usize::MAX))?;
                 let same = found.iter().zip(base + 1..).all(|(entry, i)| *entry == sample(i));
-                expect(rule, same && found.len() as u64 == last - base, &seen)?;
+                require(rule, same && found.len() as u64 == last - base, &seen)?;
             }
-            (written, durable) = (last, last);
-            for _ in 0..draw.below(30) {
-                let n = draw.below(3) + 1;
+
+            written = last;
+            durable = last;
+            for _ in 0..rng.below(30) {
+                let n = rng.below(3) + 1;
                 let entries: Vec<Entry> = (written + 1..=written + n).map(sample).collect();
                 let batch = StreamBatch {
                     stream: StreamId(1),
@@ -222,64 +223,59 @@ pub fn log_survives_power_loss(make: Make<'_, Box<dyn PowerLoss>>, seeds: u64) -
                     entries,
                     ..StreamBatch::default()
                 };
-                or_violation(rule, wal.append(&[batch]))?;
+                must(rule, wal.append(&[batch]))?;
                 written += n;
-                if draw.below(3) == 0 {
-                    or_violation(rule, wal.sync())?;
+                if rng.below(3) == 0 {
+                    must(rule, wal.sync())?;
                     durable = written;
                 }
-                if draw.below(8) == 0 {
-                    wal.release(StreamId(1), Index(draw.below(durable + 1)));
+                if rng.below(8) == 0 {
+                    wal.release(StreamId(1), Index(rng.below(durable + 1)));
                 }
             }
             drop(wal);
-            power.cut(draw.next());
+            power.cut(rng.next());
         }
     }
     Ok(())
 }
 
-/// Batches, deletes, ranges and views of a store, without power loss.
+/// Checks the batches, deletes, ranges and views of a store, without power loss.
 ///
 /// # Errors
 /// The first rule broken.
 pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(), Violation> {
     let store = make()?;
-    let (t1, t2) = (Table(1), Table(2));
+    let t1 = Table(1);
+    let t2 = Table(2);
     let rule = "a batch is applied in order, tables are apart";
     let key = |k: &'static str| Bytes::from_static(k.as_bytes());
     let put = |t, k, v| (t, key(k), Some(key(v)));
-    or_violation(
-        rule,
-        store.commit(StoreBatch { ops: vec![put(t1, "b", "2"), put(t1, "a", "1"), put(t1, "b", "3")] }),
-    )?;
-    or_violation(
-        rule,
-        store.commit(StoreBatch { ops: vec![put(t1, "c", ""), put(t2, "b", "other"), put(t1, "d", "4")] }),
-    )?;
-    let get = |t, k: &str| or_violation(rule, store.get(t, k.as_bytes()));
-    expect(rule, get(t1, "b")? == Some(key("3")), "the later of two puts wins")?;
-    expect(rule, get(t2, "b")? == Some(key("other")), "another table")?;
-    expect(rule, get(t1, "c")? == Some(Bytes::new()), "an empty value is a value")?;
-    expect(rule, get(t1, "x")?.is_none() && get(Table(200), "b")?.is_none(), "absent keys and tables")?;
+    must(rule, store.commit(StoreBatch { ops: vec![put(t1, "b", "2"), put(t1, "a", "1"), put(t1, "b", "3")] }))?;
+    must(rule, store.commit(StoreBatch { ops: vec![put(t1, "c", ""), put(t2, "b", "other"), put(t1, "d", "4")] }))?;
+    let get = |t, k: &str| must(rule, store.get(t, k.as_bytes()));
+    require(rule, get(t1, "b")? == Some(key("3")), "the later of two puts wins")?;
+    require(rule, get(t2, "b")? == Some(key("other")), "another table")?;
+    require(rule, get(t1, "c")? == Some(Bytes::new()), "an empty value is a value")?;
+    require(rule, get(t1, "x")?.is_none() && get(Table(200), "b")?.is_none(), "absent keys and tables")?;
 
     let rule = "a view does not change while it is held";
-    let view = or_violation(rule, store.view())?;
-    or_violation(rule, store.commit(StoreBatch { ops: vec![(t1, key("a"), None), put(t1, "b", "5")] }))?;
-    let old = (or_violation(rule, view.get(t1, b"a"))?, or_violation(rule, view.get(t1, b"b"))?);
-    expect(rule, old == (Some(key("1")), Some(key("3"))), format!("{old:?}"))?;
+    let view = must(rule, store.view())?;
+    must(rule, store.commit(StoreBatch { ops: vec![(t1, key("a"), None), put(t1, "b", "5")] }))?;
+    let old = (must(rule, view.get(t1, b"a"))?, must(rule, view.get(t1, b"b"))?);
+    require(rule, old == (Some(key("1")), Some(key("3"))), format!("{old:?}"))?;
     drop(view);
-    expect(rule, get(t1, "a")?.is_none() && get(t1, "b")? == Some(key("5")), "a new view sees the commit")?;
+    require(rule, get(t1, "a")?.is_none() && get(t1, "b")? == Some(key("5")), "a new view sees the commit")?;
 
     let rule = "scans are ordered, bounded and stop when told";
     let scan = |low: Bound<&[u8]>, high: Bound<&[u8]>, reverse: bool, limit: usize| {
         let mut seen = String::new();
-        let view = or_violation(rule, store.view())?;
+        let view = must(rule, store.view())?;
         let visit = &mut |k: &[u8], _: &[u8]| {
             seen.push_str(&String::from_utf8_lossy(k));
             seen.len() < limit
         };
-        or_violation(rule, view.scan(t1, (low, high), reverse, visit))?;
+        must(rule, view.scan(t1, (low, high), reverse, visit))?;
         Ok(seen)
     };
     use Bound::{Excluded, Included, Unbounded};
@@ -294,7 +290,7 @@ pub fn check_store_contract(make: Make<'_, Box<dyn OrderedStore>>) -> Result<(),
         (Included(b"d".as_slice()), Included(b"b".as_slice()), false, 9, ""),
     ] {
         let seen = scan(low, high, reverse, limit)?;
-        expect(rule, seen == wanted, format!("{low:?} {high:?} reverse {reverse}: {seen}, not {wanted}"))?;
+        require(rule, seen == wanted, format!("{low:?} {high:?} reverse {reverse}: {seen}, not {wanted}"))?;
     }
     Ok(())
 }
@@ -312,34 +308,35 @@ pub fn store_survives_power_loss(
     let rule = "a committed batch survives whole";
     for seed in 0..seeds {
         let mut power = make()?;
-        let mut draw = Draw(seed);
+        let mut rng = SplitMix(seed);
         let mut committed = 0u64;
         for _ in 0..3 {
             let store = open(power.disk()?)?;
             let mut seen = Vec::new();
-            let view = or_violation(rule, store.view())?;
+            let view = must(rule, store.view())?;
             let visit = &mut |_: &[u8], value: &[u8]| {
                 seen.push(value.to_vec());
                 true
             };
-            or_violation(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), false, visit))?;
+            must(rule, view.scan(Table(1), (Bound::Unbounded, Bound::Unbounded), false, visit))?;
             let wanted = committed.to_le_bytes();
             let whole = seen.iter().all(|value| *value == wanted) && (committed == 0 || seen.len() == KEYS as usize);
-            expect(rule, whole, format!("seed {seed}: batch {committed}, found {seen:?}"))?;
+            require(rule, whole, format!("seed {seed}: batch {committed}, found {seen:?}"))?;
             drop(view);
-            for _ in 0..draw.below(6) {
+            for _ in 0..rng.below(6) {
                 let value = Bytes::copy_from_slice(&(committed + 1).to_le_bytes());
                 let ops = (0..KEYS).map(|k| (Table(1), Bytes::copy_from_slice(&[k]), Some(value.clone()))).collect();
-                or_violation(rule, store.commit(StoreBatch { ops }))?;
+                must(rule, store.commit(StoreBatch { ops }))?;
                 committed += 1;
             }
             drop(store);
-            power.cut(draw.next());
+            power.cut(rng.next());
         }
     }
     Ok(())
 }
 
+/// The entry that the check of the log writes at `index`.
 fn sample(index: u64) -> Entry {
     let bytes = |n: u64| Bytes::from(vec![index as u8; (index * n % 700) as usize]);
     Entry {
@@ -350,18 +347,20 @@ fn sample(index: u64) -> Entry {
     }
 }
 
-fn expect(rule: &'static str, held: bool, detail: impl fmt::Display) -> Result<(), Violation> {
-    if held { Ok(()) } else { Err(Violation::new(rule, detail)) }
+/// Reports a violation of `rule` unless the condition holds.
+fn require(rule: &'static str, holds: bool, detail: impl fmt::Display) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation::new(rule, detail)) }
 }
 
-fn or_violation<T, E: fmt::Display>(rule: &'static str, result: Result<T, E>) -> Result<T, Violation> {
+/// Reports the error of an operation that must succeed as a violation of `rule`.
+fn must<T, E: fmt::Display>(rule: &'static str, result: Result<T, E>) -> Result<T, Violation> {
     result.map_err(|error| Violation::new(rule, error))
 }
 
-/// splitmix64, so that a seed reproduces a failure.
-struct Draw(u64);
+/// The random generator splitmix64. A seed reproduces a failure.
+struct SplitMix(u64);
 
-impl Draw {
+impl SplitMix {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut x = self.0;
@@ -375,5 +374,5 @@ impl Draw {
     }
 }
 
-/// Keys of each batch in the store's power-loss check.
+/// The number of keys in each batch of the store's power-loss check.
 const KEYS: u8 = 40;

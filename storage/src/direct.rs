@@ -1,4 +1,5 @@
 //! Direct I/O: transfers between a file and this process that bypass the page cache.
+//! `FileDisk` uses it for large bulk reads and writes.
 //!
 //! The offset, the length and the buffer's address must be multiples of the device's block size. A read is widened to
 //! whole blocks. A write leaves its partial first and last block to the page cache, so it changes no other byte.
@@ -25,7 +26,7 @@ pub(crate) struct DirectFile<'a> {
 }
 
 impl<'a> DirectFile<'a> {
-    /// Returns `None` if the system or the file system has no direct I/O.
+    /// Opens the file of `cached` a second time. Returns `None` if the system or the file system has no direct I/O.
     pub(crate) fn open(cached: &'a File, is_written: bool) -> Option<Self> {
         // The file's own name may have been removed or given to another file.
         let path = format!("/proc/self/fd/{}", cached.as_raw_fd());
@@ -33,11 +34,13 @@ impl<'a> DirectFile<'a> {
         Some(Self { cached, direct })
     }
 
-    /// Returns fewer bytes only at the end of the file.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
         let mut buffer = with_aligned_room((skipped + len).next_multiple_of(BLOCK_BYTES));
-        let (padding, first_block) = (buffer.len(), offset - skipped as u64);
+        let padding = buffer.len();
+        let first_block = offset - skipped as u64;
+
         // A read that ends inside a block has reached the end of the file.
         while buffer.len() < buffer.capacity() && (buffer.len() - padding).is_multiple_of(BLOCK_BYTES) {
             let position = first_block + (buffer.len() - padding) as u64;
@@ -49,6 +52,7 @@ impl<'a> DirectFile<'a> {
         Ok(Bytes::from(buffer).slice(wanted))
     }
 
+    /// Writes `parts` one after the other at `offset`.
     pub(crate) fn write(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let mut left: usize = parts.iter().map(|part| part.len()).sum();
         let mut buffer = with_aligned_room(left.min(WRITE_BYTES_MAX));
@@ -56,34 +60,40 @@ impl<'a> DirectFile<'a> {
         let mut source = Gather { current: &[], rest: parts };
         while left > 0 {
             let to_boundary = (offset.next_multiple_of(BLOCK_BYTES as u64) - offset) as usize;
-            let (file, len) = match (to_boundary, left.min(WRITE_BYTES_MAX) / BLOCK_BYTES) {
-                (0, 0) => (self.cached, left),
-                (0, count) => (&self.direct, count * BLOCK_BYTES),
-                _ => (self.cached, left.min(to_boundary)),
+            let whole_blocks = left.min(WRITE_BYTES_MAX) / BLOCK_BYTES;
+            let (file, len) = if to_boundary > 0 {
+                (self.cached, left.min(to_boundary))
+            } else if whole_blocks > 0 {
+                (&self.direct, whole_blocks * BLOCK_BYTES)
+            } else {
+                (self.cached, left)
             };
+
             buffer.truncate(padding);
             source.move_to(&mut buffer, len);
             file.write_all_at(buffer.split_at(padding).1, offset)?;
-            (offset, left) = (offset + len as u64, left - len);
+            offset += len as u64;
+            left -= len;
         }
         Ok(())
     }
 }
 
-/// The bytes of several slices, in order.
+/// A cursor over the bytes of several slices.
 struct Gather<'a> {
     current: &'a [u8],
     rest: &'a [&'a [u8]],
 }
 
 impl Gather<'_> {
+    /// Appends the next `len` bytes to `buffer`.
     fn move_to(&mut self, buffer: &mut Vec<u8>, mut len: usize) {
         while len > 0 {
             if self.current.is_empty() {
                 self.current = self.rest.split_off_first().expect("the pieces add up to the parts");
             }
-            let taken;
-            (taken, self.current) = self.current.split_at(len.min(self.current.len()));
+            let (taken, rest) = self.current.split_at(len.min(self.current.len()));
+            self.current = rest;
             buffer.extend_from_slice(taken);
             len -= taken.len();
         }
@@ -108,7 +118,7 @@ const O_DIRECT: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed
 const O_DIRECT: Option<i32> = None;
 
 const BLOCK_BYTES: usize = 4 << 10;
-/// A sync of the log may have to wait for one such write.
+/// The size of one direct write. It is bounded because a sync of the log may have to wait for it.
 const WRITE_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         Ok(self.len()? == 0)
     }
 
-    /// Reads up to `buf.len()` bytes at `offset`; fewer only at the end of the file. Returns how many.
+    /// Reads up to `buf.len()` bytes at `offset`, and returns how many. They are fewer only at the end of the file.
     ///
     /// # Errors
     /// When the device fails.
@@ -108,7 +108,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     /// When the device fails.
     fn set_len(&self, len: u64) -> Result<(), DiskError>;
 
-    /// Reserves space so that later writes below `len` cannot fail with [`DiskError::NoSpace`]; grows the file to it.
+    /// Reserves space so that later writes below `len` cannot fail with [`DiskError::NoSpace`]. A shorter file grows to
+    /// `len`.
     ///
     /// # Errors
     /// [`DiskError::NoSpace`] when it does not fit. The file then keeps its length.
@@ -137,6 +138,7 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
     fn sync(&self) -> Result<(), DiskError>;
 }
 
+/// Reads up to `len` bytes at `offset` into a new buffer.
 pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: usize) -> Result<Bytes, DiskError> {
     let mut buffer = vec![0; len];
     let count = file.read_at(offset, &mut buffer)?;
@@ -144,12 +146,18 @@ pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: u
     Ok(buffer.into())
 }
 
+/// The directory that contains `path`. The root is `""`.
+#[cfg(any(feature = "file", feature = "redb"))]
+pub(crate) fn parent(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(dir, _)| dir)
+}
+
 /// The size and free space of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// Used and free space together.
     pub total: u64,
-    /// Free for this process. Others may take it at any time.
+    /// The space that this process may use. Other processes may take it at any time.
     pub free: u64,
 }
 
@@ -182,7 +190,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Gives a file a second name (a hard link). The file keeps its space until its last name is removed.
     ///
     /// # Errors
-    /// Also if the disk has no hard links, or cannot [punch holes](DiskFile::punch_hole).
+    /// If the device fails, the disk has no hard links, or it cannot [punch holes](DiskFile::punch_hole).
     fn link(&self, from: &str, _to: &str) -> Result<(), DiskError> {
         Err(DiskError::Io { path: from.to_owned(), op: "link", reason: "not supported".to_owned() })
     }
@@ -193,7 +201,7 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// [`DiskError::NotFound`] or an I/O error.
     fn remove(&self, path: &str) -> Result<(), DiskError>;
 
-    /// Removes a directory and all below it; absent is fine.
+    /// Removes a directory and everything below it. An absent directory is no error.
     ///
     /// # Errors
     /// When the device fails.

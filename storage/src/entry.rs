@@ -1,7 +1,7 @@
-//! What the log holds: entries with a head and payload sections, and the batches in which they are written.
+//! What the log stores: entries with a head and payload sections, and the batches in which they are written.
 //!
-//! Head and sections are separate byte strings with a checksum each, because in the queue *the log is the partition*:
-//! a reader must be able to send section 2 of entry 7 from disk to a socket without decoding anything around it.
+//! The head and each section have their own checksum and are stored unchanged. So a large section, such as a batch of
+//! the queue's records, can later be used where it lies in the log's file (see `wal/lending.rs`).
 
 use bytes::Bytes;
 
@@ -10,18 +10,18 @@ use crate::{Epoch, Index, IoSeq, Position, StreamId};
 /// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Entry {
-    /// Its epoch and index.
+    /// The entry's epoch and index.
     pub position: Position,
     /// The protocol's entry type, such as command or configuration. Storage does not interpret it.
     pub kind: u8,
     /// The command's envelope and head.
     pub head: Bytes,
-    /// Bulk payload, each section located on its own. Usually empty; at most 65,535.
+    /// Bulk payload, in parts that are stored separately. Usually empty, and at most 65,529.
     pub sections: Vec<Bytes>,
 }
 
 impl Entry {
-    /// Head and sections together, in bytes.
+    /// The size of the head and all sections, in bytes.
     pub fn payload_bytes(&self) -> usize {
         self.head.len() + self.sections.iter().map(Bytes::len).sum::<usize>()
     }
@@ -38,20 +38,20 @@ pub struct StreamBatch {
     pub seq: IoSeq,
     /// The writer's epoch, so that a late completion cannot confirm an overwritten suffix.
     pub epoch: Epoch,
-    /// A snapshot at this position replaced the log: forget everything, the next entry follows it.
+    /// Forgets all entries, because a snapshot at this position replaces them. The next entry follows it.
     pub reset: Option<Position>,
-    /// Forget entries from this index on.
+    /// Forgets the entries from this index on.
     pub truncate_from: Option<Index>,
     /// Contiguous entries that directly follow the remaining log.
     pub entries: Vec<Entry>,
-    /// The protocol's hard state (term and vote, promises, epochs), replacing the old one; opaque here.
+    /// The protocol's new hard state, such as its term and vote. Storage does not interpret it.
     pub state: Option<Bytes>,
 }
 
 /// A run of consecutive entries of one epoch: `first ..= last`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The epoch of all of them.
+    /// The epoch of every entry in the run.
     pub epoch: Epoch,
     /// Inclusive lower bound.
     pub first: Index,

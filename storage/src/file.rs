@@ -1,7 +1,7 @@
-//! The real disk: files below one directory, owned by one process at a time.
+//! [`FileDisk`], the real disk: files below one directory, owned by one process at a time.
 //!
-//! Linux calls where they matter: `fallocate` reserves a segment, `pwritev` writes a batch without copying it,
-//! `fdatasync` makes it durable, `flock` on `LOCK` keeps a second process out. Nothing is retried but `EINTR`.
+//! `fallocate` reserves space, `pwritev` writes a batch without copying it, and `fdatasync` makes it durable. `flock` on
+//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Large bulk transfers use `direct.rs`.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
@@ -38,12 +38,16 @@ pub enum LockError {
     Disk(#[from] DiskError),
 }
 
-/// Syncs the name of each new directory. Otherwise a power failure could lose it with everything in it.
+/// Creates the data directory, and syncs the name of each new directory. Otherwise a power failure could lose one with
+/// everything in it.
 fn create_root(root: &Path) -> io::Result<()> {
     let root = std::path::absolute(root)?;
     let missing = root.ancestors().take_while(|dir| !dir.exists()).count();
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
-    root.ancestors().skip(1).take(missing).try_for_each(|parent| File::open(parent)?.sync_all())
+    for parent in root.ancestors().skip(1).take(missing) {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 impl FileDisk {
@@ -54,14 +58,14 @@ impl FileDisk {
     pub fn open(root: impl AsRef<Path>) -> Result<Self, LockError> {
         let root = root.as_ref().to_path_buf();
         let shown = root.display().to_string();
-        create_root(&root).map_err(|e| error(&shown, "create directory", &e))?;
+        create_root(&root).map_err(|e| disk_error(&shown, "create directory", &e))?;
         let path = root.join(layout::LOCK);
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
-        let lock = lock.map_err(|e| error(&shown, "open LOCK", &e))?;
+        let lock = lock.map_err(|e| disk_error(&shown, "open LOCK", &e))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { root, uses_direct_io: true, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(LockError::InUse { path: shown }),
-            Err(TryLockError::Error(e)) => Err(error(&shown, "lock", &e).into()),
+            Err(TryLockError::Error(e)) => Err(disk_error(&shown, "lock", &e).into()),
         }
     }
 
@@ -76,7 +80,7 @@ impl FileDisk {
         &self.root
     }
 
-    fn at(&self, path: &str) -> PathBuf {
+    fn full_path(&self, path: &str) -> PathBuf {
         debug_assert!(!path.split('/').any(|part| part == ".."), "paths stay below the root");
         self.root.join(path)
     }
@@ -92,54 +96,56 @@ impl Disk for FileDisk {
             OpenMode::Create => options.write(true).create(true),
             OpenMode::CreateNew => options.write(true).create_new(true),
         };
-        let file = options.open(self.at(path)).map_err(|e| error(path, "open", &e))?;
+        let file = options.open(self.full_path(path)).map_err(|e| disk_error(path, "open", &e))?;
         Ok(Arc::new(OpenFile { file, path: path.to_owned(), mode, uses_direct_io: self.uses_direct_io }))
     }
 
     fn list(&self, dir: &str) -> Result<Vec<String>, DiskError> {
-        let entries = match std::fs::read_dir(self.at(dir)) {
+        let entries = match std::fs::read_dir(self.full_path(dir)) {
             Ok(entries) => entries,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(error(dir, "list", &e)),
+            Err(e) => return Err(disk_error(dir, "list", &e)),
         };
         let mut names = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(|e| error(dir, "list", &e))?;
+            let entry = entry.map_err(|e| disk_error(dir, "list", &e))?;
             // Skip names that are not UTF-8. We never create them.
-            names.extend(entry.file_name().into_string());
+            if let Ok(name) = entry.file_name().into_string() {
+                names.push(name);
+            }
         }
         names.sort();
         Ok(names)
     }
 
     fn create_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        std::fs::create_dir_all(self.at(dir)).map_err(|e| error(dir, "create directory", &e))
+        std::fs::create_dir_all(self.full_path(dir)).map_err(|e| disk_error(dir, "create directory", &e))
     }
 
     fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        std::fs::rename(self.at(from), self.at(to)).map_err(|e| error(from, "rename", &e))
+        std::fs::rename(self.full_path(from), self.full_path(to)).map_err(|e| disk_error(from, "rename", &e))
     }
 
     fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
         // A hole past the end changes nothing, but fails on a file system without holes.
         let file = self.open(from, OpenMode::Write)?;
         file.punch_hole(file.len()?, 2 * HOLE_BLOCK_BYTES)?;
-        std::fs::hard_link(self.at(from), self.at(to)).map_err(|e| error(to, "link", &e))
+        std::fs::hard_link(self.full_path(from), self.full_path(to)).map_err(|e| disk_error(to, "link", &e))
     }
 
     fn remove(&self, path: &str) -> Result<(), DiskError> {
-        std::fs::remove_file(self.at(path)).map_err(|e| error(path, "remove", &e))
+        std::fs::remove_file(self.full_path(path)).map_err(|e| disk_error(path, "remove", &e))
     }
 
     fn remove_dir_all(&self, dir: &str) -> Result<(), DiskError> {
-        match std::fs::remove_dir_all(self.at(dir)) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(error(dir, "remove directory", &e)),
+        match std::fs::remove_dir_all(self.full_path(dir)) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(disk_error(dir, "remove directory", &e)),
             _ => Ok(()),
         }
     }
 
     fn space(&self) -> Result<Option<DiskSpace>, DiskError> {
-        let found = rustix::fs::statvfs(&self.root).map_err(|e| error("", "statvfs", &e.into()))?;
+        let found = rustix::fs::statvfs(&self.root).map_err(|e| disk_error("", "statvfs", &e.into()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         // Some network and user-space file systems report a size of 0.
         let known = found.f_blocks > 0;
@@ -147,8 +153,8 @@ impl Disk for FileDisk {
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
-        let opened = File::open(self.at(dir)).map_err(|e| error(dir, "open directory", &e))?;
-        opened.sync_all().map_err(|e| error(dir, "sync directory", &e))
+        let opened = File::open(self.full_path(dir)).map_err(|e| disk_error(dir, "open directory", &e))?;
+        opened.sync_all().map_err(|e| disk_error(dir, "sync directory", &e))
     }
 }
 
@@ -162,13 +168,19 @@ struct OpenFile {
 
 impl OpenFile {
     fn error(&self, op: &'static str, e: &io::Error) -> DiskError {
-        error(&self.path, op, e)
+        disk_error(&self.path, op, e)
     }
 
-    /// Returns `None` if the transfer must go through the page cache instead.
+    /// Runs `transfer` with direct I/O. Returns `None` if it must go through the page cache instead.
     fn try_direct<T>(&self, transfer: impl FnOnce(DirectFile<'_>) -> io::Result<T>) -> Option<io::Result<T>> {
-        let file = self.uses_direct_io.then(|| DirectFile::open(&self.file, self.mode != OpenMode::Read))??;
-        Some(transfer(file)).filter(|result| !result.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::InvalidInput))
+        if !self.uses_direct_io {
+            return None;
+        }
+        match transfer(DirectFile::open(&self.file, self.mode != OpenMode::Read)?) {
+            // The device needs a larger alignment than the transfer has.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => None,
+            result => Some(result),
+        }
     }
 }
 
@@ -216,17 +228,18 @@ impl DiskFile for OpenFile {
 
     fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
         let is_large = parts.iter().map(|part| part.len()).sum::<usize>() >= DIRECT_WRITE_BYTES_MIN;
-        match is_large.then(|| self.try_direct(|file| file.write(offset, parts))).flatten() {
-            Some(written) => written.map_err(|e| self.error("write", &e)),
-            None => self.write_vectored_at(offset, parts),
+        if is_large && let Some(written) = self.try_direct(|file| file.write(offset, parts)) {
+            return written.map_err(|e| self.error("write", &e));
         }
+        self.write_vectored_at(offset, parts)
     }
 
     fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-        match (len >= DIRECT_READ_BYTES_MIN).then(|| self.try_direct(|file| file.read(offset, len))).flatten() {
-            Some(read) => read.map_err(|e| self.error("read", &e)),
-            None => read_to_bytes(self, offset, len),
+        let is_large = len >= DIRECT_READ_BYTES_MIN;
+        if is_large && let Some(read) = self.try_direct(|file| file.read(offset, len)) {
+            return read.map_err(|e| self.error("read", &e));
         }
+        read_to_bytes(self, offset, len)
     }
 
     fn set_len(&self, len: u64) -> Result<(), DiskError> {
@@ -243,8 +256,8 @@ impl DiskFile for OpenFile {
                 Err(rustix::io::Errno::OPNOTSUPP) => self.fill_to(len),
                 reserved => reserved.map_err(|e| self.error("allocate", &e.into())),
             };
-        // ext4 keeps the blocks that it has found, and extends the file over them. That would take all free space, and
-        // can leave a length at which the state file cannot be opened.
+        // When the space runs out, ext4 keeps the blocks that it has found, and extends the file over them. That would
+        // take all free space, and can leave a length at which the state file cannot be opened.
         if matches!(reserved, Err(DiskError::NoSpace { .. })) {
             self.set_len(len_before)?;
         }
@@ -255,13 +268,12 @@ impl DiskFile for OpenFile {
         // A partial block would be overwritten with zeros, which frees nothing.
         let start = offset.next_multiple_of(HOLE_BLOCK_BYTES);
         let len = (offset + len).saturating_sub(start) / HOLE_BLOCK_BYTES * HOLE_BLOCK_BYTES;
-        let punch =
-            || rustix::fs::fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, len);
         if len == 0 {
-            Ok(())
-        } else {
-            rustix::io::retry_on_intr(punch).map_err(|e| self.error("punch a hole", &e.into()))
+            return Ok(());
         }
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, flags, start, len))
+            .map_err(|e| self.error("punch a hole", &e.into()))
     }
 
     fn is_linked(&self) -> Result<bool, DiskError> {
@@ -287,7 +299,8 @@ impl OpenFile {
     }
 }
 
-fn error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
+/// Translates an error of the operating system.
+fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
     let path = path.to_owned();
     match e.kind() {
         io::ErrorKind::NotFound => DiskError::NotFound { path },
@@ -299,9 +312,11 @@ fn error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
 
 /// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
 const IOV_MAX: usize = 1024;
+/// Holes are punched in whole blocks of this size.
 const HOLE_BLOCK_BYTES: u64 = 4 << 10;
-/// Below these sizes, waiting for the device costs more than the page cache does.
+/// The smallest direct write. For less, waiting for the device costs more than the page cache does.
 const DIRECT_WRITE_BYTES_MIN: usize = 256 << 10;
+/// The smallest direct read. Smaller ones are faster through the page cache.
 const DIRECT_READ_BYTES_MIN: usize = 64 << 10;
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! A file wrapper that intercepts allocations and syncs and forwards everything else.
+//! A file wrapper that intercepts allocations and syncs, and forwards everything else.
+//!
+//! A defragmentation uses it to keep its copy out of the last free space, and the lossy disk to fail syncs.
 
 use std::{fmt, sync::Arc};
 
@@ -17,6 +19,7 @@ pub(crate) trait Guard: Send + Sync {
     }
 }
 
+/// A file whose allocations and syncs go through `guard`.
 pub(crate) struct GuardedFile<G> {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) guard: G,

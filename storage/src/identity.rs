@@ -28,7 +28,7 @@ pub struct Identity {
     /// The disk id: random, not 0, drawn when the directory was made.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
-    /// Hash of the list that formed the cluster; 0 before.
+    /// The cluster's ID: the hash of the member list that formed it, or 0 until then.
     #[prost(uint64, tag = "3")]
     pub cluster: u64,
     /// The sorted member list that this member announced during formation. Empty until then.
@@ -38,13 +38,13 @@ pub struct Identity {
     /// existing cluster.
     #[prost(bool, tag = "5")]
     pub formed: bool,
-    /// The disk id this one replaces (its data was set aside); 0 when there is none.
+    /// The member's earlier disk id, whose data was set aside, or 0 if there is none.
     #[prost(uint64, tag = "6")]
     pub replaces: u64,
-    /// Hash of the `--initial-cluster` this directory was started with first.
+    /// The hash of the `--initial-cluster` with which this directory was first started.
     #[prost(uint64, tag = "7")]
     pub initial_cluster: u64,
-    /// The member id in the cluster (etcd's), when known; 0 before.
+    /// The member ID that etcd clients see, or 0 until it is known.
     #[prost(uint64, tag = "8")]
     pub member: u64,
     /// The disk id under which the log was created, or 0 if that is `disk`.
@@ -73,7 +73,7 @@ pub struct Identity {
 /// The ids that a directory gets when it is forced into a new single-member cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Forcing {
-    /// Its new disk id.
+    /// The member's new disk id.
     #[prost(uint64, tag = "1")]
     pub disk: u64,
     /// The new cluster's id.
@@ -87,7 +87,7 @@ pub struct ListedMember {
     /// The member's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its disk id.
+    /// The member's disk id.
     #[prost(uint64, tag = "2")]
     pub disk: u64,
 }
@@ -125,7 +125,7 @@ impl Identity {
         Self { name: name.to_owned(), disk, ..Self::default() }
     }
 
-    /// The salt the log was made with.
+    /// The salt with which the log was created. It stays the same when a forced cluster changes the disk id.
     pub const fn log_salt(&self) -> u64 {
         if self.log_salt == 0 { self.disk } else { self.log_salt }
     }
@@ -148,7 +148,7 @@ impl Identity {
         }
     }
 
-    /// Reads it; `None` in a blank directory.
+    /// Reads the identity file. Returns `None` in a directory without one.
     ///
     /// # Errors
     /// See [`IdentityError`].
@@ -165,7 +165,7 @@ impl Identity {
         Self::decode_file(&bytes).map(Some)
     }
 
-    /// Writes it atomically; durable when this returns.
+    /// Replaces the identity file atomically and durably.
     ///
     /// # Errors
     /// If the disk fails. The file then contains either the old or the new identity.
@@ -182,7 +182,7 @@ impl Identity {
 
     fn encode_file(&self) -> Vec<u8> {
         let body = self.encode_to_vec();
-        let mut out = Vec::with_capacity(HEADER + body.len());
+        let mut out = Vec::with_capacity(HEADER_BYTES + body.len());
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 2]);
@@ -218,14 +218,15 @@ impl Identity {
     }
 }
 
+/// The `N` bytes at offset `at`.
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], IdentityError> {
     bytes.get(at..at + N).and_then(|b| b.try_into().ok()).ok_or(IdentityError::Damaged)
 }
 
 const MAGIC: &[u8; 8] = b"TRIUNEID";
 const VERSION: u16 = 3;
-const HEADER: usize = 20;
-/// Enough for a few hundred members. A longer file is rejected.
+const HEADER_BYTES: usize = 20;
+/// The largest identity file, which is enough for a few hundred members. A longer one counts as damaged.
 const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -289,8 +290,8 @@ mod tests {
         for found in [1, 2] {
             let mut bytes = sample().encode_file();
             bytes[8] = found;
-            let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..16]), &bytes[HEADER..]);
-            bytes[16..HEADER].copy_from_slice(&crc.to_le_bytes());
+            let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..16]), &bytes[HEADER_BYTES..]);
+            bytes[16..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
             let disk = MemDisk::new();
             disk.open(layout::IDENTITY, OpenMode::Create).unwrap().write_at(0, &bytes).unwrap();
 

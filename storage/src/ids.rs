@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-/// One of the logs that share a write-ahead log: the group id, seen from storage.
+/// Identifies one of the logs that share a write-ahead log. A member uses one stream for each group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StreamId(pub u32);
 
-/// The number of a write, dense per replica from 1. 0 means "nothing to wait for".
+/// The number of a replica's write, counted from 1 without gaps. 0 means "nothing to wait for".
 ///
 /// A completion of `n` covers every number ≤ `n`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -1,36 +1,36 @@
-//! The names in a data directory, and setting its data aside.
+//! The names in a member's data directory, and [`retire`], which sets its data aside.
 //!
 //! ```text
-//! LOCK                  who has the directory open; never moved
+//! LOCK                  locked by the process that has the directory open; never moved
 //! CREATED-BY-DEV        only in directories of `triune dev`; never moved
-//! identity              who it is (see `identity`)
+//! identity              the member's name, disk ID and cluster
 //! wal/                  the log of all groups
 //! groups/<id>/state     a group's store
 //! groups/<id>/state.new its successor, while a snapshot arrives
 //! groups/shared         one store for all groups but group 0
 //! mq/<topic>-<n>.log    the queue's segment files
 //! mq/<topic>-<n>.ranges beside a segment file that is a hard link to a file of the log
-//! cache/
-//! retired-<disk id>/    data of a disk id that may no longer vote, for a person to look at
+//! cache/                the cache's saved memory class
+//! retired-<disk id>/    the data of a disk ID that may no longer vote, kept for an operator
 //! ```
 
 use crate::{Disk, DiskError};
 
-/// The lock file.
+/// The file that a process locks while it uses the directory.
 pub const LOCK: &str = "LOCK";
 /// Marks a directory that `triune dev` created and may empty.
 pub const DEV_MARK: &str = "CREATED-BY-DEV";
-/// The identity file.
+/// The file that stores the [`Identity`](crate::Identity).
 pub const IDENTITY: &str = "identity";
 /// The identity file while it is written.
 pub(crate) const IDENTITY_NEW: &str = "identity.new";
-/// The log's directory.
+/// The directory of the write-ahead log.
 pub const WAL: &str = "wal";
-/// The groups' directory.
+/// The directory of the state files.
 pub const GROUPS: &str = "groups";
-/// The queue's directory.
+/// The directory of the queue's segment files.
 pub const MQ: &str = "mq";
-/// The cache's directory.
+/// The directory in which the cache saves its memory class.
 pub const CACHE: &str = "cache";
 
 /// The directory of group `id`.
@@ -61,9 +61,11 @@ pub fn retire(disk: &dyn Disk, disk_id: u64) -> Result<String, DiskError> {
     let target = format!("retired-{disk_id:016x}");
     disk.create_dir_all(&target)?;
     disk.sync_dir("")?;
+
     let mut names = disk.list("")?;
+    names.retain(|name| name != LOCK && name != DEV_MARK && !name.starts_with("retired-"));
     names.sort_by_key(|name| name != IDENTITY);
-    for name in names.iter().filter(|name| *name != LOCK && *name != DEV_MARK && !name.starts_with("retired-")) {
+    for name in &names {
         disk.rename(name, &format!("{target}/{name}"))?;
         disk.sync_dir(&target)?;
         disk.sync_dir("")?;

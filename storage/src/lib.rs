@@ -23,7 +23,7 @@
 //! let entry = Entry { position: Position::new(1, 1), head: "put a 1".into(), ..Entry::default() };
 //! let batch = StreamBatch { stream: StreamId(0), seq: IoSeq(1), entries: vec![entry], ..StreamBatch::default() };
 //! wal.append(&[batch])?; // many streams, one write
-//! wal.sync()?; // only now may anybody be told
+//! wal.sync()?; // only now may the write be acknowledged
 //! drop(wal);
 //!
 //! let (wal, recovered) = Wal::open(disk, "wal", WalConfig::default())?;
@@ -37,8 +37,12 @@
 //! across its streams. **Limits.** Corruption in the last batch before a power loss is treated as a torn write (policy
 //! `watermark`). A disk that falsely reports a successful `sync` is not detected.
 //!
-//! **Features.** `file`: the real disk and the lossy one. `redb`: an ordered store on disk. `conformance`: the suite
-//! that an implementation of [`Disk`] or [`OrderedStore`] should pass. `testing`: what simulators and fuzzers need.
+//! | feature | adds |
+//! |---|---|
+//! | `file` | the real disk, and one that loses unsynced writes when its process dies |
+//! | `redb` | an ordered store on a disk |
+//! | `conformance` | the suite that an implementation of [`Disk`] or [`OrderedStore`] should pass |
+//! | `testing` | what only simulators and fuzzers need |
 
 #![forbid(unsafe_code)]
 

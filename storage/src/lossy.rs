@@ -1,13 +1,17 @@
-//! A test disk on which `kill -9` acts like a power loss: bytes and names stay in process memory until they are synced.
-//! It is slow and uses much memory. This module also defines the `--disk` modes.
+//! A disk for tests with real processes, on which `kill -9` acts like a power loss. The flag `--disk` selects it through
+//! [`DiskMode`].
+//!
+//! It wraps a *real* disk, and keeps bytes and names in the memory of the process until they are synced. It is slow and
+//! uses much memory.
 //!
 //! ```text
-//! write ──▶ unsynced pages ──sync──▶ file has a durable name? yes ─▶ real file + fdatasync
-//! (memory)                              no ─▶ synced pages (memory), until sync_dir makes the name
-//! names  ──▶ pending operations ──sync_dir──▶ real directory + fsync
+//! write ──▶ dirty pages ──sync──▶ is the file's name durable?  yes ─▶ real file, fdatasync
+//!           (memory)                                           no ──▶ synced pages (memory), until sync_dir
+//! names ──▶ pending operations ──sync_dir──▶ real directory, fsync
 //! ```
-//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories, hard
-//! links and holes are made immediately. A directory is flushed before it is renamed, and the rename is immediate.
+//!
+//! Space is allocated at sync time, so a full disk fails `sync` instead of `allocate`. Directories, hard links and holes
+//! are made at once. A directory is renamed at once too, after all pending names have been applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,10 +19,12 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use crate::disk::parent;
 use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
-/// How a member treats its disk: `--disk lossy`, `--disk lossy,nosync`, `--disk fail-sync=N`. The default is plain.
+/// The faults that a member's disk simulates: `--disk lossy`, `--disk lossy,nosync` or `--disk fail-sync=N`. The
+/// default has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct DiskMode {
     /// Unsynced bytes and names live in process memory only.
@@ -76,18 +82,22 @@ struct LossyDisk {
 }
 
 struct Shared {
+    /// The real disk.
     under: Arc<dyn Disk>,
     mode: DiskMode,
+    /// The number of syncs so far, of files and directories.
     syncs: AtomicU64,
     names: Mutex<Names>,
 }
 
+/// The differences between the names that this process sees and those on the real disk.
 #[derive(Default)]
 struct Names {
     /// The files opened or created here, by current name.
     files: BTreeMap<String, Arc<Mutex<Inode>>>,
     /// Names that were removed here but still exist on the underlying disk.
     hidden: BTreeSet<String>,
+    /// The changes of names that the real disk does not have yet, oldest first.
     pending: Vec<NameOp>,
 }
 
@@ -99,6 +109,7 @@ enum NameOp {
 }
 
 impl NameOp {
+    /// Whether a sync of `dir` covers the operation.
     fn touches(&self, dir: &str) -> bool {
         match self {
             Self::Link(path, _) | Self::Remove(path) => parent(path) == dir,
@@ -106,7 +117,7 @@ impl NameOp {
         }
     }
 
-    /// Whether it concerns something below a directory, given with its slash.
+    /// Whether the operation concerns a path below a directory, which is given with its final slash.
     fn is_below(&self, below: &str) -> bool {
         match self {
             Self::Link(path, _) | Self::Remove(path) => path.starts_with(below),
@@ -115,20 +126,25 @@ impl NameOp {
     }
 }
 
+/// Pages of a file, by their number.
+type Pages = BTreeMap<u64, Box<[u8; PAGE_BYTES]>>;
+
 /// One file's synced and unsynced contents.
+#[derive(Default)]
 struct Inode {
     /// The real file, once its name is durable.
     real: Option<Arc<dyn DiskFile>>,
     /// Pages written since the last sync, or since creation if there is no real file.
-    dirty: BTreeMap<u64, Box<[u8; PAGE]>>,
-    /// Without a real file: pages as of the last sync, and the length then.
-    synced: BTreeMap<u64, Box<[u8; PAGE]>>,
+    dirty: Pages,
+    /// The pages as of the last sync, while there is no real file.
+    synced: Pages,
+    /// The length at the last sync.
     synced_len: u64,
     len: u64,
-    /// The shortest it was since the last sync: real bytes beyond read as zero.
+    /// The shortest length since the last sync. The real file's bytes beyond it read as zero.
     len_min: u64,
     /// Space to reserve on the real file.
-    allocate: u64,
+    reserved_len: u64,
 }
 
 impl LossyDisk {
@@ -144,18 +160,19 @@ impl Shared {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a sync; `Ok(false)` when it is to do nothing.
-    fn sync_counts(&self, path: &str) -> Result<bool, DiskError> {
+    /// Counts a sync, and fails it if the mode says so. Returns whether it should be performed.
+    fn count_sync(&self, path: &str) -> Result<bool, DiskError> {
         let n = self.syncs.fetch_add(1, Ordering::Relaxed) + 1;
         if self.mode.fail_sync.is_some_and(|fail| n >= fail) {
             let reason = format!("injected failure (fail-sync={n})");
             return Err(DiskError::Io { path: path.to_owned(), op: "sync", reason });
         }
         // The identity is always synced, so that tests see lost data instead of a new member.
-        let who = path.is_empty() || path == layout::IDENTITY || path == layout::IDENTITY_NEW;
-        Ok(!self.mode.nosync || who)
+        let is_identity = path.is_empty() || path == layout::IDENTITY || path == layout::IDENTITY_NEW;
+        Ok(!self.mode.nosync || is_identity)
     }
 
+    /// Returns the file that has this name now, and opens the real one on first use.
     fn find(&self, names: &mut Names, path: &str) -> Result<Option<Arc<Mutex<Inode>>>, DiskError> {
         if let Some(found) = names.files.get(path) {
             return Ok(Some(Arc::clone(found)));
@@ -174,7 +191,7 @@ impl Shared {
     }
 
     /// Applies the selected pending name operations to the real disk.
-    fn settle(&self, names: &mut Names, which: impl Fn(&NameOp) -> bool) -> Result<(), DiskError> {
+    fn apply_names(&self, names: &mut Names, which: impl Fn(&NameOp) -> bool) -> Result<(), DiskError> {
         let pending = std::mem::take(&mut names.pending);
         let mut rest = pending.into_iter();
         for op in rest.by_ref() {
@@ -182,13 +199,13 @@ impl Shared {
                 names.pending.push(op);
                 continue;
             }
-            if let Err(error) = self.settle_one(&op) {
+            if let Err(error) = self.apply_name(&op) {
                 names.pending.push(op);
                 names.pending.extend(rest);
                 return Err(error);
             }
         }
-        let still: BTreeSet<String> = names
+        let still_pending: BTreeSet<String> = names
             .pending
             .iter()
             .filter_map(|op| match op {
@@ -196,11 +213,11 @@ impl Shared {
                 NameOp::Link(..) => None,
             })
             .collect();
-        names.hidden.retain(|path| still.contains(path));
+        names.hidden.retain(|path| still_pending.contains(path));
         Ok(())
     }
 
-    fn settle_one(&self, op: &NameOp) -> Result<(), DiskError> {
+    fn apply_name(&self, op: &NameOp) -> Result<(), DiskError> {
         match op {
             NameOp::Link(path, inode) => {
                 let real = self.under.open(path, OpenMode::Create)?;
@@ -235,7 +252,7 @@ impl Disk for LossyDisk {
             (Some(inode), _) => inode,
             (None, OpenMode::Read | OpenMode::Write) => return Err(DiskError::NotFound { path: path.to_owned() }),
             (None, OpenMode::Create | OpenMode::CreateNew) => {
-                let inode = Arc::new(Mutex::new(Inode::new()));
+                let inode = Arc::new(Mutex::new(Inode::default()));
                 names.files.insert(path.to_owned(), Arc::clone(&inode));
                 names.pending.push(NameOp::Link(path.to_owned(), Arc::clone(&inode)));
                 inode
@@ -265,9 +282,9 @@ impl Disk for LossyDisk {
         }
         let mut names = self.shared.names();
         let Some(inode) = self.shared.find_file(&mut names, from)? else {
-            // A directory: settle all below it and move it for real.
+            // A directory: apply the pending names, and rename it on the real disk.
             let below = format!("{from}/");
-            self.shared.settle(&mut names, |_| true)?;
+            self.shared.apply_names(&mut names, |_| true)?;
             names.files.retain(|path, _| !path.starts_with(&below));
             return self.shared.under.rename(from, to);
         };
@@ -303,7 +320,7 @@ impl Disk for LossyDisk {
         if self.shared.mode.lossy {
             // An operation below the directory may depend on any earlier one, so apply all of them.
             if names.pending.iter().any(|op| op.is_below(&below)) {
-                self.shared.settle(&mut names, |_| true)?;
+                self.shared.apply_names(&mut names, |_| true)?;
             }
             names.files.retain(|path, _| !path.starts_with(&below));
         }
@@ -315,19 +332,19 @@ impl Disk for LossyDisk {
     }
 
     fn sync_dir(&self, dir: &str) -> Result<(), DiskError> {
-        if !self.shared.sync_counts(dir)? {
+        if !self.shared.count_sync(dir)? {
             return Ok(());
         }
         if self.shared.mode.lossy {
             let mut names = self.shared.names();
-            self.shared.settle(&mut names, |op| op.touches(dir))?;
+            self.shared.apply_names(&mut names, |op| op.touches(dir))?;
         }
         self.shared.under.sync_dir(dir)
     }
 }
 
 impl Shared {
-    /// As `find`, but `None` for a directory.
+    /// Like [`Self::find`], but returns `None` for a directory.
     fn find_file(&self, names: &mut Names, path: &str) -> Result<Option<Arc<Mutex<Inode>>>, DiskError> {
         match self.find(names, path) {
             // Opening a directory for writing fails (EISDIR).
@@ -338,31 +355,20 @@ impl Shared {
 }
 
 impl Inode {
-    fn new() -> Self {
-        Self {
-            real: None,
-            dirty: BTreeMap::new(),
-            synced: BTreeMap::new(),
-            synced_len: 0,
-            len: 0,
-            len_min: 0,
-            allocate: 0,
-        }
-    }
-
+    /// Wraps a file that exists on the real disk.
     fn of(real: Arc<dyn DiskFile>) -> Result<Self, DiskError> {
         let len = real.len()?;
-        Ok(Self { real: Some(real), len, len_min: len, ..Self::new() })
+        Ok(Self { real: Some(real), len, len_min: len, ..Self::default() })
     }
 
     /// The page as the last sync left it.
-    fn clean_page(&self, number: u64) -> Result<Box<[u8; PAGE]>, DiskError> {
-        let mut page = Box::new([0; PAGE]);
+    fn clean_page(&self, number: u64) -> Result<Box<[u8; PAGE_BYTES]>, DiskError> {
+        let mut page = Box::new([0; PAGE_BYTES]);
         let Some(real) = &self.real else {
             return Ok(self.synced.get(&number).cloned().unwrap_or(page));
         };
-        let start = number * PAGE as u64;
-        let wanted = usize::try_from(self.len_min.saturating_sub(start)).unwrap_or(usize::MAX).min(PAGE);
+        let start = number * PAGE_BYTES as u64;
+        let wanted = usize::try_from(self.len_min.saturating_sub(start)).unwrap_or(usize::MAX).min(PAGE_BYTES);
         if let Some(target) = page.get_mut(..wanted).filter(|target| !target.is_empty()) {
             real.read_at(start, target)?;
         }
@@ -380,8 +386,8 @@ impl Inode {
         let mut done = 0;
         while done < wanted {
             let at = offset + done as u64;
-            let (number, inside) = (at / PAGE as u64, (at % PAGE as u64) as usize);
-            let n = (PAGE - inside).min(wanted - done);
+            let (number, inside) = page_and_offset(at);
+            let n = (PAGE_BYTES - inside).min(wanted - done);
             let clean;
             let page = match self.dirty.get(&number) {
                 Some(page) => page,
@@ -402,8 +408,8 @@ impl Inode {
         let mut done = 0;
         while let Some(rest) = data.get(done..).filter(|rest| !rest.is_empty()) {
             let at = offset + done as u64;
-            let (number, inside) = (at / PAGE as u64, (at % PAGE as u64) as usize);
-            let n = (PAGE - inside).min(rest.len());
+            let (number, inside) = page_and_offset(at);
+            let n = (PAGE_BYTES - inside).min(rest.len());
             if !self.dirty.contains_key(&number) {
                 let page = self.clean_page(number)?;
                 self.dirty.insert(number, page);
@@ -421,8 +427,7 @@ impl Inode {
     fn set_len(&mut self, len: u64) -> Result<(), DiskError> {
         if len < self.len {
             // What is cut must read as zero when the file grows again.
-            let number = len / PAGE as u64;
-            let inside = (len % PAGE as u64) as usize;
+            let (number, inside) = page_and_offset(len);
             if inside > 0 {
                 let mut page = match self.dirty.remove(&number) {
                     Some(page) => page,
@@ -431,19 +436,15 @@ impl Inode {
                 page.get_mut(inside..).unwrap_or_default().fill(0);
                 self.dirty.insert(number, page);
             }
-            self.dirty.split_off(&len.div_ceil(PAGE as u64));
+            self.dirty.split_off(&len.div_ceil(PAGE_BYTES as u64));
             if self.real.is_none() {
-                self.synced_cut(len);
+                // The synced pages go at once too. A power loss then loses more than it must, but never less.
+                self.synced.split_off(&len.div_ceil(PAGE_BYTES as u64));
             }
             self.len_min = self.len_min.min(len);
         }
         self.len = len;
         Ok(())
-    }
-
-    /// Without a real file a shrink forgets synced pages at once: it loses more than it must, never less.
-    fn synced_cut(&mut self, len: u64) {
-        self.synced.split_off(&len.div_ceil(PAGE as u64));
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
@@ -462,18 +463,15 @@ impl Inode {
         Ok(())
     }
 
-    fn write_back(&self, real: &dyn DiskFile, pages: &BTreeMap<u64, Box<[u8; PAGE]>>) -> Result<(), DiskError> {
+    /// Brings the real file to the current length and contents, and syncs it.
+    fn write_back(&self, real: &dyn DiskFile, pages: &Pages) -> Result<(), DiskError> {
         if real.len()? > self.len_min {
             real.set_len(self.len_min)?;
         }
-        if self.allocate.min(self.len) > real.len()? {
-            real.allocate(self.allocate.min(self.len))?;
+        if self.reserved_len.min(self.len) > real.len()? {
+            real.allocate(self.reserved_len.min(self.len))?;
         }
-        for (number, page) in pages {
-            let start = number * PAGE as u64;
-            let n = usize::try_from(self.len.saturating_sub(start)).unwrap_or(usize::MAX).min(PAGE);
-            real.write_at(start, page.get(..n).unwrap_or(&[]))?;
-        }
+        write_pages(real, pages, self.len)?;
         if real.len()? != self.len {
             real.set_len(self.len)?;
         }
@@ -483,14 +481,10 @@ impl Inode {
     /// Creates the real file with the synced contents, once its name is durable.
     fn materialize(&mut self, real: Arc<dyn DiskFile>) -> Result<(), DiskError> {
         real.set_len(0)?;
-        if self.allocate > 0 {
-            real.allocate(self.allocate.min(self.synced_len))?;
+        if self.reserved_len > 0 {
+            real.allocate(self.reserved_len.min(self.synced_len))?;
         }
-        for (number, page) in &self.synced {
-            let start = number * PAGE as u64;
-            let n = usize::try_from(self.synced_len.saturating_sub(start)).unwrap_or(usize::MAX).min(PAGE);
-            real.write_at(start, page.get(..n).unwrap_or(&[]))?;
-        }
+        write_pages(&*real, &self.synced, self.synced_len)?;
         real.set_len(self.synced_len)?;
         real.sync()?;
         self.synced.clear();
@@ -531,7 +525,7 @@ impl DiskFile for LossyFile {
 
     fn allocate(&self, len: u64) -> Result<(), DiskError> {
         let mut inode = lock(&self.inode);
-        inode.allocate = inode.allocate.max(len);
+        inode.reserved_len = inode.reserved_len.max(len);
         if len > inode.len { inode.set_len(len) } else { Ok(()) }
     }
 
@@ -544,7 +538,7 @@ impl DiskFile for LossyFile {
     }
 
     fn sync(&self) -> Result<(), DiskError> {
-        if self.shared.sync_counts(&self.path)? { lock(&self.inode).sync() } else { Ok(()) }
+        if self.shared.count_sync(&self.path)? { lock(&self.inode).sync() } else { Ok(()) }
     }
 }
 
@@ -556,7 +550,7 @@ struct SyncCounter {
 
 impl Guard for SyncCounter {
     fn sync(&self, file: &dyn DiskFile) -> Result<(), DiskError> {
-        if self.shared.sync_counts(&self.path)? { file.sync() } else { Ok(()) }
+        if self.shared.count_sync(&self.path)? { file.sync() } else { Ok(()) }
     }
 }
 
@@ -564,11 +558,22 @@ fn lock(inode: &Mutex<Inode>) -> MutexGuard<'_, Inode> {
     inode.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(dir, _)| dir)
+/// The page that has the byte at `offset`, and the byte's offset in that page.
+const fn page_and_offset(offset: u64) -> (u64, usize) {
+    (offset / PAGE_BYTES as u64, (offset % PAGE_BYTES as u64) as usize)
 }
 
-const PAGE: usize = 4096;
+/// Writes the part of each page that lies below `len`.
+fn write_pages(real: &dyn DiskFile, pages: &Pages, len: u64) -> Result<(), DiskError> {
+    for (number, page) in pages {
+        let start = number * PAGE_BYTES as u64;
+        let count = usize::try_from(len.saturating_sub(start)).unwrap_or(usize::MAX).min(PAGE_BYTES);
+        real.write_at(start, page.get(..count).unwrap_or(&[]))?;
+    }
+    Ok(())
+}
+
+const PAGE_BYTES: usize = 4096;
 
 #[cfg(test)]
 mod tests {

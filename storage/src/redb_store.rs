@@ -1,13 +1,15 @@
-//! [`OrderedStore`] on redb, over our [`Disk`]: one redb table per [`Table`], one redb transaction per batch, durable
-//! with two syncs (commit and quick repair), so that reopening after a full disk needs no repair.
+//! [`RedbStore`]: an [`OrderedStore`] in one redb file on a [`Disk`]. It is the member's state file.
 //!
-//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`: a decayed value is reported, never served.
+//! Each [`Table`] is a redb table, and each batch a redb transaction. A commit takes two syncs (redb's *quick repair*),
+//! so that reopening the file needs no repair. The *engine* is redb's open database together with its file.
+//!
+//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`, so a damaged value is reported and never served.
 //! Damage to the tree around the values could hide rows, so opening the store verifies redb's checksum of every page.
 //!
 //! 1. A failed commit poisons the store, unless the disk was full. In that case redb can no longer read, so it is
 //!    reopened in place, as after a crash, and later commits proceed normally.
 //! 2. Reads see the last commit that returned `Ok`, or one that failed after it was durable.
-//! 3. A view remains usable after such a reopen, because the rows are the same.
+//! 3. A view remains usable after such a reopen if nothing was committed since it began. Otherwise its reads may fail.
 
 mod backend;
 mod defrag;
@@ -23,6 +25,7 @@ use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, TableDefi
 
 use self::backend::Backend;
 use self::defrag::Journal;
+use crate::disk::parent;
 use crate::{Disk, DiskError, DiskFile, KeyRange, OpenMode, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 
 pub use self::defrag::Defragmentation;
@@ -42,10 +45,11 @@ impl Default for RedbConfig {
 
 /// An ordered store in one file.
 pub struct RedbStore {
-    /// Replaced at the end of a [`Defragmentation`].
+    /// The current file. The end of a [`Defragmentation`] replaces it.
     engine: RwLock<Arc<Engine>>,
     path: String,
-    /// `Some` during a defragmentation. Each commit and each of its steps holds the lock throughout.
+    /// The commits that a running defragmentation has yet to copy, or `None` if none runs. Each commit and each step of
+    /// a defragmentation keeps this locked throughout.
     journal: Mutex<Option<Journal>>,
     poisoned: AtomicBool,
 }
@@ -57,28 +61,28 @@ impl RedbStore {
     /// # Errors
     /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is damaged or not a store.
     pub fn open(disk: &dyn Disk, path: &str, config: RedbConfig) -> Result<Self, StoreError> {
-        let there = match disk.open(path, OpenMode::Read) {
+        let exists = match disk.open(path, OpenMode::Read) {
             Ok(_) => true,
             Err(DiskError::NotFound { .. }) => false,
             Err(error) => return Err(error.into()),
         };
-        if !there {
+        if !exists {
             // Create it under a temporary name, so that a crash leaves no partial store.
             let making = format!("{path}.making");
             let file = disk.open(&making, OpenMode::Create)?;
             file.set_len(0)?;
-            drop(open_engine(Backend::sparse(&file), &config, false)?);
+            drop(open_engine(Backend::sparse(&file), &config, Verify::No)?);
             file.sync()?;
             disk.rename(&making, path)?;
         }
         defrag::remove_copy(disk, path)?;
-        let engine = RwLock::new(Arc::new(Engine::open(disk.open(path, OpenMode::Create)?, config, true)?));
+        let engine = RwLock::new(Arc::new(Engine::open(disk.open(path, OpenMode::Create)?, config, Verify::AllPages)?));
         disk.sync_dir(parent(path))?;
         Ok(Self { engine, path: path.to_owned(), journal: Mutex::new(None), poisoned: AtomicBool::new(false) })
     }
 
-    /// Moves the rows to the front of the file and cuts off the rest. It needs no free space, but reads wait, and views
-    /// fare as when a full disk closes the engine.
+    /// Moves the rows to the front of the file and cuts off the rest. It needs no free space, but it closes the engine:
+    /// reads wait, and views behave as after a full disk (rule 3).
     fn compact_in_place(&self) -> Result<(), StoreError> {
         let engine = self.engine();
         let _writer = engine.writer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -87,11 +91,8 @@ impl RedbStore {
         }
         let mut database = engine.database.write().unwrap_or_else(PoisonError::into_inner);
         *database = None;
-        let compacted = open_engine(Backend::sparse(&engine.file), &engine.config, false).and_then(|mut reopened| {
-            reopened.compact().map_err(|e| engine_error(e.into()))?;
-            Ok(reopened)
-        });
-        if compacted.as_ref().is_err_and(|error| !matches!(error, StoreError::Disk(DiskError::NoSpace { .. }))) {
+        let compacted = engine.open_and_compact();
+        if compacted.as_ref().is_err_and(|error| !error.is_full()) {
             self.poisoned.store(true, Ordering::Release);
         }
         *database = Some(compacted?);
@@ -124,36 +125,50 @@ impl RedbStore {
     }
 }
 
+/// Whether opening a database checks its pages. That reads all of them, so only the first opening does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verify {
+    AllPages,
+    No,
+}
+
 /// One open file, shared by the store and its views.
 #[derive(Debug)]
 struct Engine {
     file: Arc<dyn DiskFile>,
     config: RedbConfig,
-    /// `None` from a full disk until it is opened again.
+    /// The open database. `None` after a full disk has closed it, until it is opened again.
     database: RwLock<Option<Database>>,
-    /// One writer at a time.
+    /// Locked by the one writer, also while it reopens the database.
     writer: Mutex<()>,
     /// How many commits succeeded.
     commits: AtomicU64,
 }
 
 impl Engine {
-    fn open(file: Arc<dyn DiskFile>, config: RedbConfig, verifies: bool) -> Result<Self, StoreError> {
-        let database = RwLock::new(Some(open_engine(Backend::sparse(&file), &config, verifies)?));
+    fn open(file: Arc<dyn DiskFile>, config: RedbConfig, verify: Verify) -> Result<Self, StoreError> {
+        let database = RwLock::new(Some(open_engine(Backend::sparse(&file), &config, verify)?));
         Ok(Self { file, config, database, writer: Mutex::new(()), commits: AtomicU64::new(0) })
     }
 
     /// Runs an operation on the database, reopening it first if a full disk closed it.
-    fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
+    fn with_database<T>(&self, work: impl FnOnce(&Database) -> Result<T, StoreError>) -> Result<T, StoreError> {
         loop {
             if let Some(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
                 return work(database);
             }
             let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
             if database.is_none() {
-                *database = Some(open_engine(Backend::sparse(&self.file), &self.config, false)?);
+                *database = Some(open_engine(Backend::sparse(&self.file), &self.config, Verify::No)?);
             }
         }
+    }
+
+    /// Opens the closed database, and compacts it before anybody else can use it.
+    fn open_and_compact(&self) -> Result<Database, StoreError> {
+        let mut database = open_engine(Backend::sparse(&self.file), &self.config, Verify::No)?;
+        database.compact().map_err(engine_error)?;
+        Ok(database)
     }
 
     /// Waits for page reads in progress, then closes the engine.
@@ -164,24 +179,25 @@ impl Engine {
     /// Reopens at once, so that reads need not wait, and frees the pages that views have held.
     fn reopen_on_full_disk(&self) -> Result<(), StoreError> {
         self.close();
-        if let Err(error) = self.with(|_| Ok(())) {
+        if let Err(error) = self.with_database(|_| Ok(())) {
             // The next read tries again.
             tracing::warn!(%error, "the store could not be reopened after the disk filled up");
             return Ok(());
         }
         // redb frees those pages only at the end of a commit, which is too late for a batch that needs them. This commit
         // changes no row, so it is not counted.
-        match self.with(|database| write(database, &StoreBatch::default())) {
+        match self.with_database(|database| write(database, &StoreBatch::default())) {
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => self.close(),
             result => result?,
         }
         Ok(())
     }
 
+    /// Begins a read transaction.
     fn snapshot(&self) -> Result<Snapshot, StoreError> {
         // Before the transaction begins: a commit in between makes the snapshot newer than it says, never older.
         let commits = self.commits.load(Ordering::Acquire);
-        let txn = self.with(|database| database.begin_read().map_err(|e| engine_error(e.into())))?;
+        let txn = self.with_database(|database| database.begin_read().map_err(engine_error))?;
         Ok(Snapshot { txn, tables: BTreeMap::new(), commits })
     }
 
@@ -192,21 +208,23 @@ impl Engine {
     }
 
     fn commit(&self, batch: &StoreBatch) -> Result<(), StoreError> {
-        self.with(|database| write(database, batch))?;
+        self.with_database(|database| write(database, batch))?;
         self.commits.fetch_add(1, Ordering::Release);
         Ok(())
     }
 }
 
+/// Commits `batch` in one transaction.
 fn write(database: &Database, batch: &StoreBatch) -> Result<(), StoreError> {
-    let mut txn = database.begin_write().map_err(|e| engine_error(e.into()))?;
+    let mut txn = database.begin_write().map_err(engine_error)?;
     txn.set_quick_repair(true);
+    // The open tables borrow the transaction, so they must be dropped before it commits.
     {
         let mut tables = BTreeMap::new();
         let mut value_buf = Vec::new();
         for (table, key, value) in &batch.ops {
             if let std::collections::btree_map::Entry::Vacant(vacant) = tables.entry(*table) {
-                vacant.insert(txn.open_table(definition(&name(*table))).map_err(|e| engine_error(e.into()))?);
+                vacant.insert(txn.open_table(definition(&table_name(*table))).map_err(engine_error)?);
             }
             let Some(opened) = tables.get_mut(table) else { continue };
             let done = match value {
@@ -218,10 +236,10 @@ fn write(database: &Database, batch: &StoreBatch) -> Result<(), StoreError> {
                 }
                 None => opened.remove(&**key).map(drop),
             };
-            done.map_err(|e| engine_error(e.into()))?;
+            done.map_err(engine_error)?;
         }
     }
-    txn.commit().map_err(|e| engine_error(e.into()))
+    txn.commit().map_err(engine_error)
 }
 
 impl OrderedStore for RedbStore {
@@ -244,10 +262,11 @@ impl OrderedStore for RedbStore {
             Err(StoreError::Disk(DiskError::NoSpace { .. })) => engine.reopen_on_full_disk(),
             done => done.clone(),
         };
-        usable.inspect_err(|error| {
+        if let Err(error) = usable {
             tracing::warn!(%error, "store poisoned");
             self.poisoned.store(true, Ordering::Release);
-        })?;
+            return Err(error);
+        }
         done
     }
 
@@ -265,13 +284,15 @@ impl fmt::Debug for RedbStore {
     }
 }
 
-type Opened = Option<Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>>;
+/// A table in a read transaction, or `None` if no batch has written it yet.
+type OpenTable = Option<Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>>;
 
+/// A read transaction of redb.
 struct Snapshot {
     txn: ReadTransaction,
-    /// Tables opened so far; `None` for one that no batch wrote yet.
-    tables: BTreeMap<Table, Opened>,
-    /// A lower bound on the commits that it includes.
+    /// The tables that were opened so far.
+    tables: BTreeMap<Table, OpenTable>,
+    /// A lower bound on the number of commits that the snapshot includes.
     commits: u64,
 }
 
@@ -282,15 +303,15 @@ struct RedbView {
 }
 
 impl RedbView {
-    fn table(&self, table: Table) -> Result<Opened, StoreError> {
+    fn table(&self, table: Table) -> Result<OpenTable, StoreError> {
         let mut snapshot = self.snapshot.borrow_mut();
         if let Some(opened) = snapshot.tables.get(&table) {
             return Ok(opened.clone());
         }
-        let opened = match snapshot.txn.open_table(definition(&name(table))) {
+        let opened = match snapshot.txn.open_table(definition(&table_name(table))) {
             Ok(opened) => Some(Arc::new(opened)),
             Err(TableError::TableDoesNotExist(_)) => None,
-            Err(error) => return Err(engine_error(error.into())),
+            Err(error) => return Err(engine_error(error)),
         };
         snapshot.tables.insert(table, opened.clone());
         Ok(opened)
@@ -315,8 +336,8 @@ impl StoreView for RedbView {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.read(|| {
             let Some(opened) = self.table(table)? else { return Ok(None) };
-            let Some(found) = opened.get(key).map_err(|e| engine_error(e.into()))? else { return Ok(None) };
-            checked(table, key, found.value()).map(|value| Some(Bytes::copy_from_slice(value)))
+            let Some(found) = opened.get(key).map_err(engine_error)? else { return Ok(None) };
+            verified_value(table, key, found.value()).map(|value| Some(Bytes::copy_from_slice(value)))
         })
     }
 
@@ -330,19 +351,20 @@ impl StoreView for RedbView {
         if crate::store::is_empty_range(&range) {
             return Ok(());
         }
+        // `read` may run the scan twice. The second run skips the rows that `visit` has already seen.
         let mut visited = 0;
         self.read(|| {
             let Some(opened) = self.table(table)? else { return Ok(()) };
-            let mut pairs = opened.range::<&[u8]>(range).map_err(|e| engine_error(e.into()))?;
+            let mut pairs = opened.range::<&[u8]>(range).map_err(engine_error)?;
             let mut passed = 0;
             while let Some(pair) = if reverse { pairs.next_back() } else { pairs.next() } {
-                let (key, value) = pair.map_err(|e| engine_error(e.into()))?;
+                let (key, value) = pair.map_err(engine_error)?;
                 passed += 1;
                 if passed <= visited {
                     continue;
                 }
                 visited = passed;
-                let value = checked(table, key.value(), value.value())?;
+                let value = verified_value(table, key.value(), value.value())?;
                 if !visit(key.value(), value) {
                     break;
                 }
@@ -352,14 +374,15 @@ impl StoreView for RedbView {
     }
 }
 
-fn open_engine(backend: Backend, config: &RedbConfig, verifies: bool) -> Result<Database, StoreError> {
+fn open_engine(backend: Backend, config: &RedbConfig, verify: Verify) -> Result<Database, StoreError> {
     let mut builder = Database::builder();
-    builder.set_cache_size(config.cache_bytes).set_check_integrity_on_open(verifies);
-    builder.create_with_backend(backend).map_err(|e| engine_error(e.into()))
+    builder.set_cache_size(config.cache_bytes).set_check_integrity_on_open(verify == Verify::AllPages);
+    builder.create_with_backend(backend).map_err(engine_error)
 }
 
-/// Extracts our own error from redb's wrapper.
-fn engine_error(error: redb::Error) -> StoreError {
+/// Translates an error of redb. An error of the disk comes back as itself, so that a full disk is recognised.
+fn engine_error(error: impl Into<redb::Error>) -> StoreError {
+    let error = error.into();
     match &error {
         redb::Error::Io(io) => match io.get_ref().and_then(|inner| inner.downcast_ref::<DiskError>()) {
             Some(disk) => StoreError::Disk(disk.clone()),
@@ -369,7 +392,8 @@ fn engine_error(error: redb::Error) -> StoreError {
     }
 }
 
-fn checked<'v>(table: Table, key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StoreError> {
+/// Checks the checksum of a stored value, and returns the value without it.
+fn verified_value<'v>(table: Table, key: &[u8], stored: &'v [u8]) -> Result<&'v [u8], StoreError> {
     let corrupt = StoreError::Corrupt { table: table.0 };
     let Some((crc, value)) = stored.split_first_chunk::<4>() else { return Err(corrupt) };
     if u32::from_le_bytes(*crc) == checksum(table, key, value) { Ok(value) } else { Err(corrupt) }
@@ -379,11 +403,7 @@ fn checksum(table: Table, key: &[u8], value: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&[table.0]), key), value)
 }
 
-fn parent(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(dir, _)| dir)
-}
-
-fn name(table: Table) -> String {
+fn table_name(table: Table) -> String {
     format!("t{}", table.0)
 }
 

@@ -1,8 +1,8 @@
-//! A replica's rows on disk, as flushes, snapshots and backups need them.
+//! The trait [`StateFile`]: a replica's rows on disk, as the member's flushes, snapshots and backups need them.
 //!
 //! Most values are rows of an [`OrderedStore`]. A state file may keep the values of one table, its *chunks*, in files
 //! beside that store. They are large and never change in place, so a snapshot lists them first, and its receiver
-//! fetches only those that it lacks.
+//! fetches only those that it lacks. The receiver builds a new state file, the *successor*, beside its old one.
 //!
 //! ```text
 //! sender:    pinned_view ─ rows and summaries ─────▶ receiver: successor ─ keep ─ the missing chunks ─ hand_over
@@ -45,7 +45,7 @@ pub trait StateFile: OrderedStore + Any {
     /// A chunk that `in_log` finds need not be written again.
     ///
     /// # Errors
-    /// Those of [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
+    /// As [`OrderedStore::commit`]. On a full disk, only `commit` tries to make room.
     fn stage(&self, batch: StoreBatch, in_log: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError>;
 
     /// Removes the chunks that the rows do not list. Call it when a predecessor or a successor is given up.
@@ -77,21 +77,21 @@ pub const CHUNK_HEAD_BYTES: usize = 16;
 /// Where a chunk begins in a file of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogRange {
-    /// Relative to the data directory. A log never uses a path twice, and its later files sort higher.
+    /// The file, relative to the data directory. A log never uses a path twice, and its later files sort higher.
     pub path: String,
-    /// In bytes.
+    /// The offset of the chunk in the file, in bytes.
     pub position: u64,
 }
 
-/// A commit of which only the rows are missing. Finish it before the file's next commit.
+/// A commit whose chunks are durable and whose rows are still missing. Finish it before the file's next commit.
 pub struct Staged<'a> {
-    /// For the store that the state file wraps.
+    /// The rows to commit to the store that the state file wraps.
     pub rows: StoreBatch,
     /// Takes the result of committing the rows, and frees the chunks that are now unused.
     pub finish: Finish<'a>,
 }
 
-/// See [`Staged::finish`].
+/// The last step of a [`Staged`] commit, which takes the result of committing its rows.
 pub type Finish<'a> = Box<dyn FnOnce(&Result<(), StoreError>) + 'a>;
 
 impl std::fmt::Debug for Staged<'_> {
@@ -100,7 +100,7 @@ impl std::fmt::Debug for Staged<'_> {
     }
 }
 
-/// A view of a [`StateFile`].
+/// A view of a [`StateFile`] that can also list the chunks without reading them.
 pub trait StateView: StoreView {
     /// The table whose values are chunks. Keys that differ only in their last eight bytes are sent together.
     fn chunk_table(&self) -> Option<Table>;
@@ -119,15 +119,15 @@ pub trait StateView: StoreView {
 /// Describes a chunk without its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkSummary {
-    /// In bytes.
+    /// The chunk's length in bytes.
     pub len: u64,
-    /// The CRC32C of all its bytes.
+    /// The CRC32C of the whole chunk.
     pub crc: u32,
 }
 
 /// The chunks of a snapshot that its receiver already has. `old` is always the file that made this value.
 pub trait KeptChunks: std::fmt::Debug + Send {
-    /// The same as [`StateView::chunk_table`].
+    /// The table whose values are chunks, as in [`StateView::chunk_table`].
     fn table(&self) -> Table;
 
     /// Takes the next chunks of the snapshot's list, and returns for each whether it is kept.
@@ -160,6 +160,7 @@ impl PlainFile {
         Self { rows, poisoned: false.into() }
     }
 
+    /// Fails once the file is poisoned.
     fn check(&self) -> Result<(), StoreError> {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
@@ -171,7 +172,8 @@ impl OrderedStore for PlainFile {
     }
 
     fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
-        self.check().and_then(|()| self.rows.commit(batch))
+        self.check()?;
+        self.rows.commit(batch)
     }
 
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -185,7 +187,8 @@ impl StateFile for PlainFile {
     }
 
     fn successor(&self, rows: Arc<dyn OrderedStore>) -> Result<Arc<dyn StateFile>, StoreError> {
-        self.check().map(|()| Arc::new(Self::new(rows)) as _)
+        self.check()?;
+        Ok(Arc::new(Self::new(rows)))
     }
 
     fn poison(&self) {
@@ -193,7 +196,8 @@ impl StateFile for PlainFile {
     }
 
     fn stage(&self, rows: StoreBatch, _: &mut FindInLog<'_>) -> Result<Staged<'_>, StoreError> {
-        self.check().map(|()| Staged { rows, finish: Box::new(|_| {}) })
+        self.check()?;
+        Ok(Staged { rows, finish: Box::new(|_| {}) })
     }
 }
 

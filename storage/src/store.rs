@@ -1,8 +1,8 @@
-//! `OrderedStore`: tables of ordered byte keys, written in atomic batches, read at any time.
+//! The trait [`OrderedStore`]: tables of ordered byte keys, written in atomic batches and read at any time.
 //!
-//! State machines read it inside `apply` (injected, synchronous; an error is fail-stop) and never commit to it: a
-//! flusher off the apply path does, with the applied index in the same batch, so that what is on disk is always the
-//! state after exactly one index.
+//! A state machine may read the store while it applies an entry, and stops if that fails. It never commits to the store.
+//! Another thread does, with the applied index in the same batch. So the disk always has the state after exactly one
+//! index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +27,7 @@ pub enum StoreError {
     /// A value fails its checksum, cannot be decoded or is missing. Restore the data from another copy.
     #[error("store: a value of table {table} is damaged or missing")]
     Corrupt {
-        /// The table it was found in.
+        /// The table of the damaged value.
         table: u8,
     },
     /// An earlier commit failed; nothing more is written until the store is opened again.
@@ -45,10 +45,10 @@ impl StoreError {
     }
 }
 
-/// One atomic write: later operations on a key win.
+/// One atomic write. Of several operations on a key, the last one wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreBatch {
-    /// `Some(value)` puts, `None` deletes.
+    /// The table, key and value of each operation. `Some(value)` puts, and `None` deletes.
     pub ops: Vec<(Table, Bytes, Option<Bytes>)>,
 }
 
@@ -66,7 +66,7 @@ impl StoreBatch {
 /// A key range, in byte order.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// Whether no key can lie in `range`. Implementations ask before they hand a range to a tree that would panic.
+/// Whether no key can lie in `range`. Implementations check this first, because a tree panics on a reversed range.
 pub(crate) fn is_empty_range(range: &KeyRange<'_>) -> bool {
     match *range {
         (Bound::Included(low), Bound::Included(high)) => low > high,

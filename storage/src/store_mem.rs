@@ -1,5 +1,6 @@
-//! [`OrderedStore`] in memory, for tests, simulation and state that need not survive. A view is a cheap clone of an
-//! immutable tree per table; a commit copies only the tables it touches while a view is held.
+//! [`OrderedStore`] in memory, for tests, simulation and state that need not survive.
+//!
+//! A view shares the tree of each table. While a view exists, a commit copies the tables that it changes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -11,7 +12,7 @@ use crate::{KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 type Tree = BTreeMap<Bytes, Bytes>;
 type Tables = BTreeMap<Table, Arc<Tree>>;
 
-/// An ordered store without a disk: every commit is "durable" at once, and gone with the process.
+/// An ordered store without a disk. Its contents end with the process.
 #[derive(Debug, Default)]
 pub struct MemStore {
     tables: RwLock<Tables>,
@@ -35,9 +36,9 @@ impl OrderedStore for MemStore {
         for (table, key, value) in batch.ops {
             let tree = Arc::make_mut(tables.entry(table).or_default());
             match value {
-                Some(value) => drop(tree.insert(key, value)),
-                None => drop(tree.remove(&key)),
-            }
+                Some(value) => tree.insert(key, value),
+                None => tree.remove(&key),
+            };
         }
         Ok(())
     }

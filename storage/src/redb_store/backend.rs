@@ -1,4 +1,4 @@
-//! A [`DiskFile`] as redb's storage.
+//! The adapter through which redb reads and writes a [`DiskFile`].
 //!
 //! redb doubles its file and then fills it from the front. Reserving all of it would take up to twice the space in use,
 //! and would find a disk full that has room. So the file is sparse, and only a margin beyond the written part is
@@ -14,17 +14,19 @@ use crate::{DiskError, DiskFile};
 
 pub(super) struct Backend {
     file: Arc<dyn DiskFile>,
+    /// How much space is reserved beyond the written part.
     margin_bytes: u64,
-    /// The last reservation ended here, or would have if the disk had had room.
+    /// The offset at which the last reservation ended, or would have ended if the disk had had room.
     reserved: AtomicU64,
 }
 
 impl Backend {
+    /// Creates a backend that reserves only the margin.
     pub(super) fn sparse(file: &Arc<dyn DiskFile>) -> Self {
         Self { margin_bytes: 16 << 20, ..Self::dense(Arc::clone(file)) }
     }
 
-    /// Reserves all growth at once, so that `file` can refuse it.
+    /// Creates a backend that reserves all growth at once, so that `file` can refuse it.
     pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
         Self { file, margin_bytes: u64::MAX, reserved: AtomicU64::new(0) }
     }
@@ -38,6 +40,7 @@ impl Backend {
         self.file.set_len(len)
     }
 
+    /// Reserves a new margin beyond the offset `written`, once half of the old one is used.
     fn renew_margin(&self, written: u64) -> Result<(), DiskError> {
         let margin = self.margin_bytes;
         if written < margin || written + margin / 2 <= self.reserved.load(Ordering::Relaxed) {

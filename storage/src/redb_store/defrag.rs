@@ -22,7 +22,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use redb::Database;
 
-use super::{Backend, Engine, RedbConfig, RedbStore, engine_error, open_engine, parent, write};
+use super::{Backend, Engine, RedbConfig, RedbStore, Verify, engine_error, open_engine, write};
+use crate::disk::parent;
 use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreView, Table};
 
@@ -49,11 +50,13 @@ impl Defragmentation {
             Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
             journal => *journal = Some(Journal::default()),
         }
+
+        // From here on, an error drops `this`, which removes the copy and ends the journal.
         let mut this = Self { store, disk, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
-        let backend = Backend::dense(this.limited(&file));
-        let database = open_engine(backend, &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, false)?;
+        let backend = Backend::dense(this.with_space_reserve(&file));
+        let database = open_engine(backend, &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, Verify::No)?;
         this.phase = Phase::Copying(Target { file, database, cursor: None });
         Ok(this)
     }
@@ -69,15 +72,20 @@ impl Defragmentation {
     pub fn step(&mut self) -> Result<bool, StoreError> {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended) {
             Phase::Copying(target) => self.copy(target)?,
-            Phase::Retiring(old) => Arc::try_unwrap(old).err().map_or(Phase::Ended, |old| {
-                std::thread::sleep(RETIRE_PAUSE);
-                Phase::Retiring(old)
-            }),
+            Phase::Retiring(old) => match Arc::try_unwrap(old) {
+                // No view is left, so dropping the engine closes the old file.
+                Ok(_closed) => Phase::Ended,
+                Err(old) => {
+                    std::thread::sleep(RETIRE_PAUSE);
+                    Phase::Retiring(old)
+                }
+            },
             Phase::Ended => Phase::Ended,
         };
         Ok(!matches!(self.phase, Phase::Ended))
     }
 
+    /// Replays the journal into the copy and adds the next slice of rows. After the last one, switches to the copy.
     fn copy(&self, mut target: Target) -> Result<Phase, StoreError> {
         let mut journal = self.store.lock_journal();
         let Journal { mut writes, failure } = journal.replace(Journal::default()).unwrap_or_default();
@@ -87,6 +95,8 @@ impl Defragmentation {
         if self.store.poisoned.load(Ordering::Acquire) {
             return Err(StoreError::Poisoned);
         }
+
+        // Writes above the cursor are not replayed, because a later slice finds them. They enlarge this slice (rule 2).
         let ahead = writes.ops.extract_if(.., |(table, key, _)| !target.has_passed(*table, key));
         let ahead_bytes: usize = ahead.map(|(_, key, value)| key.len() + value.map_or(0, |value| value.len())).sum();
         let more = target.read_slice(&self.store.begin_read()?, self.slice_bytes + ahead_bytes, &mut writes)?;
@@ -96,8 +106,8 @@ impl Defragmentation {
 
     /// Replaces the store's file with the complete copy. The caller holds the journal's lock.
     fn switch(&self, Target { file, mut database, .. }: Target) -> Result<Phase, StoreError> {
-        database.compact().map_err(|e| engine_error(e.into()))?;
-        database.close().map_err(|e| engine_error(e.into()))?;
+        database.compact().map_err(engine_error)?;
+        database.close().map_err(engine_error)?;
         // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
         let used = file.len()?;
         let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
@@ -105,9 +115,9 @@ impl Defragmentation {
         if bytes >= old.file.len()? {
             return Ok(Phase::Ended);
         }
-        self.limited(&file).allocate(bytes)?;
+        self.with_space_reserve(&file).allocate(bytes)?;
         file.sync()?;
-        let new = Arc::new(Engine::open(file, old.config.clone(), false)?);
+        let new = Arc::new(Engine::open(file, old.config.clone(), Verify::No)?);
         let path = &self.store.path;
         if let Err(error) = self.disk.rename(&copy_path(path), path).and_then(|()| self.disk.sync_dir(parent(path))) {
             // A later commit could go to the file that does not survive a crash.
@@ -118,9 +128,10 @@ impl Defragmentation {
         Ok(Phase::Retiring(old))
     }
 
-    fn limited(&self, file: &Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        let (file, disk) = (Arc::clone(file), Arc::clone(&self.disk));
-        Arc::new(GuardedFile { file, guard: SpaceReserve { disk, path: copy_path(&self.store.path) } })
+    /// Wraps the copy's file, so that it cannot take the last free space.
+    fn with_space_reserve(&self, file: &Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        let guard = SpaceReserve { disk: Arc::clone(&self.disk), path: copy_path(&self.store.path) };
+        Arc::new(GuardedFile { file: Arc::clone(file), guard })
     }
 }
 
@@ -138,7 +149,8 @@ impl Drop for Defragmentation {
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     writes: StoreBatch,
-    /// A failed commit ends the defragmentation. If the disk was full, that frees the space of the copy.
+    /// The error of a failed commit, which ends the defragmentation. If the disk was full, that frees the space of the
+    /// copy.
     failure: Option<StoreError>,
 }
 
@@ -154,6 +166,7 @@ impl Journal {
 #[derive(Debug)]
 enum Phase {
     Copying(Target),
+    /// The copy is in use. Waits for the last view of the old file.
     Retiring(Arc<Engine>),
     Ended,
 }
@@ -168,6 +181,7 @@ struct Target {
 }
 
 impl Target {
+    /// Whether the row is at or below the cursor.
     fn has_passed(&self, table: Table, key: &Bytes) -> bool {
         self.cursor.as_ref().is_some_and(|(at, last)| (table, key) <= (*at, last))
     }
@@ -181,6 +195,7 @@ impl Target {
     ) -> Result<bool, StoreError> {
         let (first, mut after) = self.cursor.take().map_or((0, None), |(table, key)| (table.0, Some(key)));
         for table in (first..=u8::MAX).map(Table) {
+            // Only the cursor's own table is continued. The later ones are read from their start.
             let after = after.take();
             let range = (after.as_deref().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
             view.scan(table, range, false, &mut |key, value| {
@@ -234,7 +249,7 @@ const COPY_CACHE_BYTES: usize = 16 << 20;
 const SPARE_UNIT_BYTES: u64 = 256 << 10;
 /// The copy leaves this much of the disk free, but no more than its own size or an eighth of the disk.
 const RESERVE_BYTES_MAX: u64 = 64 << 20;
-/// The copy of an emptied store fits into this, with its reserve.
+/// The free space that is needed to begin a copy. The copy of an emptied store fits into it, with its reserve.
 const START_BYTES: u64 = 8 << 20;
 /// How long a step waits for the views of the old file.
 const RETIRE_PAUSE: Duration = Duration::from_millis(1);

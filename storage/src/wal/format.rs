@@ -1,5 +1,7 @@
-//! The log's bytes. All numbers little-endian; all checksums CRC32C; *salted* means that the segment's salt comes
-//! first, so that bytes of another segment, another log or a client's value are never mistaken for valid records.
+//! The bytes of the log: encoding for the writer, and decoding for recovery and readers. `mod.rs` defines the terms.
+//!
+//! All numbers are little-endian, and all checksums are CRC32C. A *salted* checksum begins with the segment's salt,
+//! so that bytes of another segment, another log or a client's value are never mistaken for valid records.
 //!
 //! ```text
 //! segment file  wal/<seq, 16 hex>.seg           batch (starts and ends on a block of 512)
@@ -36,7 +38,7 @@
 //!          68 4 flags: 1 reset, 2 truncate, 4 state · 72 4 state offset · 76 4 state length · 80 4 state CRC
 //!          84 4 count of the stream's writes, so that a lost one is noticed
 //! 2 entry  16 8 index · 24 8 epoch · 32 4 data offset · 36 4 head length · 40 4 head CRC · 44 1 kind
-//!          45 1 flags (zero; rewritten suffixes and unbundled payloads will be told here) · 46 2 sections
+//!          45 1 flags (zero) · 46 2 sections
 //!          48 8 × sections: length, CRC
 //! 3 base   16 16 base position: the stream's log starts behind it
 //! 4 table  16 8 seq · 24 8 epoch · 32 16 base · 48 16 last · 64 4 count · 68 4 flags: 1 doubt, 2 state faulty,
@@ -44,8 +46,8 @@
 //! ```
 //!
 //! Offsets in records count from the start of the segment's file. A position is epoch, then index. The commit CRC
-//! covers header and directory, and the directory holds the CRC of every payload piece: each byte is summed once, and
-//! each piece can be checked, and served, alone.
+//! covers header and directory, and the directory holds the CRC of every payload piece: each byte is checksummed once,
+//! and each piece can be verified alone.
 //!
 //! Blocks keep a torn sector from harming the batch before it. A segment begins with a *checkpoint*: a table record of
 //! every stream, so that older segments are needed only for entries.
@@ -54,23 +56,29 @@ use bytes::Bytes;
 
 use crate::{Epoch, Index, IoSeq, Position, StreamId};
 
-/// Batches start on multiples of this.
+pub(super) const VERSION: u16 = 1;
+/// Batches start on multiples of this many bytes.
 pub(super) const BLOCK: usize = 512;
 /// Where the first batch of a segment starts: after the header and its twin.
 pub(super) const DATA_START: u64 = 2 * BLOCK as u64;
+
+// The sizes of a batch's fixed parts and of its records, in bytes.
 pub(super) const BATCH_HEADER: usize = 64;
 pub(super) const COMMIT: usize = 32;
-pub(super) const VERSION: u16 = 1;
 pub(super) const WRITE_RECORD: usize = 88;
 pub(super) const ENTRY_RECORD: usize = 48;
 pub(super) const BASE_RECORD: usize = 32;
 pub(super) const TABLE_RECORD: usize = 88;
-/// A record's length is stored in 16 bits, in units of 8.
+/// The most sections in one entry. A record's length is stored in 16 bits, in units of 8 bytes.
 pub(super) const SECTIONS_MAX: usize = u16::MAX as usize - ENTRY_RECORD / 8;
 
+/// The batch is the first of its boot.
 pub(super) const FLAG_OPEN: u16 = 1;
+/// The batch has a table record of every stream.
 pub(super) const FLAG_CHECKPOINT: u16 = 2;
+/// The batch was written by a clean shutdown.
 pub(super) const FLAG_CLEAN: u16 = 4;
+/// Writes of streams that the checkpoint does not list may be lost.
 pub(super) const FLAG_DOUBT: u16 = 8;
 
 /// The largest index, batch number or boot number. A larger one is damage, so arithmetic on them cannot overflow.
@@ -80,6 +88,12 @@ const SEGMENT_MAGIC: &[u8; 8] = b"TRIUNEWL";
 const BATCH_MAGIC: &[u8; 4] = b"TWB1";
 const COMMIT_MAGIC: &[u8; 4] = b"TWC1";
 const RECORD_MAGIC: u8 = 0xA5;
+
+// The types of records.
+const TYPE_WRITE: u8 = 1;
+const TYPE_ENTRY: u8 = 2;
+const TYPE_BASE: u8 = 3;
+const TYPE_TABLE: u8 = 4;
 
 const _: () = assert!(WRITE_RECORD.is_multiple_of(8) && TABLE_RECORD.is_multiple_of(8));
 const _: () = assert!(ENTRY_RECORD.is_multiple_of(8) && BASE_RECORD.is_multiple_of(8));
@@ -99,7 +113,8 @@ impl Salt {
     }
 }
 
-/// The salt of segment `seq` made in boot `boot`: no two incarnations of a recycled file share one.
+/// The salt of segment `seq`, made in boot `boot`. Each use of a recycled file has another one, so its old batches fail
+/// their checksums.
 pub(super) fn segment_salt(config_salt: u64, seq: u64, boot: u64) -> u64 {
     let mut x = config_salt ^ seq.rotate_left(32) ^ boot.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -107,6 +122,7 @@ pub(super) fn segment_salt(config_salt: u64, seq: u64, boot: u64) -> u64 {
     x ^ (x >> 31)
 }
 
+/// The start of a segment's file. The module's header explains the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub(super) seq: u64,
@@ -120,7 +136,7 @@ pub(super) struct SegmentHeader {
 pub(super) struct NewerVersion(pub(super) u16);
 
 impl SegmentHeader {
-    /// Both copies, ready to be written at 0.
+    /// Encodes both copies, to be written at offset 0.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(2 * BLOCK);
         for _ in 0..2 {
@@ -142,7 +158,7 @@ impl SegmentHeader {
         out
     }
 
-    /// The first intact copy in the first two blocks of a file.
+    /// Decodes the first intact copy in the first two blocks of a file. `None` if both are damaged.
     pub(super) fn decode(bytes: &[u8]) -> Result<Option<Self>, NewerVersion> {
         for copy in bytes.chunks(BLOCK).take(2) {
             if let Some(found) = Self::decode_copy(copy) {
@@ -170,6 +186,7 @@ impl SegmentHeader {
     }
 }
 
+/// The start of a batch. The module's header explains the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) struct BatchHeader {
     pub(super) flags: u16,
@@ -184,7 +201,7 @@ pub(super) struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Appends it to `out`, which must be empty.
+    /// Appends the header to `out`, which must be empty.
     pub(super) fn encode(&self, salt: Salt, out: &mut Vec<u8>) {
         debug_assert!(out.is_empty(), "the header opens the buffer");
         out.extend_from_slice(BATCH_MAGIC);
@@ -218,12 +235,14 @@ impl BatchHeader {
             total: u32_at(b, 52)?,
             chain: u32_at(b, 56)?,
         };
-        let (directory, total) = (header.directory as usize, header.total as usize);
+        let directory = header.directory as usize;
+        let total = header.total as usize;
         let fits = total.is_multiple_of(BLOCK) && directory.checked_add(BATCH_HEADER + COMMIT)? <= total;
         fits.then_some(header)
     }
 }
 
+/// The end of a batch. It repeats enough of the header to prove earlier batches if the header is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommitFrame {
     pub(super) crc: u32,
@@ -262,6 +281,7 @@ pub(super) struct Piece {
     pub(super) crc: u32,
 }
 
+/// One [`StreamBatch`](crate::StreamBatch). The records of its entries follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WriteRecord {
     pub(super) seq: IoSeq,
@@ -274,17 +294,21 @@ pub(super) struct WriteRecord {
     pub(super) count: u32,
 }
 
+/// One entry, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryRecord<'a> {
     pub(super) index: Index,
     pub(super) epoch: Epoch,
+    /// The offset of the entry's payload in the segment.
     pub(super) data: u32,
     pub(super) head_len: u32,
     pub(super) head_crc: u32,
     pub(super) kind: u8,
+    /// The encoded length and checksum of each section.
     sections: &'a [u8],
 }
 
+/// The whole state of one stream in a checkpoint, without its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TableRecord {
     pub(super) seq: IoSeq,
@@ -320,10 +344,11 @@ impl<'a> EntryRecord<'a> {
         self.sections.len() / 8
     }
 
-    /// Head, then sections: where each lies.
+    /// The location and checksum of the head, and then of each section.
     pub(super) fn pieces(&self) -> impl Iterator<Item = Piece> + use<'a> {
         let head = (self.head_len, self.head_crc);
         let sections = self.sections.chunks_exact(8).filter_map(|s| Some((u32_at(s, 0)?, u32_at(s, 4)?)));
+        // The pieces lie back to back, so each offset follows from the lengths before it.
         std::iter::once(head).chain(sections).scan(self.data, |offset, (len, crc)| {
             let piece = Piece { offset: *offset, len, crc };
             *offset = offset.saturating_add(len);
@@ -338,7 +363,7 @@ impl<'a> EntryRecord<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// The intact record at the start of `b`.
+    /// Decodes the record at the start of `b`. `None` if it is damaged.
     pub(super) fn decode(b: &'a [u8], salt: Salt) -> Option<Self> {
         if *b.first()? != RECORD_MAGIC {
             return None;
@@ -350,10 +375,10 @@ impl<'a> Record<'a> {
             return None;
         }
         let body = match *b.get(1)? {
-            1 => Body::Write(WriteRecord::decode(b)?),
-            2 => Body::Entry(EntryRecord::decode(b)?),
-            3 => Body::Base(position_at(b, 16)?),
-            4 => Body::Table(TableRecord::decode(b)?),
+            TYPE_WRITE => Body::Write(WriteRecord::decode(b)?),
+            TYPE_ENTRY => Body::Entry(EntryRecord::decode(b)?),
+            TYPE_BASE => Body::Base(position_at(b, 16)?),
+            TYPE_TABLE => Body::Table(TableRecord::decode(b)?),
             _ => return None,
         };
         Some(Self { len, tag: u32_at(b, 8)?, stream: StreamId(u32_at(b, 12)?), body })
@@ -418,60 +443,61 @@ pub(super) struct RecordWriter<'b> {
 }
 
 impl RecordWriter<'_> {
-    pub(super) fn write(&mut self, stream: StreamId, w: &WriteRecord) {
-        let start = self.begin(1, WRITE_RECORD, stream);
-        self.u64(w.seq.0);
-        self.u64(w.epoch.0);
-        self.position(w.reset.unwrap_or_default());
-        self.u64(w.truncate_from.unwrap_or_default().0);
-        self.u64(w.first.0);
-        self.u32(w.entries);
+    pub(super) fn write(&mut self, stream: StreamId, write: &WriteRecord) {
+        let start = self.begin(TYPE_WRITE, WRITE_RECORD, stream);
+        self.u64(write.seq.0);
+        self.u64(write.epoch.0);
+        self.position(write.reset.unwrap_or_default());
+        self.u64(write.truncate_from.unwrap_or_default().0);
+        self.u64(write.first.0);
+        self.u32(write.entries);
         self.u32(
-            u32::from(w.reset.is_some())
-                | u32::from(w.truncate_from.is_some()) << 1
-                | u32::from(w.state.is_some()) << 2,
+            u32::from(write.reset.is_some())
+                | u32::from(write.truncate_from.is_some()) << 1
+                | u32::from(write.state.is_some()) << 2,
         );
-        self.piece(w.state);
-        self.u32(w.count);
+        self.piece(write.state);
+        self.u32(write.count);
         self.end(start, WRITE_RECORD);
     }
 
-    /// One entry; `data` is where its payload begins. Sums the payload; returns its length.
+    /// Appends the record of an entry whose payload begins at the offset `data`. Returns the payload's length.
     pub(super) fn entry(&mut self, stream: StreamId, entry: &crate::Entry, data: u32) -> u32 {
         let len = entry_record_len(entry.sections.len());
-        let start = self.begin(2, len, stream);
+        let start = self.begin(TYPE_ENTRY, len, stream);
         self.u64(entry.position.index.0);
         self.u64(entry.position.epoch.0);
         self.u32(data);
-        let mut total = self.sum(&entry.head);
+        let mut total = self.len_and_crc(&entry.head);
         self.out.extend_from_slice(&[entry.kind, 0]);
         self.out.extend_from_slice(&(entry.sections.len() as u16).to_le_bytes());
         for section in &entry.sections {
-            total += self.sum(section);
+            total += self.len_and_crc(section);
         }
         self.end(start, len);
         total
     }
 
     pub(super) fn base(&mut self, stream: StreamId, base: Position) {
-        let start = self.begin(3, BASE_RECORD, stream);
+        let start = self.begin(TYPE_BASE, BASE_RECORD, stream);
         self.position(base);
         self.end(start, BASE_RECORD);
     }
 
-    pub(super) fn table(&mut self, stream: StreamId, t: &TableRecord) {
-        let start = self.begin(4, TABLE_RECORD, stream);
-        self.u64(t.seq.0);
-        self.u64(t.epoch.0);
-        self.position(t.base);
-        self.position(t.last);
-        self.u32(t.count);
-        self.u32(u32::from(t.doubt) | u32::from(t.state_faulty) << 1 | u32::from(t.state.is_some()) << 2);
-        self.piece(t.state);
+    pub(super) fn table(&mut self, stream: StreamId, table: &TableRecord) {
+        let start = self.begin(TYPE_TABLE, TABLE_RECORD, stream);
+        self.u64(table.seq.0);
+        self.u64(table.epoch.0);
+        self.position(table.base);
+        self.position(table.last);
+        self.u32(table.count);
+        self.u32(u32::from(table.doubt) | u32::from(table.state_faulty) << 1 | u32::from(table.state.is_some()) << 2);
+        self.piece(table.state);
         self.u32(0);
         self.end(start, TABLE_RECORD);
     }
 
+    /// Appends the common start of a record, with a placeholder for its checksum. Returns its offset in `out`.
     fn begin(&mut self, kind: u8, len: usize, stream: StreamId) -> usize {
         let start = self.out.len();
         self.out.extend_from_slice(&[RECORD_MAGIC, kind]);
@@ -482,6 +508,7 @@ impl RecordWriter<'_> {
         start
     }
 
+    /// Fills in the checksum of the record that begins at `start`.
     fn end(&mut self, start: usize, len: usize) {
         assert_eq!(self.out.len() - start, len, "a record matches its declared length");
         let Some(record) = self.out.get_mut(start..) else { return };
@@ -494,7 +521,8 @@ impl RecordWriter<'_> {
         }
     }
 
-    fn sum(&mut self, bytes: &Bytes) -> u32 {
+    /// Appends the length and the checksum of `bytes`, and returns the length.
+    fn len_and_crc(&mut self, bytes: &Bytes) -> u32 {
         self.u32(bytes.len() as u32);
         self.u32(crc32c::crc32c(bytes));
         bytes.len() as u32
@@ -546,6 +574,7 @@ fn u64_at(b: &[u8], at: usize) -> Option<u64> {
     array_at(b, at).map(u64::from_le_bytes)
 }
 
+/// Reads an index, batch number or boot number. `None` if it is too large to be genuine.
 fn counter_at(b: &[u8], at: usize) -> Option<u64> {
     u64_at(b, at).filter(|counter| *counter <= COUNTER_MAX)
 }

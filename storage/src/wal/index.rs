@@ -1,4 +1,7 @@
-//! The log's index in memory: for each stream, where every live entry lies. 20 bytes an entry, plus one run an epoch.
+//! The log's index in memory, which the writer and recovery fill and readers search.
+//!
+//! For each stream it has a *slot* of 20 bytes with the location of each intact entry, a *run* for each epoch, and a
+//! *hole* for each range of entries that damage has destroyed.
 //!
 //! ```text
 //! base                                           last
@@ -26,7 +29,7 @@ pub(super) struct Segment {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) size: u64,
     pub(super) salt: Salt,
-    /// Whether `lending` may give out ranges of it.
+    /// Whether state files may keep ranges of this segment (see `lending`).
     pub(super) is_lent: bool,
 }
 
@@ -34,14 +37,20 @@ pub(super) struct Segment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot {
     pub(super) segment: u32,
+    /// The offset of the entry's record in the segment.
     pub(super) record: u32,
+    /// The offset of the entry's payload in the segment.
     pub(super) data: u32,
+    /// The length of the payload, in bytes.
     pub(super) len: u32,
+    /// The number of sections, which determines the record's length.
     pub(super) sections: u16,
 }
 
+/// The index of one stream.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StreamLog {
+    /// The position up to which entries are released.
     pub(super) base: Position,
     slots: VecDeque<Slot>,
     runs: VecDeque<Run>,
@@ -55,7 +64,7 @@ impl StreamLog {
         Index(self.base.index.0 + self.slots.len() as u64 + self.hole_count)
     }
 
-    /// The last entry's position; its epoch is the last known one if it is a hole.
+    /// The last entry's position. If that entry is in a hole, the epoch is the last known one.
     pub(super) fn last(&self) -> Position {
         let epoch = self.runs.back().map_or(self.base.epoch, |run| run.epoch);
         Position { epoch, index: self.last_index() }
@@ -93,6 +102,7 @@ impl StreamLog {
         self.slots.len()
     }
 
+    /// Adds an intact entry at the next index.
     pub(super) fn push(&mut self, epoch: Epoch, slot: Slot) {
         let index = self.last_index().next();
         self.slots.push_back(slot);
@@ -115,6 +125,7 @@ impl StreamLog {
         }
     }
 
+    /// Drops the entries and holes from `index` on.
     pub(super) fn truncate_from(&mut self, index: Index) {
         if index > self.last_index() {
             return;
@@ -137,6 +148,7 @@ impl StreamLog {
         }
     }
 
+    /// Drops everything, and continues after `base`.
     pub(super) fn reset(&mut self, base: Position) {
         *self = Self { base, ..Self::default() };
     }
@@ -185,7 +197,7 @@ impl StreamLog {
     }
 }
 
-/// What readers see.
+/// All streams and the segments in use. The writer and the readers share it under a lock.
 #[derive(Debug, Default)]
 pub(super) struct LogIndex {
     pub(super) streams: BTreeMap<StreamId, StreamLog>,

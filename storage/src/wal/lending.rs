@@ -5,7 +5,8 @@
 //! mq/…7.log            └───────────────┘       └───────────────┘          two names
 //! ```
 //! The log *lends* a range of a segment, and the borrower gives the file a second name. That keeps the whole file, so a
-//! segment is lent only while borrowers ask for most of the log's bytes.
+//! segment is lent only while borrowers ask for most of the log's bytes. Each byte that they ask for adds to a *credit*,
+//! and each new segment is *paid* from it. The member's flush uses [`LoggedSections`], and the writer [`Lending`].
 //!
 //! 1. A lent range is durable, and the log never changes it: a file with a second name is not reused.
 //! 2. A range is lent at most once, so its borrower may punch a hole there once the log's own name is gone. A restart
@@ -29,22 +30,29 @@ pub const LENT_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 64 << 10 };
 #[derive(Debug)]
 pub struct LoggedSections<'a> {
     log: &'a WalReader,
-    /// By their bytes after the first [`CHUNK_HEAD_BYTES`].
+    /// The sections by their *body*: their bytes after the first [`CHUNK_HEAD_BYTES`].
     by_body: BTreeMap<&'a [u8], Vec<Place<'a>>>,
 }
 
-/// A section's entry, and its offset in the entry's payload.
-type Place<'a> = (StreamId, &'a Entry, usize);
+/// Where a section is in the log.
+#[derive(Debug)]
+struct Place<'a> {
+    stream: StreamId,
+    entry: &'a Entry,
+    /// The section's offset in the entry's payload.
+    offset: usize,
+}
 
 impl<'a> LoggedSections<'a> {
-    /// Pass each entry at most once while the log is open. Entries that it does not have, or has not synced, do no harm.
+    /// Collects the large sections of `entries`. Pass each entry at most once while the log is open. Entries that the
+    /// log does not have, or has not synced, do no harm.
     pub fn new(log: &'a WalReader, entries: impl IntoIterator<Item = (StreamId, &'a Entry)>) -> Self {
         let mut by_body = BTreeMap::<_, Vec<_>>::new();
         for (stream, entry) in entries {
             let mut offset = entry.head.len();
             for section in &entry.sections {
                 if let Some(body) = body(section) {
-                    by_body.entry(body).or_default().push((stream, entry, offset));
+                    by_body.entry(body).or_default().push(Place { stream, entry, offset });
                 }
                 offset += section.len();
             }
@@ -55,23 +63,33 @@ impl<'a> LoggedSections<'a> {
     /// Whether waiting for the log would save copies. A quorum can commit an entry before this log has synced it.
     pub fn is_log_behind(&self) -> bool {
         let is_lending = self.log.shared.read().segments.last_key_value().is_some_and(|(_, segment)| segment.is_lent);
-        is_lending
-            && self.by_body.values().flatten().any(|(stream, entry, _)| self.durable_place(*stream, entry).is_none())
+        let is_missing = |place: &Place<'_>| self.durable_place(place.stream, place.entry).is_none();
+        is_lending && self.by_body.values().flatten().any(is_missing)
     }
 
-    /// The log's side of [`FindInLog`](crate::FindInLog).
+    /// Returns for each chunk where the log has its bytes, if they can be lent. This implements
+    /// [`FindInLog`](crate::FindInLog).
     pub fn find(&mut self, chunks: &[&Bytes]) -> Vec<Option<LogRange>> {
         let large_bytes: usize = chunks.iter().filter_map(|chunk| body(chunk)).map(<[u8]>::len).sum();
-        chunks.iter().map(|chunk| if large_bytes < LINK_BYTES_MIN { None } else { self.lend(chunk) }).collect()
+        if large_bytes < LINK_BYTES_MIN {
+            return vec![None; chunks.len()];
+        }
+        let mut ranges = Vec::with_capacity(chunks.len());
+        for chunk in chunks {
+            ranges.push(self.lend(chunk));
+        }
+        ranges
     }
 
+    /// Takes one section with the body of `chunk`. It adds to the credit even if its segment is not lent.
     fn lend(&mut self, chunk: &[u8]) -> Option<LogRange> {
-        let (stream, entry, offset) = self.by_body.get_mut(body(chunk)?)?.pop()?;
+        let Place { stream, entry, offset } = self.by_body.get_mut(body(chunk)?)?.pop()?;
         self.log.shared.lending.credit.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         let (segment, payload_at) = self.durable_place(stream, entry)?;
         segment.is_lent.then(|| LogRange { path: segment.path.clone(), position: payload_at + offset as u64 })
     }
 
+    /// The segment and the offset of an entry's payload, if the log has synced exactly this entry.
     fn durable_place(&self, stream: StreamId, entry: &Entry) -> Option<(Arc<Segment>, u64)> {
         let index = self.log.shared.read();
         let log = index.streams.get(&stream)?;
@@ -89,9 +107,9 @@ impl<'a> LoggedSections<'a> {
 /// What the log's writer shares with borrowers.
 #[derive(Debug, Default)]
 pub(super) struct Lending {
-    /// The bytes that borrowers have asked for, lent or not, less three quarters of each segment since.
+    /// The bytes that borrowers have asked for, lent or not, less the price of each segment since.
     credit: AtomicU64,
-    /// The segment in the upper half, and the position in it below.
+    /// The end of the synced part of the log: the segment in the upper 32 bits, and the offset in the lower ones.
     durable_end: AtomicU64,
 }
 
@@ -100,27 +118,30 @@ impl Lending {
         self.durable_end.store(segment << 32 | position, Ordering::Release);
     }
 
+    /// Whether the credit suffices to lend a segment of this size. A size of 0 means that lending is off.
     pub(super) fn can_pay(&self, segment_bytes: u64) -> bool {
         segment_bytes > 0 && self.credit.load(Ordering::Relaxed) >= price(segment_bytes)
     }
 
-    /// What remains is limited to two lent segments, so that lending ends soon after the load changes.
+    /// Charges a new segment. The remaining credit is limited to two lent segments, so that lending ends soon after the
+    /// load changes.
     pub(super) fn pay(&self, segment_bytes: u64, lent_segment_bytes: u64) {
         let rest = |credit: u64| Some(credit.saturating_sub(price(segment_bytes)).min(2 * price(lent_segment_bytes)));
         let _always_set = self.credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, rest);
     }
 }
 
+/// The credit that a segment costs: three quarters of its size.
 const fn price(segment_bytes: u64) -> u64 {
     segment_bytes / 4 * 3
 }
 
-/// `None` for bytes that are too short to be lent.
+/// The part of a section that its chunk must share. `None` for bytes that are too short to be lent.
 fn body(bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(CHUNK_HEAD_BYTES..).filter(|_| bytes.len() >= LENT_BYTES_MIN)
 }
 
-/// Fewer bytes are not worth a name in a directory.
+/// The least amount that is lent at once. Fewer bytes are not worth a name in a directory.
 const LINK_BYTES_MIN: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 
 #[cfg(test)]

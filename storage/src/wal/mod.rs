@@ -1,4 +1,4 @@
-//! The write-ahead log of one member: many streams, one sequence of group commits, one sync for all that wait.
+//! The write-ahead log of one member: many streams in one sequence of files, and one sync for all writes that wait.
 //!
 //! Entries are opaque to the log, and it starts no thread. The owner of the [`Wal`] calls `append` and `sync`. Any
 //! number of [`WalReader`]s can read concurrently, including unsynced entries.
@@ -9,11 +9,26 @@
 //!      └─ NoSpace: nothing happened             └─ error: poisoned, open again (never retried)
 //! ```
 //!
+//! | term | meaning |
+//! |---|---|
+//! | stream | the log of one replica. Its *base* is the position up to which its entries are released |
+//! | batch | one write to a segment, with a number (*seq*). It has the [`StreamBatch`]es of one `append` |
+//! | segment | one file. To *roll* is to begin the next one, whose first batch is a *checkpoint* of all streams |
+//! | chain | each batch repeats the checksum of the one before it, so stale bytes cannot continue the log |
+//! | boot | the number of an opening of the log |
+//! | watermark | the last durable batch when a batch was written. It *proves* to recovery that those were synced |
+//! | torn, faulty | damaged and not proven, so never acknowledged; damaged although proven |
+//! | doubt | a damaged batch may have contained a whole write of a stream |
+//! | reserve | a spare segment for the writes that free space on a full disk |
+//!
 //! 1. A batch is recovered whole or not at all, or it is reported as faulty.
 //! 2. A synced batch is recovered or reported as faulty. The exception is corruption in the last batch before a power
-//!    loss, which policy `watermark` treats as a torn write.
+//!    loss, which no watermark proves, and which is therefore treated as a torn write.
 //! 3. A batch truncated during recovery never reappears.
-//! 4. A segment is freed only when it is not pinned and a durable batch records that no stream needs it.
+//! 4. A segment is freed only when no reader uses it and a durable batch records that no stream needs it.
+//!
+//! This file is the writer. `format` has the bytes, `recovery` reads them back, `index` finds entries, `pool` recycles
+//! files, and `lending` lets a state file keep large sections in place.
 
 mod format;
 mod index;
@@ -58,40 +73,51 @@ pub struct Wal {
     config: WalConfig,
     shared: Arc<Shared>,
     pool: Pool,
-    /// `None` until the first segment is made, or when the last one is unusable.
+    /// The segment that is being written. `None` until the first one is made, or if the last one is unusable.
     segment: Option<Arc<Segment>>,
-    /// Where the next batch goes.
+    /// The offset in `segment` at which the next batch goes.
     position: u64,
+    /// The highest segment number so far.
     last_segment: u64,
+    /// The number of the next batch.
     next_seq: u64,
+    /// The commit checksum of the last batch, which the next one repeats.
     chain: u32,
+    /// The number of this opening.
     boot: u64,
+    /// The number of the first batch of this opening.
     boot_first: u64,
-    /// Invariant: every batch up to it is durable; never beyond `next_seq - 1`.
+    /// Every batch up to this number is durable. It is less than `next_seq`.
     durable: u64,
-    tails: BTreeMap<StreamId, Tail>,
-    /// Streams whose base moved since the last batch.
-    moved: BTreeSet<StreamId>,
-    /// The oldest segment still needed, as the last batch says; what is older is freed once it is durable.
+    tails: BTreeMap<StreamId, StreamTail>,
+    /// The streams whose base has moved since the last batch. The next batch records their bases.
+    released: BTreeSet<StreamId>,
+    /// The oldest segment that is still needed, according to the last batch. Older ones are freed once that batch is
+    /// durable.
     first_segment: u64,
     /// Writes of unknown streams may be lost (see [`Recovered::doubt`]); every checkpoint repeats the flag.
     doubt: bool,
+    /// Whether a write or sync has failed. Nothing is written afterwards.
     poisoned: bool,
-    /// Scratch for one batch: header, directory, small payloads, commit frame. Kept, so that a write allocates nothing.
+    /// Scratch space for one batch: header, directory, small payloads and commit frame. It is kept to save allocations.
     buf: Vec<u8>,
+    /// Scratch space for one batch: where its entries are.
     slots: Vec<Slot>,
-    /// Scratch for one commit: base and last index of the streams it writes.
-    places: BTreeMap<StreamId, (Index, Index)>,
+    /// Scratch space for one batch: the base and the last index of the streams that it writes.
+    batch_bounds: BTreeMap<StreamId, (Index, Index)>,
 }
 
 /// What the writer knows of a stream, beside the index.
 #[derive(Clone, Debug, Default)]
-struct Tail {
+struct StreamTail {
     base: Position,
     last: Index,
+    /// The number and the epoch of the stream's last write, as its replica gave them.
     seq: IoSeq,
     epoch: Epoch,
+    /// The number of the stream's writes. Recovery notices a lost write by a gap in this count.
     count: u32,
+    /// The newest hard state, which every checkpoint repeats.
     state: Option<Bytes>,
     state_faulty: bool,
     doubt: bool,
@@ -114,14 +140,14 @@ impl Shared {
     }
 }
 
-/// Sizes of a batch before it is encoded.
+/// The sizes of a batch's parts, in bytes.
 #[derive(Clone, Copy, Debug)]
-struct Plan {
+struct BatchSize {
     directory: u64,
     payload: u64,
 }
 
-impl Plan {
+impl BatchSize {
     fn total(self) -> u64 {
         format::batch_total(self.directory, self.payload)
     }
@@ -132,9 +158,9 @@ impl Plan {
 struct Content<'a> {
     flags: u16,
     batches: &'a [StreamBatch],
-    /// Base records of the streams in `moved`.
+    /// Whether to record the base of each stream in `released`.
     bases: bool,
-    /// A table record of every stream.
+    /// Whether to record the whole state of every stream, as a checkpoint does.
     tables: bool,
 }
 
@@ -153,7 +179,7 @@ impl Wal {
 
     /// Opens or creates the log in `dir` and returns the recovered state.
     ///
-    /// When it returns, all it reports is durable, and covered by a watermark. Reads every live byte once.
+    /// All that it reports is durable and covered by a watermark. It reads every segment once.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -162,23 +188,31 @@ impl Wal {
         disk.create_dir_all(dir)?;
         let replay = recovery::recover(&*disk, dir)?;
         let recovered = replay.recovered();
+
         // Recovered data may be only in the page cache. Sync the names, then the batches that no watermark proves.
-        for dir in above(dir) {
+        for dir in dir_and_ancestors(dir) {
             disk.sync_dir(dir)?;
         }
         if let Some(tail) = &replay.tail {
+            // After a failed sync the cache may count these pages as clean, so a sync alone would not write them.
             if let Some((start, bytes)) = &tail.unproven {
                 tail.segment.file.write_at(*start, bytes)?;
             }
             tail.segment.file.sync()?;
         }
+
         let mut wal = Self::from_replay(disk, dir, config, &replay)?;
-        if let Some((tail, bytes)) = replay.tail.as_ref().and_then(|tail| Some((tail, tail.nameless.as_ref()?))) {
+        if let Some(tail) = &replay.tail
+            && let Some(bytes) = &tail.unproven_file
+        {
             wal.rewrite_segment(&tail.segment, bytes)?;
             wal.pool = Pool::open(Arc::clone(&wal.disk), dir, &wal.config, replay.first_segment)?;
         }
-        // A batch that looks torn may be durable and damaged. If it was lent, the rest of it is still in use.
-        if let Some(segment) = wal.segment.as_ref().filter(|_| recovered.verdicts.batches_torn > 0)
+
+        // A batch that looks torn may be durable and damaged. If it was lent, the rest of it is still in use, so it must
+        // not be overwritten. Treating the segment as full makes the next batch roll.
+        if recovered.verdicts.batches_torn > 0
+            && let Some(segment) = &wal.segment
             && segment.file.is_linked()?
         {
             wal.position = segment.size;
@@ -193,7 +227,7 @@ impl Wal {
         let mut tails = BTreeMap::new();
         for (id, stream) in &replay.streams {
             let doubt = stream.in_doubt();
-            let tail = Tail {
+            let tail = StreamTail {
                 base: stream.log.base,
                 last: stream.log.last_index(),
                 seq: stream.seq,
@@ -209,9 +243,9 @@ impl Wal {
         }
         index.segments = replay.segments.range(replay.first_segment..).map(|(k, v)| (*k, Arc::clone(v))).collect();
         let tail = replay.tail.as_ref();
-        // Do not free segments on the word of one whose name may not be durable.
-        let is_nameless = tail.is_some_and(|tail| tail.nameless.is_some());
-        let free_below = if is_nameless { 0 } else { replay.first_segment };
+        // If the last segment's name is lost after all, the older segments are needed again. So they stay for now.
+        let is_name_unproven = tail.is_some_and(|tail| tail.unproven_file.is_some());
+        let free_below = if is_name_unproven { 0 } else { replay.first_segment };
         let pool = Pool::open(Arc::clone(&disk), dir, &config, free_below)?;
         Ok(Self {
             disk,
@@ -227,19 +261,19 @@ impl Wal {
             boot_first: replay.seq + 1,
             durable: replay.seq,
             tails,
-            moved: BTreeSet::new(),
+            released: BTreeSet::new(),
             first_segment: replay.first_segment,
             doubt: replay.doubt,
             poisoned: false,
             buf: Vec::new(),
             slots: Vec::new(),
-            places: BTreeMap::new(),
+            batch_bounds: BTreeMap::new(),
             config,
         })
     }
 
-    /// Recreates `segment` from `bytes`. Its directory sync may have failed, and a later successful sync proves nothing
-    /// about that name. Only a batch after the checkpoint does.
+    /// Recreates `segment` from `bytes`, because its name may not be durable. Its directory sync may have failed, and a
+    /// later successful sync proves nothing about that name. Only a batch after the checkpoint does.
     fn rewrite_segment(&mut self, segment: &Segment, bytes: &[u8]) -> Result<(), DiskError> {
         let (path, file) = self.pool.take(segment.size, true)?;
         file.write_at(0, bytes)?;
@@ -254,7 +288,8 @@ impl Wal {
     /// Durably marks this opening, so that truncated batches can no longer join the chain.
     fn write_open_marker(&mut self) -> Result<(), OpenError> {
         let content = Content { flags: FLAG_OPEN, batches: &[], bases: false, tables: false };
-        self.put(content, true).and_then(|_| self.sync()).map_err(|error| match error {
+        let written = self.put(content, true).and_then(|_| self.sync());
+        written.map_err(|error| match error {
             WalError::Disk(error) => OpenError::Disk(error),
             _ => OpenError::Disk(DiskError::NoSpace { path: self.dir.clone() }),
         })
@@ -269,8 +304,8 @@ impl Wal {
         self.append_with(batches, false)
     }
 
-    /// As [`append`](Self::append), and may use the reserved segment when the disk is full: for deletes, compaction and
-    /// revokes, which free space.
+    /// Like [`append`](Self::append), but may use the reserved segment when the disk is full. It is meant for writes
+    /// that free space, such as deletions and compactions.
     ///
     /// # Errors
     /// See [`WalError`].
@@ -285,24 +320,24 @@ impl Wal {
     pub fn restore_reserve(&mut self) -> Result<(), WalError> {
         self.append_reserved(&[])?;
         self.sync()?;
-        self.keep_reserve()
+        self.require_reserve()
     }
 
-    fn append_with(&mut self, batches: &[StreamBatch], reserved: bool) -> Result<Appended, WalError> {
+    fn append_with(&mut self, batches: &[StreamBatch], may_use_reserve: bool) -> Result<Appended, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
-        if batches.is_empty() && self.moved.is_empty() {
+        if batches.is_empty() && self.released.is_empty() {
             return Ok(Appended { seq: self.next_seq - 1, bytes: 0 });
         }
-        self.check_places(batches)?;
-        if !reserved && !batches.is_empty() {
-            self.keep_reserve()?;
+        self.check_continuity(batches)?;
+        if !may_use_reserve && !batches.is_empty() {
+            self.require_reserve()?;
         }
         let content = Content { flags: 0, batches, bases: true, tables: false };
-        match self.put(content, reserved) {
+        match self.put(content, may_use_reserve) {
             // The disk is full, but writing a pending release may free a segment.
-            Err(WalError::NoSpace) if reserved && !self.moved.is_empty() => {
+            Err(WalError::NoSpace) if may_use_reserve && !self.released.is_empty() => {
                 self.put(Content { batches: &[], ..content }, true)?;
                 self.sync()?;
                 self.put(content, true)
@@ -314,7 +349,7 @@ impl Wal {
     /// Makes every appended batch durable, and frees the segments that are no longer needed.
     ///
     /// # Errors
-    /// The log is poisoned: what was not durable is lost or unknown. Stop and open again.
+    /// Any error poisons the log, and unsynced batches may be lost. Stop, and open the log again.
     pub fn sync(&mut self) -> Result<(), WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -326,11 +361,11 @@ impl Wal {
             }
             self.durable = self.next_seq - 1;
         }
-        self.free()
+        self.free_segments()
     }
 
-    /// Forgets the entries of `stream` up to `upto`, at most all it has. Durable with the next synced batch, which also
-    /// frees the space. The entries are unreadable at once.
+    /// Forgets the entries of `stream` up to `upto`, or all that it has. They are unreadable at once. The next synced
+    /// batch makes that durable, and frees the space.
     pub fn release(&mut self, stream: StreamId, upto: Index) {
         let Some(tail) = self.tails.get_mut(&stream) else { return };
         let mut index = self.shared.write();
@@ -339,16 +374,16 @@ impl Wal {
         if base.index > log.base.index {
             log.release(base);
             tail.base = base;
-            self.moved.insert(stream);
+            self.released.insert(stream);
         }
     }
 
-    /// A reader; it stays valid when the writer is poisoned or dropped.
+    /// Returns a reader, which stays valid when the writer is poisoned or dropped.
     pub fn reader(&self) -> WalReader {
         WalReader::new(Arc::clone(&self.shared))
     }
 
-    /// Bytes of the segments in use, spares and reserve not counted.
+    /// The total size of the segments in use, in bytes. Spares and the reserve do not count.
     pub fn bytes_used(&self) -> u64 {
         self.shared.read().segments.values().map(|segment| segment.size).sum()
     }
@@ -369,14 +404,15 @@ impl Wal {
     }
 
     /// Checks that the entries of `batches` continue their streams.
-    fn check_places(&mut self, batches: &[StreamBatch]) -> Result<(), WalError> {
-        self.places.clear();
+    fn check_continuity(&mut self, batches: &[StreamBatch]) -> Result<(), WalError> {
+        self.batch_bounds.clear();
         for batch in batches {
             let stream = batch.stream;
             let tail = || self.tails.get(&stream).map(|tail| (tail.base.index, tail.last));
-            let (mut base, mut last) = self.places.get(&stream).copied().or_else(tail).unwrap_or_default();
+            let (mut base, mut last) = self.batch_bounds.get(&stream).copied().or_else(tail).unwrap_or_default();
             if let Some(reset) = batch.reset {
-                (base, last) = (reset.index, reset.index);
+                base = reset.index;
+                last = reset.index;
             }
             if let Some(index) = batch.truncate_from {
                 if index <= base {
@@ -385,7 +421,8 @@ impl Wal {
                 last = last.min(index.prev());
             }
             for entry in &batch.entries {
-                let (expected, got) = (last.next(), entry.position.index);
+                let expected = last.next();
+                let got = entry.position.index;
                 if got != expected {
                     return Err(WalError::Gap { stream, expected, got });
                 }
@@ -394,13 +431,14 @@ impl Wal {
             if last.0 > format::COUNTER_MAX {
                 return Err(WalError::IndexTooLarge { stream, index: last });
             }
-            self.places.insert(stream, (base, last));
+            self.batch_bounds.insert(stream, (base, last));
         }
         Ok(())
     }
 
-    /// Blocks ordinary writes until the reserve is restored. The rest of it is for writes that free space.
-    fn keep_reserve(&mut self) -> Result<(), WalError> {
+    /// Fails unless the reserve exists or can be made again. Once it is in use, its remaining space is only for writes
+    /// that free space.
+    fn require_reserve(&mut self) -> Result<(), WalError> {
         match self.pool.fill_reserve() {
             Ok(()) if self.pool.lacks_reserve() => Err(WalError::NoSpace),
             Ok(()) => Ok(()),
@@ -409,57 +447,59 @@ impl Wal {
     }
 
     /// Encodes and writes one batch, in a new segment if need be.
-    fn put(&mut self, content: Content<'_>, reserved: bool) -> Result<Appended, WalError> {
-        let plan = self.plan(content)?;
-        let left = if content.batches.is_empty() { 0 } else { MARKS_BYTES };
-        let fits = self.segment.as_ref().is_some_and(|segment| self.position + plan.total() + left <= segment.size);
-        let mut content = content;
-        let mut plan = plan;
+    fn put(&mut self, mut content: Content<'_>, may_use_reserve: bool) -> Result<Appended, WalError> {
+        let mut sizes = self.measure(content)?;
+        let kept_free = if content.batches.is_empty() { 0 } else { MARKS_BYTES };
+        let end = self.position + sizes.total() + kept_free;
+        let fits = self.segment.as_ref().is_some_and(|segment| end <= segment.size);
         if !fits {
-            self.roll(content.flags & FLAG_OPEN, plan.total(), reserved)?;
+            self.roll(content.flags & FLAG_OPEN, sizes.total(), may_use_reserve)?;
             if content.batches.is_empty() && content.flags & FLAG_CLEAN == 0 {
                 // The checkpoint already contains everything.
                 return Ok(Appended { seq: self.next_seq - 1, bytes: self.position });
             }
+            // The checkpoint has recorded the bases.
             content.bases = false;
-            plan = self.plan(content)?;
+            sizes = self.measure(content)?;
         }
+
         let Some(segment) = self.segment.clone() else { return Err(WalError::NoSpace) };
-        self.write_batch(&segment, self.position, content, plan)?;
+        self.write_batch(&segment, self.position, content, sizes)?;
         self.apply(&segment, content.batches);
         if content.bases {
-            self.moved.clear();
+            self.released.clear();
         }
-        self.position += plan.total();
-        Ok(Appended { seq: self.next_seq - 1, bytes: plan.total() })
+        self.position += sizes.total();
+        Ok(Appended { seq: self.next_seq - 1, bytes: sizes.total() })
     }
 
-    fn plan(&self, content: Content<'_>) -> Result<Plan, WalError> {
+    /// Computes the size of the batch for `content`, and checks it against the limits.
+    fn measure(&self, content: Content<'_>) -> Result<BatchSize, WalError> {
         let bytes_max = self.config.batch_bytes_max;
-        let mut plan = Plan { directory: 0, payload: 0 };
+        let mut sizes = BatchSize { directory: 0, payload: 0 };
         if content.bases {
-            plan.directory += (self.moved.len() * format::BASE_RECORD) as u64;
+            sizes.directory += (self.released.len() * format::BASE_RECORD) as u64;
         }
         if content.tables {
-            plan.directory += (self.tails.len() * format::TABLE_RECORD) as u64;
-            plan.payload += self.tails.values().filter_map(|t| t.state.as_ref()).map(|s| s.len() as u64).sum::<u64>();
+            sizes.directory += (self.tails.len() * format::TABLE_RECORD) as u64;
+            sizes.payload += self.tails.values().filter_map(|t| t.state.as_ref()).map(|s| s.len() as u64).sum::<u64>();
         }
         for batch in content.batches {
-            plan.directory += format::WRITE_RECORD as u64;
-            plan.payload += batch.state.as_ref().map_or(0, |state| state.len() as u64);
+            sizes.directory += format::WRITE_RECORD as u64;
+            sizes.payload += batch.state.as_ref().map_or(0, |state| state.len() as u64);
             for entry in &batch.entries {
                 if entry.sections.len() > format::SECTIONS_MAX {
-                    let (bytes, bytes_max) = (entry.sections.len() as u64, format::SECTIONS_MAX as u64);
-                    return Err(WalError::TooLarge { bytes, bytes_max });
+                    let bytes = entry.sections.len() as u64;
+                    return Err(WalError::TooLarge { bytes, bytes_max: format::SECTIONS_MAX as u64 });
                 }
-                plan.directory += format::entry_record_len(entry.sections.len()) as u64;
-                plan.payload += entry.payload_bytes() as u64;
+                sizes.directory += format::entry_record_len(entry.sections.len()) as u64;
+                sizes.payload += entry.payload_bytes() as u64;
             }
         }
-        if !content.tables && plan.total() > bytes_max {
-            return Err(WalError::TooLarge { bytes: plan.total(), bytes_max });
+        if !content.tables && sizes.total() > bytes_max {
+            return Err(WalError::TooLarge { bytes: sizes.total(), bytes_max });
         }
-        Ok(plan)
+        Ok(sizes)
     }
 
     /// Encodes `content` for `position` of `segment` and writes it; on success the next batch chains to it.
@@ -468,7 +508,7 @@ impl Wal {
         segment: &Segment,
         position: u64,
         content: Content<'_>,
-        plan: Plan,
+        sizes: BatchSize,
     ) -> Result<(), WalError> {
         let first_segment = self.needed_from(segment.seq);
         let header = BatchHeader {
@@ -478,46 +518,49 @@ impl Wal {
             boot: self.boot,
             boot_first: self.boot_first,
             first_segment,
-            directory: plan.directory as u32,
-            total: plan.total() as u32,
+            directory: sizes.directory as u32,
+            total: sizes.total() as u32,
             chain: self.chain,
         };
+
         let mut buf = std::mem::take(&mut self.buf);
         let mut slots = std::mem::take(&mut self.slots);
         buf.clear();
         slots.clear();
         header.encode(segment.salt, &mut buf);
-        let data = position as u32 + (BATCH_HEADER as u64 + plan.directory) as u32;
+        let data = position as u32 + (BATCH_HEADER as u64 + sizes.directory) as u32;
         self.encode_directory(segment, &mut buf, &mut slots, content, position as u32, data);
-        debug_assert_eq!(buf.len() as u64, BATCH_HEADER as u64 + plan.directory, "the plan counts every record");
+        debug_assert_eq!(buf.len() as u64, BATCH_HEADER as u64 + sizes.directory, "`measure` counts every record");
         let crc = segment.salt.crc(&buf);
-        let mut cuts: Vec<(usize, &[u8])> = Vec::new();
+
+        // Small pieces of the payload are copied into the buffer. Large ones are written from where they are.
+        let mut large_pieces: Vec<(usize, &[u8])> = Vec::new();
         for piece in self.payload(content) {
             if piece.len() < COPY_BYTES_MAX {
                 buf.extend_from_slice(piece);
             } else {
-                cuts.push((buf.len(), piece));
+                large_pieces.push((buf.len(), piece));
             }
         }
-        let padding = plan.total() - plan.payload - plan.directory - (BATCH_HEADER + COMMIT) as u64;
+        let padding = sizes.total() - sizes.payload - sizes.directory - (BATCH_HEADER + COMMIT) as u64;
         buf.resize(buf.len() + padding as usize, 0);
         CommitFrame { crc, seq: header.seq, watermark: header.watermark, total: header.total }
             .encode(segment.salt, &mut buf);
-        let written = write_parts(segment, position, &buf, &cuts);
-        drop(cuts);
+
+        let written = write_parts(segment, position, &buf, &large_pieces);
+        drop(large_pieces);
         self.buf = buf;
         self.slots = slots;
-        match written {
-            Ok(()) => {}
-            Err(DiskError::NoSpace { .. }) => return Err(WalError::NoSpace),
-            Err(error) => return Err(poison(&mut self.poisoned, error)),
-        }
+        written.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
+
         self.chain = crc;
         self.first_segment = first_segment;
         self.next_seq += 1;
         Ok(())
     }
 
+    /// Appends the records of `content` to `buf`, and the locations of its entries to `slots`. The batch begins at the
+    /// offset `position` of the segment, and its payload at the offset `data`.
     fn encode_directory(
         &self,
         segment: &Segment,
@@ -529,7 +572,7 @@ impl Wal {
     ) {
         let mut records = RecordWriter { out: buf, salt: segment.salt, tag: self.next_seq as u32 };
         if content.bases {
-            for stream in &self.moved {
+            for stream in &self.released {
                 records.base(*stream, self.tails.get(stream).map_or(Position::ZERO, |tail| tail.base));
             }
         }
@@ -546,6 +589,7 @@ impl Wal {
             let payload: usize = batch.entries.iter().map(crate::Entry::payload_bytes).sum();
             let state = batch.state.as_ref().map(|state| piece(state, data + payload as u32));
             let count = self.tails.get(&batch.stream).map_or(0, |tail| tail.count);
+            // `tails` is updated only after the write, so it lacks the stream's earlier writes in this batch.
             let earlier = content.batches.iter().take_while(|b| !std::ptr::eq(*b, batch));
             let earlier = earlier.filter(|b| b.stream == batch.stream).count() as u32;
             let write = WriteRecord {
@@ -581,7 +625,7 @@ impl Wal {
         tables.chain(batches)
     }
 
-    /// Makes `batches` visible; `self.slots` says where their entries are.
+    /// Adds `batches` to the index, which makes them readable. `self.slots` says where their entries are.
     fn apply(&mut self, segment: &Segment, batches: &[StreamBatch]) {
         let mut index = self.shared.write();
         let mut slots = self.slots.iter();
@@ -605,13 +649,15 @@ impl Wal {
                 tail.state_faulty = false;
             }
             tail.last = log.last_index();
-            (tail.seq, tail.epoch, tail.count) = (batch.seq, batch.epoch, tail.count.wrapping_add(1));
+            tail.seq = batch.seq;
+            tail.epoch = batch.epoch;
+            tail.count = tail.count.wrapping_add(1);
         }
     }
 
     /// The oldest segment that any stream needs; `current` if none needs an older one.
     fn needed_from(&self, current: u64) -> u64 {
-        if self.moved.is_empty() && self.first_segment == current {
+        if self.released.is_empty() && self.first_segment == current {
             return current;
         }
         let index = self.shared.read();
@@ -621,52 +667,52 @@ impl Wal {
     }
 
     /// Ends the current segment durably and begins the next one with a checkpoint of every stream.
-    fn roll(&mut self, flags: u16, needed: u64, reserved: bool) -> Result<(), WalError> {
+    fn roll(&mut self, flags: u16, needed: u64, may_use_reserve: bool) -> Result<(), WalError> {
+        // Recovery takes the existence of the next segment as proof that all batches before it are durable.
         if let Some(segment) = &self.segment
             && self.durable + 1 < self.next_seq
         {
             segment.file.sync().map_err(|error| poison(&mut self.poisoned, error))?;
             self.durable = self.next_seq - 1;
         }
+
         let doubt = if self.doubt { FLAG_DOUBT } else { 0 };
         let flags = flags | FLAG_CHECKPOINT | doubt;
         let content = Content { flags, batches: &[], bases: false, tables: true };
-        let plan = self.plan(content)?;
-        let size = self.config.segment_bytes.max(DATA_START + plan.total() + needed + MARKS_BYTES);
+        let sizes = self.measure(content)?;
+        let size = self.config.segment_bytes.max(DATA_START + sizes.total() + needed + MARKS_BYTES);
         if size > SEGMENT_BYTES_MAX {
             return Err(WalError::TooLarge { bytes: size, bytes_max: SEGMENT_BYTES_MAX });
         }
-        let (lending, lent_bytes) = (&self.shared.lending, self.config.lent_segment_bytes);
-        let is_lent = !reserved && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
+
+        // A segment that may be lent is large, and always a new file.
+        let lending = &self.shared.lending;
+        let lent_bytes = self.config.lent_segment_bytes;
+        let is_lent = !may_use_reserve && lending.can_pay(lent_bytes) && self.pool.has_room_for(lent_bytes);
         let size = if is_lent { size.max(lent_bytes) } else { size };
         lending.pay(size, lent_bytes);
-        let (path, file) = match if is_lent { self.pool.make(size) } else { self.pool.take(size, reserved) } {
-            Ok(taken) => taken,
-            Err(DiskError::NoSpace { .. }) => return Err(WalError::NoSpace),
-            Err(error) => return Err(poison(&mut self.poisoned, error)),
-        };
+        let taken = if is_lent { self.pool.make(size) } else { self.pool.take(size, may_use_reserve) };
+        let (path, file) = taken.map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
+
         let seq = self.last_segment + 1;
         let salt = format::segment_salt(self.config.salt, seq, self.boot);
         let header = SegmentHeader { seq, salt, size, first_batch: self.next_seq, chain: self.chain };
         let name = format!("{}/{seq:016x}.seg", self.dir);
         let segment = Arc::new(Segment { seq, path: name, file, size, salt: Salt::new(salt), is_lent });
-        match segment.file.write_at(0, &header.encode()) {
-            Ok(()) => {}
-            Err(DiskError::NoSpace { .. }) => return Err(WalError::NoSpace),
-            Err(error) => return Err(poison(&mut self.poisoned, error)),
-        }
-        self.write_batch(&segment, DATA_START, content, plan)?;
+        segment.file.write_at(0, &header.encode()).map_err(|error| poison_unless_full(&mut self.poisoned, error))?;
+        self.write_batch(&segment, DATA_START, content, sizes)?;
         // The checkpoint is durable before the segment has its name: a named segment is never empty.
         self.publish(&path, &segment).map_err(|error| poison(&mut self.poisoned, error))?;
         self.durable = self.next_seq - 1;
         self.last_segment = seq;
-        self.position = DATA_START + plan.total();
-        self.moved.clear();
+        self.position = DATA_START + sizes.total();
+        self.released.clear();
         self.shared.write().segments.insert(seq, Arc::clone(&segment));
         self.segment = Some(segment);
         Ok(())
     }
 
+    /// Syncs the file at the temporary `path`, and then durably gives it the segment's name.
     fn publish(&self, path: &str, segment: &Segment) -> Result<(), DiskError> {
         segment.file.sync()?;
         self.disk.rename(path, &segment.path)?;
@@ -674,7 +720,7 @@ impl Wal {
     }
 
     /// Frees the segments that a durable batch declared unneeded.
-    fn free(&mut self) -> Result<(), WalError> {
+    fn free_segments(&mut self) -> Result<(), WalError> {
         let freed = {
             let mut index = self.shared.write();
             let kept = index.segments.split_off(&self.first_segment);
@@ -684,7 +730,7 @@ impl Wal {
     }
 }
 
-impl Tail {
+impl StreamTail {
     fn record(&self, last: Position, state: Option<Piece>) -> TableRecord {
         TableRecord {
             seq: self.seq,
@@ -713,29 +759,41 @@ impl fmt::Debug for Wal {
     }
 }
 
+/// Marks the log as unusable after `error`. It takes only the flag, so that callers can keep other fields borrowed.
 fn poison(poisoned: &mut bool, error: DiskError) -> WalError {
     tracing::warn!(%error, "log poisoned");
     *poisoned = true;
     WalError::Disk(error)
 }
 
+/// Like [`poison`], but a full disk leaves the log usable.
+fn poison_unless_full(poisoned: &mut bool, error: DiskError) -> WalError {
+    match error {
+        DiskError::NoSpace { .. } => WalError::NoSpace,
+        error => poison(poisoned, error),
+    }
+}
+
+/// Describes `bytes`, which will be stored at `offset` of the segment.
 fn piece(bytes: &Bytes, offset: u32) -> Piece {
     Piece { offset, len: bytes.len() as u32, crc: crc32c::crc32c(bytes) }
 }
 
-/// Writes `buf` in one call, with each of `cuts` (offset in `buf`, bytes) inserted.
-fn write_parts(segment: &Segment, position: u64, buf: &[u8], cuts: &[(usize, &[u8])]) -> Result<(), DiskError> {
-    if cuts.is_empty() {
+/// Writes `buf` in one call, with each of `large_pieces` inserted at its offset in `buf`.
+fn write_parts(segment: &Segment, position: u64, buf: &[u8], large_pieces: &[(usize, &[u8])]) -> Result<(), DiskError> {
+    if large_pieces.is_empty() {
         return segment.file.write_at(position, buf);
     }
-    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * cuts.len() + 1);
+    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * large_pieces.len() + 1);
     let mut from = 0;
-    for (at, bytes) in cuts {
-        parts.extend(buf.get(from..*at).filter(|part| !part.is_empty()));
+    for (at, bytes) in large_pieces {
+        if from < *at {
+            parts.push(buf.get(from..*at).unwrap_or_default());
+        }
         parts.push(bytes);
         from = *at;
     }
-    parts.extend(buf.get(from..));
+    parts.push(buf.get(from..).unwrap_or_default());
     segment.file.write_vectored_at(position, &parts)
 }
 
@@ -756,8 +814,8 @@ fn validate(config: &WalConfig) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// `dir` and every directory above it, the root (`""`) first: each may be new.
-fn above(dir: &str) -> impl Iterator<Item = &str> {
+/// Yields the root (`""`), each directory above `dir`, and `dir` itself.
+fn dir_and_ancestors(dir: &str) -> impl Iterator<Item = &str> {
     let ends = dir.match_indices('/').map(|(at, _)| at).chain([dir.len()]);
     std::iter::once("").chain(ends.filter_map(|end| dir.get(..end)).filter(|dir| !dir.is_empty()))
 }
@@ -765,8 +823,8 @@ fn above(dir: &str) -> impl Iterator<Item = &str> {
 const SEGMENT_BYTES_MIN: u64 = 8 << 10;
 /// Keeps offsets within 32 bits. It also bounds a segment that is enlarged to hold one large batch.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Space kept at the end of a segment for releases and open markers. A completely full disk can then still record the
-/// release that frees a segment.
+/// The space at the end of a segment that is kept for releases and open markers. A completely full disk can then still
+/// record the release that frees a segment.
 const MARKS_BYTES: u64 = format::BLOCK as u64;
 /// Payload pieces below this are copied beside their headers; larger ones are written from where they are.
 const COPY_BYTES_MAX: usize = 2048;

@@ -1,7 +1,7 @@
-//! Unused segment files: spares for reuse, and one reserve for a full disk.
+//! The writer's unused segment files: spares for reuse, and one reserve for a full disk.
 //!
 //! ```text
-//! in use ──freed──▶ unpinned? ──▶ reserve missing: wal/reserve
+//! in use ──freed──▶ unread?   ──▶ reserve missing: wal/reserve
 //!                                 else room:       wal/spare-<n>  ──taken──▶ in use
 //!                                 else:            removed
 //! ```
@@ -24,8 +24,8 @@ pub(super) struct Pool {
     has_reserve: bool,
     spares: Vec<String>,
     next_spare: u64,
-    /// Freed segments that readers still hold.
-    pinned: Vec<Arc<Segment>>,
+    /// Freed segments that readers still use.
+    still_read: Vec<Arc<Segment>>,
 }
 
 impl Pool {
@@ -45,24 +45,23 @@ impl Pool {
             has_reserve: false,
             spares: Vec::new(),
             next_spare: 0,
-            pinned: Vec::new(),
+            still_read: Vec::new(),
         };
         for name in pool.disk.list(dir)? {
             let path = format!("{dir}/{name}");
-            let stale = segment_seq(&name).is_some_and(|seq| seq < first_segment);
-            let reserve = name == RESERVE;
-            if stale || name.starts_with(SPARE) || reserve {
-                let keep = !stale
-                    && pool.is_full_size(&path)?
-                    && if reserve { pool.wants_reserve } else { pool.spares.len() < pool.spares_max };
-                if !keep {
+            if segment_seq(&name).is_some_and(|seq| seq < first_segment) {
+                pool.disk.remove(&path)?;
+            } else if name == RESERVE {
+                pool.has_reserve = pool.is_full_size(&path)? && pool.wants_reserve;
+                if !pool.has_reserve {
                     pool.disk.remove(&path)?;
-                } else if reserve {
-                    pool.has_reserve = true;
-                } else {
-                    let number = name.strip_prefix(SPARE).and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
-                    pool.next_spare = pool.next_spare.max(number + 1);
+                }
+            } else if let Some(number) = name.strip_prefix(SPARE) {
+                if pool.is_full_size(&path)? && pool.spares.len() < pool.spares_max {
+                    pool.next_spare = pool.next_spare.max(number.parse().unwrap_or(0) + 1);
                     pool.spares.push(path);
+                } else {
+                    pool.disk.remove(&path)?;
                 }
             }
         }
@@ -73,13 +72,14 @@ impl Pool {
         Ok(self.disk.open(path, OpenMode::Read)?.len()? == self.segment_bytes)
     }
 
-    /// Whether a segment of this size, which is not reused, leaves ample space. Only reuse keeps a full log going.
+    /// Whether the disk has ample space for a segment of this size that will never be reused. On a nearly full disk,
+    /// only reuse keeps the log going.
     pub(super) fn has_room_for(&self, size: u64) -> bool {
         self.disk.space().is_ok_and(|space| space.is_none_or(|space| space.free / 8 >= size))
     }
 
-    /// Returns a file of `size` bytes with a temporary name.
-    pub(super) fn take(&mut self, size: u64, reserved: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
+    /// Returns a file of `size` bytes and its temporary path: a spare, a new file, or on a full disk the reserve.
+    pub(super) fn take(&mut self, size: u64, may_use_reserve: bool) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         if size == self.segment_bytes
             && let Some(path) = self.spares.last()
         {
@@ -87,7 +87,7 @@ impl Pool {
             return Ok((self.spares.pop().unwrap_or_default(), file));
         }
         match self.make(size) {
-            Err(DiskError::NoSpace { .. }) if reserved && self.has_reserve && size == self.segment_bytes => {
+            Err(DiskError::NoSpace { .. }) if may_use_reserve && self.has_reserve && size == self.segment_bytes => {
                 let path = format!("{}/{RESERVE}", self.dir);
                 let file = self.disk.open(&path, OpenMode::Write)?;
                 self.has_reserve = false;
@@ -97,13 +97,14 @@ impl Pool {
         }
     }
 
-    /// As [`Pool::take`], but always a new file.
+    /// Creates a new file of `size` bytes, and returns it with its temporary path.
     pub(super) fn make(&mut self, size: u64) -> Result<(String, Arc<dyn DiskFile>), DiskError> {
         let path = format!("{}/{SPARE}{}", self.dir, self.next_spare);
         self.next_spare += 1;
         self.allocate(&path, size).map(|file| (path, file))
     }
 
+    /// Creates a file and reserves its space. A file that does not fit is removed again.
     fn allocate(&self, path: &str, size: u64) -> Result<Arc<dyn DiskFile>, DiskError> {
         let file = self.disk.open(path, OpenMode::Create)?;
         if let Err(error) = file.allocate(size) {
@@ -129,30 +130,31 @@ impl Pool {
         Ok(())
     }
 
-    /// Whether the reserve is wanted and not there: in use, or it never fitted.
+    /// Whether the reserve is wanted but missing, because it is in use or has never fitted.
     pub(super) fn lacks_reserve(&self) -> bool {
         self.wants_reserve && !self.has_reserve
     }
 
     /// Recycles freed segments once no reader holds them.
     pub(super) fn give_back(&mut self, freed: impl Iterator<Item = Arc<Segment>>) -> Result<(), DiskError> {
-        self.pinned.extend(freed);
+        self.still_read.extend(freed);
         let mut i = 0;
-        while let Some(segment) = self.pinned.get(i) {
+        while let Some(segment) = self.still_read.get(i) {
             if Arc::strong_count(segment) > 1 {
                 i += 1;
                 continue;
             }
-            let segment = self.pinned.remove(i);
+            let segment = self.still_read.remove(i);
             self.recycle(&segment)?;
         }
         Ok(())
     }
 
+    /// Turns a freed segment into the reserve or a spare, or removes it.
     fn recycle(&mut self, segment: &Segment) -> Result<(), DiskError> {
-        // A lent segment may be about to get its second name.
+        // A file with a second name has a borrower's data, and a lent segment may be about to get such a name.
         let is_reusable = segment.size == self.segment_bytes && !segment.is_lent && !segment.file.is_linked()?;
-        if is_reusable && self.wants_reserve && !self.has_reserve {
+        if is_reusable && self.lacks_reserve() {
             self.disk.rename(&segment.path, &format!("{}/{RESERVE}", self.dir))?;
             self.has_reserve = true;
         } else if is_reusable && self.spares.len() < self.spares_max {

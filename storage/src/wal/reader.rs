@@ -1,4 +1,8 @@
-//! Reading the log while it is written. A reader looks up locations under a short lock and reads the disk without it.
+//! [`WalReader`]: reads entries while the log is written.
+//!
+//! A reader looks up the entries' locations (*slots*) in the index under a short lock, and reads the disk without it. It
+//! keeps the segments open meanwhile, so the writer does not reuse them. Adjacent entries form a *span*, which takes one
+//! or two reads: a batch has all its records first, and then all payloads. Every checksum is verified.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -52,6 +56,7 @@ impl WalReader {
         Ok(entries)
     }
 
+    /// Groups the entries to read into spans.
     fn spans(&self, stream: StreamId, range: &RangeInclusive<Index>, bytes_max: usize) -> Result<Vec<Span>, ReadError> {
         let shared = self.shared.read();
         let mut index = *range.start();
@@ -61,8 +66,9 @@ impl WalReader {
         let mut bytes = 0;
         for slot in log.slots_from(index) {
             bytes += slot.len as usize;
-            let full = bytes > bytes_max && index != *range.start();
-            if index > *range.end() || full {
+            // The first entry is returned whatever its size.
+            let is_full = bytes > bytes_max && index != *range.start();
+            if index > *range.end() || is_full {
                 break;
             }
             match spans.last_mut() {
@@ -85,6 +91,7 @@ impl fmt::Debug for WalReader {
 }
 
 impl Span {
+    /// Whether both the record and the payload of `next` directly follow those of the span.
     fn continues(&self, next: &Slot) -> bool {
         self.slots.last().is_some_and(|last| {
             last.segment == next.segment
@@ -102,6 +109,7 @@ impl Span {
             // The writer puts a batch's payload after its records.
             return Err(ReadError::Faulty { stream, index: self.first });
         }
+
         let (records, payload) = if between <= records_len + GAP_BYTES_MAX {
             let all = read_exact(&self.segment, first.record, between + payload_len, stream, self.first)?;
             (all.slice(..records_len), all.slice(between..))
@@ -109,6 +117,7 @@ impl Span {
             let records = read_exact(&self.segment, first.record, records_len, stream, self.first)?;
             (records, read_exact(&self.segment, first.data, payload_len, stream, self.first)?)
         };
+
         let mut index = self.first;
         for slot in &self.slots {
             let record = entry_at(&self.segment, &records, (slot.record - first.record) as usize, stream, index)?;
@@ -119,6 +128,7 @@ impl Span {
     }
 }
 
+/// The slot of an entry, or the reason why it has none.
 pub(super) fn live_slot(shared: &LogIndex, stream: StreamId, index: Index) -> Result<&Slot, ReadError> {
     let log = shared.streams.get(&stream).ok_or(ReadError::Absent { stream, index, last: Index::ZERO })?;
     if index <= log.base.index {
@@ -141,6 +151,7 @@ pub(super) fn segment_of(
     segment.cloned().ok_or(ReadError::Faulty { stream, index })
 }
 
+/// Reads `len` bytes. If the file is too short, the entry `index` of `stream` is reported as faulty.
 pub(super) fn read_exact(
     segment: &Segment,
     offset: u32,
@@ -153,6 +164,7 @@ pub(super) fn read_exact(
     if got < len { Err(ReadError::Faulty { stream, index }) } else { Ok(buf.into()) }
 }
 
+/// Decodes the record at offset `at` of `records`, and checks that it belongs to the expected entry.
 pub(super) fn entry_at<'b>(
     segment: &Segment,
     records: &'b [u8],
@@ -169,6 +181,7 @@ pub(super) fn entry_at<'b>(
     }
 }
 
+/// Builds an entry from its record and from `payload`, which begins at the offset `payload_at` of the segment.
 fn decode(
     record: &EntryRecord<'_>,
     payload: &Bytes,
@@ -189,5 +202,5 @@ fn decode(
     Ok(Entry { position: Position { epoch: record.epoch, index }, kind: record.kind, head, sections })
 }
 
-/// Bytes between a span's records and its payload that are read along rather than with a second call.
+/// The largest gap between a span's records and its payload that is read along, to save a second call.
 const GAP_BYTES_MAX: usize = 16 << 10;

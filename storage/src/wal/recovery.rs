@@ -1,14 +1,18 @@
-//! Log recovery. Classifies every batch and entry as *ok*, *torn*, *faulty* or *absent*.
+//! Reads the log back for `Wal::open`, and classifies each batch as intact, *torn* or *faulty*. It writes nothing.
+//! `mod.rs` defines the terms, and `format.rs` the bytes.
 //!
-//! The scan walks each segment batch by batch; a batch must chain to the one before (seq, commit CRC, boot). Where the
-//! walk breaks, after batch `n`, everything further on in the segment is searched for **proof**: the highest watermark
-//! of an intact header or commit frame after the break, and the first batch of any later segment (a roll syncs the old
-//! segment before the new one gets its name). A segment's own checkpoint is proven by its name.
+//! The scan walks each segment batch by batch. A batch must continue the chain: the next number, the checksum of the
+//! batch before it, and no lower boot. Where that fails, after batch `n`, is a *break*. The rest of the segment is then
+//! searched for *proof*, the highest batch number that is known to have been durable. Three things give proof:
+//!
+//! - the watermark of any intact header or commit frame after the break;
+//! - a later segment, because a roll syncs the old segment before the new one gets its name;
+//! - the segment's own name, which it gets only after its checkpoint is durable.
 //!
 //! ```text
-//!          n          break                      proof ≤ n: torn. Nobody was told: cut here.
-//! ──┬──────┬──────┬─ ? ? ? ? ─┬──────┬           proof > n: faulty. n+1 ..= proof existed: keep the holes,
-//!   │  ok  │  ok  │           │ w=42 │           salvage records that are intact alone, go on behind.
+//!          n          break                      proof ≤ n: torn. Nothing was acknowledged, so the log ends here.
+//! ──┬──────┬──────┬─ ? ? ? ? ─┬──────┬           proof > n: faulty. Batches n+1 ..= proof existed. Keep their intact
+//!   │  ok  │  ok  │           │ w=42 │           records, record the lost entries as holes, and continue after them.
 //! ```
 //!
 //! 1. Truncated data never reappears. Each open writes a batch with a new boot number at the truncation point, so stale
@@ -30,25 +34,28 @@ use super::index::{Segment, Slot, StreamLog};
 use super::types::{OpenError, Recovered, RecoveredStream, Verdicts};
 use crate::{Disk, DiskFile, Epoch, Index, IoSeq, OpenMode, StreamId};
 
-/// Everything `open` needs to continue writing.
+/// The state of the scan. At its end, everything that `Wal::open` needs to continue writing.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub(super) streams: BTreeMap<StreamId, StreamReplay>,
     pub(super) segments: BTreeMap<u64, Arc<Segment>>,
     /// The last accepted batch.
     pub(super) seq: u64,
+    /// The commit checksum of the last batch. `None` if damage hides it, so that any batch may follow.
     pub(super) chain: Option<u32>,
     pub(super) boot: u64,
     /// The oldest segment still needed.
     pub(super) first_segment: u64,
     pub(super) last_segment: u64,
     /// Where writing continues; `None` when the last segment is unusable.
-    pub(super) tail: Option<Tail>,
+    pub(super) tail: Option<LastSegment>,
     /// A lost batch may have held the only writes of an unknown stream.
     pub(super) doubt: bool,
+    /// Whether the last batch was written by a clean shutdown.
     clean: bool,
     watermark: u64,
     verdicts: Verdicts,
+    /// The number of faulty batches in each segment.
     faulty_in: BTreeMap<u64, u64>,
     /// The write whose entries are being read: its stream and last index.
     open_write: Option<(StreamId, Index)>,
@@ -56,13 +63,15 @@ pub(super) struct Replay {
 
 /// The end of the last segment.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct LastSegment {
     pub(super) segment: Arc<Segment>,
+    /// The offset after the last batch.
     pub(super) position: u64,
-    /// Batches that no watermark proves: perhaps only in a cache. Written again before anything is built on them.
+    /// The offset and the bytes of the batches that no watermark proves. They may be only in the page cache, so they
+    /// are written again before anything follows them.
     pub(super) unproven: Option<(u64, Vec<u8>)>,
-    /// All its bytes, when nothing follows the checkpoint: then nothing proves its name either.
-    pub(super) nameless: Option<Vec<u8>>,
+    /// All bytes of the segment, if no batch follows its checkpoint. Nothing then proves that its name is durable.
+    pub(super) unproven_file: Option<Vec<u8>>,
 }
 
 /// One stream while it is read back.
@@ -71,6 +80,7 @@ pub(super) struct StreamReplay {
     pub(super) log: StreamLog,
     pub(super) seq: IoSeq,
     pub(super) epoch: Epoch,
+    /// The number of the stream's writes, according to the last one that was read.
     pub(super) count: u32,
     pub(super) state: Option<Bytes>,
     pub(super) state_faulty: bool,
@@ -79,13 +89,13 @@ pub(super) struct StreamReplay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Doubt {
-    /// A damaged region may have held a write of this stream.
+    /// A damaged region may have contained a write of this stream. Its next write or table record will tell.
     Suspect,
     /// A write was lost, so entries up to this index may be stale.
     Tainted(Index),
 }
 
-/// A header or commit frame found after a break.
+/// A batch whose header or commit frame was found after a break. `start` and `end` are offsets in the segment.
 #[derive(Clone, Copy, Debug)]
 struct Candidate {
     start: usize,
@@ -99,6 +109,7 @@ struct OpenedFile {
     seq: u64,
     path: String,
     file: Arc<dyn DiskFile>,
+    /// `None` if both copies are damaged, or belong to another segment.
     header: Option<SegmentHeader>,
 }
 
@@ -119,14 +130,15 @@ pub(super) fn recover(disk: &dyn Disk, dir: &str) -> Result<Replay, OpenError> {
     Ok(replay)
 }
 
+/// Reads the segments from number `from` on.
 fn replay_from(files: &[OpenedFile], from: u64) -> Result<Replay, OpenError> {
     let mut replay = Replay { last_segment: from.saturating_sub(1), ..Replay::default() };
     let files: Vec<&OpenedFile> = files.iter().filter(|f| f.seq >= from).collect();
     for (i, opened) in files.iter().enumerate() {
         // The next segment's first batch proves all before it.
         let next = files.iter().skip(i + 1).find_map(|f| f.header);
-        let floor = next.map_or(0, |h| h.first_batch.saturating_sub(1));
-        replay.read_segment(opened, floor, i == 0, i + 1 == files.len())?;
+        let proven = next.map_or(0, |h| h.first_batch.saturating_sub(1));
+        replay.read_segment(opened, proven, i == 0, i + 1 == files.len())?;
     }
     Ok(replay)
 }
@@ -149,30 +161,34 @@ fn open_file(disk: &dyn Disk, seq: u64, path: String) -> Result<OpenedFile, Open
 }
 
 impl Replay {
+    /// Reads one segment. All batches up to the number `proven` are known to have been durable.
     fn read_segment(
         &mut self,
         opened: &OpenedFile,
-        floor: u64,
+        proven: u64,
         is_first: bool,
         is_last: bool,
     ) -> Result<(), OpenError> {
-        let gap = self.last_segment != 0 && opened.seq != self.last_segment + 1;
-        if gap {
-            self.lose(self.last_segment + 1, 1);
+        let follows_missing_segment = self.last_segment != 0 && opened.seq != self.last_segment + 1;
+        if follows_missing_segment {
+            self.record_loss(self.last_segment + 1, 1);
         }
         self.last_segment = opened.seq;
         self.tail = None;
         let Some(header) = opened.header else {
             tracing::warn!(segment = opened.seq, "log segment header is damaged");
-            self.lose(opened.seq, 1);
+            self.record_loss(opened.seq, 1);
             return Ok(());
         };
+
+        // The header says which batch came before it. If the scan has not reached that one, batches are missing.
         let before = header.first_batch.saturating_sub(1);
         if !is_first && before > self.seq {
-            self.lose(opened.seq, before - self.seq);
+            self.record_loss(opened.seq, before - self.seq);
         }
         self.seq = before;
         self.chain = Some(header.chain);
+
         let segment = Arc::new(Segment {
             seq: opened.seq,
             path: opened.path.clone(),
@@ -183,19 +199,22 @@ impl Replay {
         });
         let bytes = read_all(&*opened.file, header.size)?;
         // A segment gets its name after its checkpoint is durable: the name proves it.
-        let (end, unproven) = self.walk(&segment, &bytes, floor.max(header.first_batch));
+        let (end, unproven) = self.walk(&segment, &bytes, proven.max(header.first_batch));
         if is_last {
             let unproven = unproven.and_then(|start| Some((start as u64, bytes.get(start..end)?.to_vec())));
-            let nameless = if self.seq <= header.first_batch { bytes.get(..end).map(<[u8]>::to_vec) } else { None };
-            self.tail = Some(Tail { segment: Arc::clone(&segment), position: end as u64, unproven, nameless });
+            let unproven_file =
+                if self.seq <= header.first_batch { bytes.get(..end).map(<[u8]>::to_vec) } else { None };
+            self.tail =
+                Some(LastSegment { segment: Arc::clone(&segment), position: end as u64, unproven, unproven_file });
         }
         self.segments.insert(opened.seq, segment);
         Ok(())
     }
 
     /// Reads batch after batch. Returns where the log ends, and where its first unproven batch starts.
-    fn walk(&mut self, segment: &Segment, bytes: &[u8], floor: u64) -> (usize, Option<usize>) {
+    fn walk(&mut self, segment: &Segment, bytes: &[u8], proven: u64) -> (usize, Option<usize>) {
         let mut at = DATA_START as usize;
+        // The number and the offset of each batch since the last damage.
         let mut starts: Vec<(u64, usize)> = Vec::new();
         loop {
             if let Some(header) = self.next_header(bytes, at, segment.salt)
@@ -204,7 +223,7 @@ impl Replay {
                 starts.push((header.seq, at));
                 self.accept(segment, bytes, at, &header, crc);
                 at += header.total as usize;
-            } else if let Some(next) = self.cross_break(segment, bytes, at, floor) {
+            } else if let Some(next) = self.cross_break(segment, bytes, at, proven) {
                 starts.clear();
                 at = next;
             } else {
@@ -223,16 +242,18 @@ impl Replay {
         (header.seq == self.seq + 1 && chained && header.boot >= self.boot && fits).then_some(header)
     }
 
+    /// Applies the intact batch at offset `at`, whose commit checksum is `crc`.
     fn accept(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader, crc: u32) {
         self.verdicts.batches_ok += 1;
-        self.note(header);
+        self.adopt_header(header);
         self.chain = Some(crc);
         let directory = at + BATCH_HEADER..at + BATCH_HEADER + header.directory as usize;
         let tags = header.seq - 1..header.seq;
-        self.apply(segment, bytes, directory, &tags);
+        self.apply_records(segment, bytes, directory, &tags);
     }
 
-    fn note(&mut self, header: &BatchHeader) {
+    /// Makes the batch of `header` the last one read.
+    fn adopt_header(&mut self, header: &BatchHeader) {
         self.seq = header.seq;
         self.boot = header.boot;
         self.watermark = self.watermark.max(header.watermark);
@@ -245,32 +266,37 @@ impl Replay {
     }
 
     /// Classifies the break at `at`. Returns where to continue after damage, or `None` if the log ends here.
-    fn cross_break(&mut self, segment: &Segment, bytes: &[u8], at: usize, floor: u64) -> Option<usize> {
-        let n = self.seq;
+    fn cross_break(&mut self, segment: &Segment, bytes: &[u8], at: usize, proven: u64) -> Option<usize> {
+        let last_intact = self.seq;
         let candidates = self.candidates(bytes, at, segment.salt);
-        let proof = candidates.iter().map(|c| c.watermark).max().unwrap_or(0).max(floor);
-        if proof <= n {
+        let proof = candidates.iter().map(|c| c.watermark).max().unwrap_or(0).max(proven);
+        if proof <= last_intact {
             self.verdicts.batches_torn += candidates.len() as u64;
             return None;
         }
+
         self.clean = false;
+        // An intact header says how long the damaged batch is.
         if let Some(header) = self.next_header(bytes, at, segment.salt) {
             return Some(self.salvage_batch(segment, bytes, at, &header));
         }
-        let next = next_whole(bytes, &candidates, n, proof, segment.salt);
-        let evidence = candidates.iter().filter(|c| c.seq <= proof || c.watermark > n).max_by_key(|c| c.seq);
+
+        // Otherwise find the last batch in the damaged region (`upto`), and the offset at which the region ends.
+        let next = next_whole(bytes, &candidates, last_intact, proof, segment.salt);
+        let evidence = candidates.iter().filter(|c| c.seq <= proof || c.watermark > last_intact).max_by_key(|c| c.seq);
         let (upto, end) = match (next, evidence) {
             (Some(next), _) => (next.seq - 1, next.start),
-            (None, _) if floor > n => (floor, bytes.len()),
+            // Nothing intact follows, and the proof comes from a segment's name. So the rest of this segment is lost.
+            (None, _) if proven > last_intact => (proven, bytes.len()),
             (None, Some(evidence)) => (evidence.seq, evidence.end),
             (None, None) => (proof, bytes.len()),
         };
-        self.lose(segment.seq, upto.saturating_sub(n).max(1));
-        self.apply(segment, bytes, at..end, &(n..upto));
+        self.record_loss(segment.seq, upto.saturating_sub(last_intact).max(1));
+        self.apply_records(segment, bytes, at..end, &(last_intact..upto));
         self.seq = upto;
         self.chain = None;
         if let (None, Some(header)) = (next, evidence.and_then(|e| e.header)) {
-            self.note(&header);
+            self.adopt_header(&header);
             self.seq = upto;
         }
         Some(end)
@@ -280,11 +306,11 @@ impl Replay {
     fn salvage_batch(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader) -> usize {
         let end = at + header.total as usize;
         self.count_faulty(segment.seq, 1);
-        self.note(header);
+        self.adopt_header(header);
         self.clean = false;
         let directory = at + BATCH_HEADER..at + BATCH_HEADER + header.directory as usize;
-        let whole = self.apply(segment, bytes, directory, &(header.seq - 1..header.seq));
-        if !whole {
+        let is_whole = self.apply_records(segment, bytes, directory, &(header.seq - 1..header.seq));
+        if !is_whole {
             self.suspect_all();
         }
         let frame = bytes.get(end - COMMIT..end).and_then(|b| CommitFrame::decode(b, segment.salt));
@@ -294,7 +320,7 @@ impl Replay {
     }
 
     /// Records the loss of batches whose streams are unknown.
-    fn lose(&mut self, segment: u64, batches: u64) {
+    fn record_loss(&mut self, segment: u64, batches: u64) {
         tracing::warn!(segment, batches, "log batches are damaged");
         self.count_faulty(segment, batches);
         self.clean = false;
@@ -306,6 +332,7 @@ impl Replay {
         *count = count.saturating_add(batches);
     }
 
+    /// Puts every stream in doubt, because the damage does not say whose writes it hides.
     fn suspect_all(&mut self) {
         self.doubt = true;
         for stream in self.streams.values_mut() {
@@ -313,44 +340,48 @@ impl Replay {
         }
     }
 
-    /// Finds the intact headers and commit frames of later batches after a break, one per batch, by offset.
+    /// Finds the later batches after a break that have an intact header or commit frame, in the order of their offsets.
     fn candidates(&self, bytes: &[u8], at: usize, salt: Salt) -> Vec<Candidate> {
         let mut found: BTreeMap<usize, Candidate> = BTreeMap::new();
         for start in (at..bytes.len()).step_by(BLOCK) {
             let header = bytes.get(start..start + BATCH_HEADER).and_then(|b| BatchHeader::decode(b, salt));
             if let Some(h) = header.filter(|h| h.seq > self.seq && h.boot >= self.boot) {
-                let (seq, watermark, end) = (h.seq, h.watermark, start + h.total as usize);
-                found.insert(start, Candidate { start, end, seq, watermark, header: Some(h) });
+                let end = start + h.total as usize;
+                found.insert(start, Candidate { start, end, seq: h.seq, watermark: h.watermark, header: Some(h) });
             }
+
+            // A commit frame ends a block, and stands in for its batch's header if that is damaged.
             let end = start + BLOCK;
             let frame = bytes.get(end - COMMIT..end).and_then(|b| CommitFrame::decode(b, salt));
             let Some(frame) = frame.filter(|f| f.seq > self.seq) else { continue };
             let Some(start) = end.checked_sub(frame.total as usize).filter(|start| *start >= at) else { continue };
-            let (seq, watermark) = (frame.seq, frame.watermark);
+            let CommitFrame { seq, watermark, .. } = frame;
             found.entry(start).or_insert(Candidate { start, end, seq, watermark, header: None });
         }
         found.into_values().collect()
     }
 
-    /// Applies the records in `range`, skipping what is damaged. `true` when nothing was.
-    fn apply(&mut self, segment: &Segment, bytes: &[u8], range: Range<usize>, tags: &Range<u64>) -> bool {
+    /// Applies the intact records in `range` that belong to the batches after `tags.start`, up to and including
+    /// `tags.end`. Returns `false` if it had to skip something.
+    fn apply_records(&mut self, segment: &Segment, bytes: &[u8], range: Range<usize>, tags: &Range<u64>) -> bool {
         let mut at = range.start;
-        let mut whole = true;
+        let mut is_whole = true;
         // The range can come from a header that claims more bytes than the file has.
         while at < range.end.min(bytes.len()) {
             let record = bytes.get(at..range.end).and_then(|b| Record::decode(b, segment.salt));
-            let ours =
-                record.filter(|r| u64::from(r.tag.wrapping_sub((tags.start + 1) as u32)) < tags.end - tags.start);
-            if let Some(record) = ours {
+            // A tag is only the low half of a batch's number, so the comparison wraps.
+            let is_expected = |tag: u32| u64::from(tag.wrapping_sub((tags.start + 1) as u32)) < tags.end - tags.start;
+            if let Some(record) = record.filter(|record| is_expected(record.tag)) {
                 self.on_record(segment, bytes, at, &record);
                 at += record.len;
             } else {
-                whole = false;
+                is_whole = false;
+                // Records are aligned to 8 bytes, so the next intact one is found this way.
                 at += 8;
             }
         }
         self.finish_write();
-        whole
+        is_whole
     }
 
     fn on_record(&mut self, segment: &Segment, bytes: &[u8], at: usize, record: &Record<'_>) {
@@ -369,13 +400,13 @@ impl Replay {
             }
             Body::Base(base) => self.streams.entry(record.stream).or_default().log.release(base),
             Body::Table(table) => {
-                let known = self.streams.contains_key(&record.stream);
-                self.streams.entry(record.stream).or_default().on_table(&table, known, bytes);
+                let is_known = self.streams.contains_key(&record.stream);
+                self.streams.entry(record.stream).or_default().on_table(&table, is_known, bytes);
             }
         }
     }
 
-    /// Entries that a write announced and that were not found are holes.
+    /// Records as holes the entries that the current write announced and that were not found.
     fn finish_write(&mut self) {
         if let Some((id, last)) = self.open_write.take()
             && let Some(stream) = self.streams.get_mut(&id)
@@ -402,8 +433,9 @@ impl Replay {
 
 impl StreamReplay {
     fn on_write(&mut self, write: &WriteRecord, bytes: &[u8]) {
-        let lost_one = write.count != self.count.wrapping_add(1);
-        if !lost_one && self.doubt == Some(Doubt::Suspect) {
+        let has_lost_write = write.count != self.count.wrapping_add(1);
+        // The count has no gap, so the damage contained no write of this stream.
+        if !has_lost_write && self.doubt == Some(Doubt::Suspect) {
             self.doubt = None;
         }
         if let Some(base) = write.reset {
@@ -419,17 +451,22 @@ impl StreamReplay {
             self.log.truncate_from(write.first);
             self.log.push_holes(write.first.prev());
         }
-        if lost_one {
+
+        // The lost write may have changed the hard state, or replaced any entry.
+        if has_lost_write {
             self.state_faulty = true;
             self.doubt = Some(Doubt::Tainted(self.log.last_index()));
         }
+        // After a reset, no earlier entry matters.
         if write.reset.is_some() {
             self.doubt = None;
         }
         if let Some(piece) = write.state {
             self.take_state(Some(piece), false, bytes);
         }
-        (self.seq, self.epoch, self.count) = (write.seq, write.epoch, write.count);
+        self.seq = write.seq;
+        self.epoch = write.epoch;
+        self.count = write.count;
     }
 
     fn on_entry(&mut self, segment: &Segment, bytes: &[u8], at: usize, entry: &EntryRecord<'_>) {
@@ -452,30 +489,35 @@ impl StreamReplay {
         self.log.push(entry.epoch, slot);
     }
 
-    fn on_table(&mut self, table: &TableRecord, known: bool, bytes: &[u8]) {
-        if !known {
+    /// Applies a checkpoint's record. `is_known` says whether earlier records of the stream were read.
+    fn on_table(&mut self, table: &TableRecord, is_known: bool, bytes: &[u8]) {
+        if !is_known {
             self.log.reset(table.base);
         } else if table.base.index > self.log.base.index {
             self.log.release(table.base);
         }
         self.log.truncate_from(table.last.index.next());
         self.log.push_holes(table.last.index);
-        let lost_one = known && table.count != self.count;
-        if lost_one || table.doubt {
+        let has_lost_write = is_known && table.count != self.count;
+        if has_lost_write || table.doubt {
             self.doubt = Some(Doubt::Tainted(table.last.index));
         } else if self.doubt == Some(Doubt::Suspect) {
             self.doubt = None;
         }
         self.take_state(table.state, table.state_faulty, bytes);
-        (self.seq, self.epoch, self.count) = (table.seq, table.epoch, table.count);
+        self.seq = table.seq;
+        self.epoch = table.epoch;
+        self.count = table.count;
     }
 
+    /// Replaces the hard state with the one at `piece`, or marks it as faulty if that is damaged.
     fn take_state(&mut self, piece: Option<Piece>, known_faulty: bool, bytes: &[u8]) {
         let intact = piece.and_then(|piece| piece_bytes(bytes, &piece));
         self.state = intact.map(Bytes::copy_from_slice);
         self.state_faulty = known_faulty || (piece.is_some() && self.state.is_none());
     }
 
+    /// Whether a lost write may still matter. It no longer does once all entries that it could affect are released.
     pub(super) fn in_doubt(&self) -> bool {
         match self.doubt {
             None => false,
@@ -499,13 +541,13 @@ impl StreamReplay {
     }
 }
 
-/// The first whole batch after a break that the proof covers, or that brings the proof.
-fn next_whole(bytes: &[u8], candidates: &[Candidate], n: u64, proof: u64, salt: Salt) -> Option<Candidate> {
+/// Finds the first intact batch after a break that is proven itself, or whose watermark proves the damage.
+fn next_whole(bytes: &[u8], candidates: &[Candidate], last_intact: u64, proof: u64, salt: Salt) -> Option<Candidate> {
     let headers = candidates.iter().filter_map(|c| c.header);
     let best = headers.max_by_key(|h| (h.watermark, h.seq))?;
     candidates.iter().copied().find(|c| {
         let Some(h) = c.header else { return false };
-        let covered = h.seq <= proof || h.watermark > n;
+        let covered = h.seq <= proof || h.watermark > last_intact;
         // Stale bytes of an earlier boot claim numbers that the newer boot used again.
         let same_history = h.boot <= best.boot && (h.seq < best.boot_first || h.boot == best.boot);
         covered && same_history && verify(bytes, c.start, &h, salt).is_some()
@@ -545,6 +587,7 @@ fn piece_bytes<'b>(bytes: &'b [u8], piece: &Piece) -> Option<&'b [u8]> {
     (crc32c::crc32c(found) == piece.crc).then_some(found)
 }
 
+/// Reads a segment's file, up to `size` bytes.
 fn read_all(file: &dyn DiskFile, size: u64) -> Result<Vec<u8>, OpenError> {
     let len = file.len()?.min(size);
     let len = usize::try_from(len).map_err(|_| OpenError::Config("segment larger than memory"))?;

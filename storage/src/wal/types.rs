@@ -9,11 +9,12 @@ use crate::{DiskError, Epoch, Index, IoSeq, Position, Run, StreamId};
 /// How a [`Wal`](crate::Wal) is laid out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalConfig {
-    /// Size of a segment file in bytes, reserved ahead; 8 KiB to 1 GiB. A batch that does not fit gets a segment of its
-    /// own size. Default 64 MiB: a roll (one more sync) each 64 MiB is noise, and a freed segment is a useful amount.
+    /// The size of a segment file in bytes, from 8 KiB to 1 GiB. It is allocated in advance. A batch that does not fit
+    /// gets a segment of its own size. The default of 64 MiB makes the extra syncs of a new segment rare.
     pub segment_bytes: u64,
-    /// The size of a segment in bytes while [`LoggedSections`](crate::LoggedSections) finds most of the log wanted; at
-    /// most 1 GiB. Such a segment lives as long as the data in it, so it is worth making it large. Default 0: never lend.
+    /// The size of a segment in bytes while state files keep most of the log in place through
+    /// [`LoggedSections`](crate::LoggedSections), at most 1 GiB. Such a segment lives as long as its data, so it should
+    /// be large. The default, 0, turns that off.
     pub lent_segment_bytes: u64,
     /// Freed segments kept for reuse, so that the steady state allocates nothing. Default 2.
     pub spare_segments_max: usize,
@@ -40,7 +41,7 @@ impl Default for WalConfig {
     }
 }
 
-/// What `open` found.
+/// The state that [`Wal::open`](crate::Wal::open) has found on the disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// Every stream the log knows.
@@ -72,21 +73,21 @@ impl Recovered {
 pub struct RecoveredStream {
     /// The newest hard state, if any was ever written and it is intact.
     pub state: Option<Bytes>,
-    /// The newest hard state existed and is lost. Do not vote.
+    /// Whether the newest hard state existed and is lost. The replica must not vote then.
     pub state_faulty: bool,
     /// The log starts after this position, following a release or a snapshot.
     pub base: Position,
     /// The last entry, or `base` when there is none. A hole may be the last.
     pub last: Position,
-    /// The intact entries, by epoch, ascending; they do not cover the holes.
+    /// The intact entries, by epoch and in ascending order. They do not cover the holes.
     pub runs: Vec<Run>,
     /// Entries that existed and are lost, ascending. Never treat them as missing.
     pub holes: Vec<Hole>,
     /// A damaged batch may have contained an entire write of this stream.
     pub doubt: bool,
-    /// The number of the newest recovered write, as its writer counted.
+    /// The [`seq`](crate::StreamBatch::seq) of the stream's newest recovered write.
     pub last_seq: IoSeq,
-    /// The writer's epoch in that write.
+    /// The [`epoch`](crate::StreamBatch::epoch) of the stream's newest recovered write.
     pub epoch: Epoch,
 }
 
@@ -113,13 +114,11 @@ pub struct Hole {
 }
 
 /// Counts of intact, torn and faulty batches and entries.
-///
-/// *Absent* needs no count: it is all that follows the last entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verdicts {
     /// Intact batches.
     pub batches_ok: u64,
-    /// Batches beyond every watermark that fail their checks: never acknowledged, cut.
+    /// Damaged batches that no watermark proves durable. They count as never acknowledged, and are cut off.
     pub batches_torn: u64,
     /// Batches that a later watermark proves durable, and that fail their checks.
     pub batches_faulty: u64,
@@ -132,7 +131,7 @@ pub struct Verdicts {
 /// The result of a successful append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// The number of the group commit.
+    /// The number of the batch that was written.
     pub seq: u64,
     /// Bytes written, headers and padding included.
     pub bytes: u64,

@@ -12,13 +12,17 @@ const BANK: NodeId = NodeId(2);
 /// The client pays once. The bank has a bug: it does not recognise a request that arrives twice.
 fn pay_once(seed: u64) -> Result<SeedRun, String> {
     let config = NetConfig { sessions: false, duplication: Ppm::percent(5), ..NetConfig::default() };
-    let (mut net, mut queue, mut out) = (Net::new(config, &Rng::new(seed)), EventQueue::new(), Vec::new());
+    let mut net = Net::new(config, &Rng::new(seed));
+    let mut queue = EventQueue::new();
+    let mut out = Vec::new();
     net.start(Nanos::ZERO, CLIENT, &mut out);
     net.start(Nanos::ZERO, BANK, &mut out);
     net.send(Nanos::ZERO, CLIENT, BANK, Channel::Log, "pay", &mut out).map_err(|refused| format!("{refused:?}"))?;
     let mut payments = 0;
     loop {
-        out.drain(..).for_each(|delivery| queue.push(delivery.at, delivery));
+        for delivery in out.drain(..) {
+            queue.push(delivery.at, delivery);
+        }
         let Some((now, delivery)) = queue.pop() else { return Ok(SeedRun::default()) };
         let Some(arrival) = net.arrive(now, delivery, &mut out) else { continue };
         payments += u32::from(matches!(arrival.event, NetEvent::Frame { .. }));

@@ -1,10 +1,12 @@
-//! Virtual time. One true time for the world; for each node a monotonic clock that starts elsewhere and runs a little
-//! fast or slow, and a wall clock that may jump.
+//! The clocks of a simulated node.
+//!
+//! The world has one *true time*, that of its event queue. Each node has a monotonic clock with its own offset and
+//! *drift* (it runs a little fast or slow), and a wall clock that may jump.
 //!
 //! 1. A node's monotonic clock never goes back, whatever is done to its drift.
-//! 2. `true_time_of(now_at(t)) <= t`, and a timer set for a local deadline fires at the first true instant at which the
-//!    local clock shows it: neither early nor a nanosecond late.
-//! 3. A jump of the wall clock leaves the monotonic clock alone.
+//! 2. `true_time_of(now_at(t)) <= t`. A timer for a local deadline fires at the first true instant at which the local
+//!    clock shows that deadline.
+//! 3. A jump of the wall clock does not change the monotonic clock.
 
 use triune_transport::Nanos;
 
@@ -13,9 +15,9 @@ use triune_transport::Nanos;
 pub struct Clock {
     /// The last true instant at which the drift changed.
     base_true: Nanos,
-    /// What the monotonic clock showed then.
+    /// What the monotonic clock showed at `base_true`.
     base_local: Nanos,
-    /// How much faster it runs than true time, in parts per million; negative is slower. Within ±[`DRIFT_PPM_MAX`].
+    /// How much faster the monotonic clock runs than true time, in parts per million. Negative is slower.
     drift_ppm: i32,
     /// Wall time, in ms, at true time zero; moved by jumps.
     wall_origin_ms: i64,
@@ -85,6 +87,7 @@ impl Clock {
         self.wall_origin_ms = self.wall_origin_ms.saturating_add(ms);
     }
 
+    /// The local nanoseconds that pass in a million true ones.
     fn rate(&self) -> u128 {
         // Within 0.8 and 1.2 million by the clamp: never zero.
         (1_000_000 + i64::from(self.drift_ppm)).unsigned_abs().into()

@@ -18,7 +18,7 @@ pub struct Counters {
 pub struct NeverHappened(pub Vec<&'static str>);
 
 impl Counters {
-    /// All zero.
+    /// Creates counters that are all zero.
     pub fn new() -> Self {
         Self::default()
     }
@@ -39,7 +39,7 @@ impl Counters {
         self.counts.get(name).copied().unwrap_or(0)
     }
 
-    /// Adds all of `other`.
+    /// Adds each count of `other` to this one's.
     pub fn merge(&mut self, other: &Self) {
         for (name, n) in &other.counts {
             self.add(name, *n);

@@ -6,7 +6,7 @@
 //!
 //! 1. States are distinguished by [`World::fingerprint`] alone. Whatever can influence what happens later, or whether a
 //!    check holds, must be in it. [`Explorer::twins_every`] checks that on samples: two states with one fingerprint
-//!    must have the same successors.
+//!    (*twins*) must have the same successors.
 //! 2. The order of states, and so the first violation and its trace, depend on the roots alone: no clock, no
 //!    randomness, no `HashMap` whose order shows.
 //! 3. A violation comes with a shortest trace to it. A panic inside an action or a check is a violation.
@@ -74,6 +74,7 @@ use std::time::Duration;
 use self::graph::Graph;
 use self::visited::{Id, Visited};
 use crate::Counters;
+use crate::runner::describe_panic;
 use crate::trace::TraceHasher;
 
 /// A finite model for exhaustive search.
@@ -133,10 +134,11 @@ pub fn fingerprint_of(value: &(impl Hash + ?Sized)) -> u128 {
     hasher.finish128(0).0
 }
 
-/// Folds fingerprints that have no order into one: a bag of messages, nodes of equal rank.
+/// Combines fingerprints whose order does not matter, such as those of the messages in a network.
 pub fn fingerprint_of_bag(parts: impl IntoIterator<Item = u128>) -> u128 {
     // The hashes are well mixed, so their sum distinguishes multisets.
-    let (mut sum, mut count) = (0_u128, 0_u64);
+    let mut sum = 0_u128;
+    let mut count = 0_u64;
     for part in parts {
         sum = sum.wrapping_add(part);
         count += 1;
@@ -169,7 +171,7 @@ impl Default for Explorer {
 /// The result and statistics of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explored {
-    /// How it ended.
+    /// Why the search ended.
     pub ended: Ended,
     /// Different states found.
     pub states: u64,
@@ -212,11 +214,11 @@ pub enum Ended {
 pub struct Counterexample {
     /// The failed check.
     pub message: String,
-    /// Which root it starts from.
+    /// The position of the trace's first state among the roots.
     pub root: usize,
     /// Each action, followed by [`World::show`] of the resulting state.
     pub trace: Vec<String>,
-    /// The same as indexes into [`World::actions`], for [`replay`].
+    /// Each action as an index into [`World::actions`], for [`replay`].
     pub choices: Vec<usize>,
 }
 
@@ -231,10 +233,10 @@ pub struct Trapped {
 
 /// Replays [`Counterexample::choices`] from a root and returns the final state. Stops early if a choice is not enabled.
 pub fn replay<W: World>(root: &W, choices: &[usize]) -> W {
-    let (mut world, mut seen) = (root.clone(), Counters::new());
+    let mut world = root.clone();
+    let mut seen = Counters::new();
     for choice in choices {
-        let mut actions = Vec::new();
-        world.actions(&mut actions);
+        let actions = actions_of(&world);
         let Some(action) = actions.get(*choice) else {
             return world;
         };
@@ -264,14 +266,14 @@ impl Explorer {
         let roots: Vec<W> = roots.into_iter().collect();
         let mut search = Search::new(self, &roots);
         search.begin();
-        while search.figures.ended == Ended::Exhausted
+        while search.explored.ended == Ended::Exhausted
             && let Some((id, world)) = search.queue.pop_front()
         {
             search.queue_bytes = search.queue_bytes.saturating_sub(world.bytes() as u64);
             let depth = search.visited.depth(id);
-            if depth > search.figures.depth {
-                search.figures.depth = depth;
-                watch(&search.figures);
+            if depth > search.explored.depth {
+                search.explored.depth = depth;
+                watch(&search.explored);
             }
             search.expand(id, world);
         }
@@ -285,7 +287,7 @@ impl Explored {
         self.ended == Ended::Exhausted
     }
 
-    /// The figures on one line, with states per second.
+    /// The statistics on one line, with the states per second for a search that `took` this long.
     pub fn line(&self, took: Duration) -> String {
         let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
         let ended = match &self.ended {
@@ -342,28 +344,31 @@ impl fmt::Display for Counterexample {
 
 /// A search in progress.
 struct Search<'a, W: World> {
-    how: &'a Explorer,
+    explorer: &'a Explorer,
     roots: &'a [W],
     visited: Visited,
-    /// In the order of their ids.
+    /// The states that are not expanded yet, in the order of their ids.
     queue: VecDeque<(Id, W)>,
     queue_bytes: u64,
     graph: Option<Graph>,
-    figures: Explored,
-    meetings: u64,
+    /// The result so far. Its `ended` stays `Exhausted` for as long as the search goes on.
+    explored: Explored,
+    /// The number of transitions that led to a known state.
+    revisits: u64,
+    /// Scratch space for the actions of one state.
     actions: Vec<W::Action>,
 }
 
 impl<'a, W: World> Search<'a, W> {
-    fn new(how: &'a Explorer, roots: &'a [W]) -> Self {
+    fn new(explorer: &'a Explorer, roots: &'a [W]) -> Self {
         Self {
-            how,
+            explorer,
             roots,
             visited: Visited::default(),
             queue: VecDeque::new(),
             queue_bytes: 0,
-            graph: how.graph.then(Graph::default),
-            figures: Explored {
+            graph: explorer.graph.then(Graph::default),
+            explored: Explored {
                 ended: Ended::Exhausted,
                 states: 0,
                 transitions: 0,
@@ -376,15 +381,16 @@ impl<'a, W: World> Search<'a, W> {
                 counters: Counters::new(),
                 trapped: None,
             },
-            meetings: 0,
+            revisits: 0,
             actions: Vec::new(),
         }
     }
 
+    /// Checks the roots, and puts them into the queue.
     fn begin(&mut self) {
         assert!(self.roots.len() <= usize::from(u16::MAX), "too many roots");
         for (n, root) in self.roots.iter().enumerate() {
-            if let Err(message) = guarded(|| root.check()) {
+            if let Err(message) = catching_panics(|| root.check()) {
                 self.violated(message, None, n);
                 return;
             }
@@ -394,15 +400,15 @@ impl<'a, W: World> Search<'a, W> {
         }
     }
 
-    /// Does everything that may happen in one state.
+    /// Follows every action of one state.
     fn expand(&mut self, id: Id, world: W) {
         let mut actions = std::mem::take(&mut self.actions);
         actions.clear();
         world.actions(&mut actions);
         assert!(actions.len() <= usize::from(u16::MAX), "a state has too many actions");
         if actions.is_empty() {
-            self.figures.at_rest += 1;
-            if let Err(message) = guarded(|| world.check_at_rest()) {
+            self.explored.at_rest += 1;
+            if let Err(message) = catching_panics(|| world.check_at_rest()) {
                 self.violated(message, Some(id), 0);
             }
         }
@@ -422,16 +428,16 @@ impl<'a, W: World> Search<'a, W> {
             }
         }
         if let Some(graph) = &mut self.graph {
-            graph.close(id);
+            graph.end_state(id);
         }
         self.actions = actions;
     }
 
     /// Applies one action. Returns whether the search continues.
     fn follow(&mut self, from: Id, choice: usize, action: &W::Action, mut next: W, fault: bool) -> bool {
-        self.figures.transitions += 1;
-        let counters = &mut self.figures.counters;
-        let done = guarded(|| {
+        self.explored.transitions += 1;
+        let counters = &mut self.explored.counters;
+        let done = catching_panics(|| {
             next.apply(action, counters);
             Ok(next.fingerprint())
         });
@@ -442,79 +448,87 @@ impl<'a, W: World> Search<'a, W> {
                 return false;
             }
         };
-        let (id, new) = self.visited.insert(fingerprint, Some(from), choice);
+
+        let (id, is_new) = self.visited.insert(fingerprint, Some(from), choice);
         // A known state has already passed, because the fingerprint covers everything that checks read.
-        if let Err(message) = if new { guarded(|| next.check()) } else { Ok(()) } {
+        if is_new && let Err(message) = catching_panics(|| next.check()) {
             self.violated_by(message, from, choice);
             return false;
         }
-        if let Some(graph) = self.graph.as_mut().filter(|_| !fault) {
-            graph.edge(id);
+        // A goal must be reachable without faults, so their transitions stay out of the graph.
+        if !fault && let Some(graph) = &mut self.graph {
+            graph.add_edge(id);
         }
-        if new {
+
+        if is_new {
             self.enqueue(id, next);
-            return !self.is_over();
+            return !self.stop_at_limit();
         }
-        self.meetings += 1;
-        if self.how.twins_every > 0 && self.meetings.is_multiple_of(self.how.twins_every) {
-            return self.compare(id, &next, from, choice);
+        self.revisits += 1;
+        if self.explorer.twins_every > 0 && self.revisits.is_multiple_of(self.explorer.twins_every) {
+            return self.compare_twins(id, &next, from, choice);
         }
         true
     }
 
     fn enqueue(&mut self, id: Id, world: W) {
-        self.figures.states += 1;
+        self.explored.states += 1;
         if world.is_goal() {
-            self.figures.goals += 1;
+            self.explored.goals += 1;
             if let Some(graph) = &mut self.graph {
-                graph.goal(id);
+                graph.add_goal(id);
             }
         }
         self.queue_bytes += world.bytes() as u64;
         self.queue.push_back((id, world));
-        self.figures.queue_max = self.figures.queue_max.max(self.queue.len() as u64);
+        self.explored.queue_max = self.explored.queue_max.max(self.queue.len() as u64);
         let bytes = self.queue_bytes + self.visited.bytes() + self.graph.as_ref().map_or(0, Graph::bytes);
-        self.figures.bytes_max = self.figures.bytes_max.max(bytes);
+        self.explored.bytes_max = self.explored.bytes_max.max(bytes);
     }
 
-    /// Whether a limit is met.
-    fn is_over(&mut self) -> bool {
-        let limit = self.how.states_max.min(u64::from(Id::MAX) - 1);
-        let over = self.figures.states >= limit || self.figures.bytes_max > self.how.bytes_max;
+    /// Ends the search if it has reached its limit of states or memory. Returns whether it has.
+    fn stop_at_limit(&mut self) -> bool {
+        let limit = self.explorer.states_max.min(u64::from(Id::MAX) - 1);
+        let over = self.explored.states >= limit || self.explored.bytes_max > self.explorer.bytes_max;
         if over {
-            self.figures.ended = Ended::Limit { waiting: self.queue.len() as u64 };
+            self.explored.ended = Ended::Limit { waiting: self.queue.len() as u64 };
         }
         over
     }
 
-    /// Two states share a fingerprint: they must have the same future, at least for one step.
-    fn compare(&mut self, id: Id, met: &W, from: Id, choice: usize) -> bool {
-        let (root, choices) = self.visited.way(id);
+    /// Checks that `revisit` has the same successors as the state `id`, which has its fingerprint. Returns `false`
+    /// after it has recorded a violation.
+    fn compare_twins(&mut self, id: Id, revisit: &W, from: Id, choice: usize) -> bool {
+        let (root, choices) = self.visited.path_to(id);
         let known = self.roots.get(root).map(|root| replay(root, &choices));
-        // A successor that panics is found when its state is expanded.
-        self.figures.twins += 1;
+        self.explored.twins += 1;
+        // A panic does not count as a difference. It is found when its state is expanded.
         let alike = known.as_ref().is_some_and(|known| {
-            known.is_goal() == met.is_goal() && guarded(|| Ok(successors(known) == successors(met))) != Ok(false)
+            known.is_goal() == revisit.is_goal()
+                && catching_panics(|| Ok(successors(known) == successors(revisit))) != Ok(false)
         });
         if !alike {
             let message = format!(
                 "the fingerprint hides a difference: the state reached by {choices:?} has different successors{}",
-                known.map_or_else(String::new, |known| guarded(|| Ok(difference(&known, met))).unwrap_or_default())
+                known.map_or_else(String::new, |known| catching_panics(|| Ok(difference(&known, revisit)))
+                    .unwrap_or_default())
             );
             self.violated_by(message, from, choice);
         }
         alike
     }
 
+    /// Ends the search with a violation that the action `choice` causes in the state `from`.
     fn violated_by(&mut self, message: String, from: Id, choice: usize) {
-        let (root, mut choices) = self.visited.way(from);
+        let (root, mut choices) = self.visited.path_to(from);
         choices.push(choice);
-        self.figures.ended = Ended::Violated(self.counterexample(message, root, choices));
+        self.explored.ended = Ended::Violated(self.counterexample(message, root, choices));
     }
 
+    /// Ends the search with a violation in the state `at`, or in the root `root` if that has no id yet.
     fn violated(&mut self, message: String, at: Option<Id>, root: usize) {
-        let (root, choices) = at.map_or((root, Vec::new()), |id| self.visited.way(id));
-        self.figures.ended = Ended::Violated(self.counterexample(message, root, choices));
+        let (root, choices) = at.map_or((root, Vec::new()), |id| self.visited.path_to(id));
+        self.explored.ended = Ended::Violated(self.counterexample(message, root, choices));
     }
 
     fn counterexample(&self, message: String, root: usize, choices: Vec<usize>) -> Counterexample {
@@ -522,56 +536,56 @@ impl<'a, W: World> Search<'a, W> {
         Counterexample { message, root, trace, choices }
     }
 
+    /// Looks for trapped states if the graph is complete, and returns the result.
     fn end(mut self) -> Explored {
-        if self.figures.ended == Ended::Exhausted
+        if self.explored.ended == Ended::Exhausted
             && let Some(graph) = self.graph.take()
         {
             let bytes = self.visited.bytes() + 2 * graph.bytes();
-            self.figures.bytes_max = self.figures.bytes_max.max(bytes);
+            self.explored.bytes_max = self.explored.bytes_max.max(bytes);
             let (states, first) = graph.trapped();
             let first = first.map(|id| {
-                let (root, choices) = self.visited.way(id);
+                let (root, choices) = self.visited.path_to(id);
                 self.counterexample("no goal can be reached from here".to_owned(), root, choices)
             });
-            self.figures.trapped = Some(Trapped { states, first });
+            self.explored.trapped = Some(Trapped { states, first });
         }
-        self.figures
+        self.explored
     }
 }
 
-/// Compares the sets of successor fingerprints of two states.
-fn difference<W: World>(known: &W, met: &W) -> String {
+/// Describes an action of each state that leads to a state which the other cannot reach.
+fn difference<W: World>(known: &W, revisit: &W) -> String {
     let mut text = String::new();
-    for (one, other) in [(known, met), (met, known)] {
-        let there = successors(other);
-        let (mut actions, mut seen) = (Vec::new(), Counters::new());
-        one.actions(&mut actions);
-        let only = actions.iter().find(|action| {
-            let mut next = one.clone();
-            next.apply(action, &mut seen);
-            !there.contains(&next.fingerprint())
-        });
-        if let Some(action) = only {
+    for (one, other) in [(known, revisit), (revisit, known)] {
+        let reachable = successors(other);
+        let actions = actions_of(one);
+        if let Some(action) = actions.iter().find(|action| !reachable.contains(&fingerprint_after(one, action))) {
             text.push_str(&format!("; {action:?} from {} reaches a state that the other cannot reach", one.show()));
         }
     }
     text
 }
 
+/// The sorted fingerprints of the states that one action can reach.
 fn successors<W: World>(world: &W) -> Vec<u128> {
-    let (mut actions, mut seen) = (Vec::new(), Counters::new());
-    world.actions(&mut actions);
-    let mut next: Vec<u128> = actions
-        .iter()
-        .map(|action| {
-            let mut next = world.clone();
-            next.apply(action, &mut seen);
-            next.fingerprint()
-        })
-        .collect();
+    let mut next: Vec<u128> = actions_of(world).iter().map(|action| fingerprint_after(world, action)).collect();
     next.sort_unstable();
     next.dedup();
     next
+}
+
+fn actions_of<W: World>(world: &W) -> Vec<W::Action> {
+    let mut actions = Vec::new();
+    world.actions(&mut actions);
+    actions
+}
+
+/// The fingerprint of a copy of `world` after `action`.
+fn fingerprint_after<W: World>(world: &W, action: &W::Action) -> u128 {
+    let mut next = world.clone();
+    next.apply(action, &mut Counters::new());
+    next.fingerprint()
 }
 
 /// Replays a trace and describes each step.
@@ -579,16 +593,15 @@ fn narrate<W: World>(mut world: W, choices: &[usize]) -> Vec<String> {
     let mut seen = Counters::new();
     let mut lines = Vec::with_capacity(choices.len());
     for choice in choices {
-        let mut actions = Vec::new();
-        world.actions(&mut actions);
+        let actions = actions_of(&world);
         let Some(action) = actions.get(*choice) else { break };
         let mut line = format!("{action:?}");
         // The last one may be the one that panics.
-        let held = guarded(|| {
+        let applied = catching_panics(|| {
             world.apply(action, &mut seen);
             Ok(world.show())
         });
-        if let Ok(shown) = held
+        if let Ok(shown) = applied
             && !shown.is_empty()
         {
             line.push_str("  → ");
@@ -600,11 +613,7 @@ fn narrate<W: World>(mut world: W, choices: &[usize]) -> Vec<String> {
 }
 
 /// Converts a panic into a violation.
-fn guarded<T>(what: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+fn catching_panics<T>(what: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     // What was half-changed by a panic is dropped with the search.
-    catch_unwind(AssertUnwindSafe(what)).unwrap_or_else(|payload| {
-        let text = payload.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-        Err(format!("panicked: {}", text.unwrap_or("no message")))
-    })
+    catch_unwind(AssertUnwindSafe(what)).unwrap_or_else(|payload| Err(describe_panic(&*payload)))
 }

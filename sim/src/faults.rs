@@ -1,15 +1,16 @@
-//! Fault injection: which faults occur, when, and how many at once.
+//! Fault injection: which faults occur, when, and how many at once. The embedder executes each [`Fault`].
 //!
-//! *Swarm*: each seed selects its own fault classes and strengths, because a fixed mix hides bugs that need one fault
-//! in isolation. *Atlas*: only survivable faults are injected, so at most a minority of disks is damaged at a time.
-//! *Phases*: after the fault phase, either all nodes or a random quorum recover, and the system must make progress.
+//! A [`Swarm`] is one seed's choice of fault classes and their strengths. A fixed mix would hide the bugs that need one
+//! fault in isolation. [`Chaos`] draws faults from a swarm over time, but only those that a cluster can survive. When it
+//! is finished, all nodes or a random quorum recover, and the system must then make progress.
 //!
-//! 1. A node is damaged (flipped bit, misdirected write, lost disk, failed sync) only while the damaged ones, this one
-//!    included, are at most `(members - 1) / 2`; it counts until [`Chaos::repaired`].
+//! 1. At most a minority of the nodes is *damaged* at a time, by a flipped bit, a misdirected write, a failed sync or a
+//!    lost disk. A node counts as damaged until [`Chaos::repaired`].
 //! 2. A temporary fault (pause, clog, full disk, crash) is scheduled together with the event that ends it.
-//! 3. The draws depend on the seed and the times asked for, on nothing else.
+//! 3. The draws depend only on the seed and on the times that are passed in.
 //!
-//! Source: Groce et al., "Swarm testing" (ISSTA 2012); the two phases and the atlas follow TigerBeetle's simulator.
+//! Source: Groce et al., "Swarm testing" (ISSTA 2012). The limit on damage and the final phase follow TigerBeetle's
+//! simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -86,18 +87,18 @@ impl FaultClass {
         Self::WallJump,
     ];
 
-    /// Whether it may harm what was durable, so that the atlas counts it.
+    /// Whether a fault of this class may destroy durable data, so that its node counts as damaged.
     pub const fn damages(self) -> bool {
         matches!(self, Self::BitFlip | Self::Misdirected | Self::SyncError | Self::LostDisk)
     }
 
-    /// Whether it is drawn as an event in time; the others are rates of the network or the disk.
+    /// Whether faults of this class are single events. The other classes are rates of the network or the disk.
     const fn is_event(self) -> bool {
         !matches!(self, Self::Loss | Self::Duplication | Self::Reordering | Self::SlowDisk)
     }
 }
 
-/// The classes one seed has on, each with its strength: 1 ppm is the weakest, [`Ppm::ALWAYS`] the strongest.
+/// The fault classes that are on for one seed, each with a strength of up to [`Ppm::ALWAYS`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swarm {
     classes: BTreeMap<FaultClass, Ppm>,
@@ -121,8 +122,9 @@ impl Swarm {
     pub fn draw(rng: &mut Rng, allowed: &[FaultClass], gap_mean: Nanos) -> Self {
         let mut classes = BTreeMap::new();
         for class in allowed {
-            let (on, strength) = (rng.coin(), Ppm(rng.range(50_000, 1_000_000) as u32));
-            if on {
+            let is_on = rng.coin();
+            let strength = Ppm(rng.range(50_000, 1_000_000) as u32);
+            if is_on {
                 classes.insert(*class, strength);
             }
         }
@@ -173,7 +175,7 @@ pub enum Fault {
     Kill(NodeId),
     /// Power fails (`SimDisk::crash`).
     PowerLoss(NodeId),
-    /// A dead node starts again. For a live one, nothing.
+    /// A dead node starts again. A live one is not affected.
     Start(NodeId),
     /// The process is paused: it takes no input until [`Fault::Resume`].
     Pause(NodeId),
@@ -197,17 +199,17 @@ pub enum Fault {
     FailRead(NodeId),
     /// The disk is full (`SimDisk::set_capacity` with what is used).
     Fill(NodeId),
-    /// There is space again.
+    /// The node's disk has space again.
     Drain(NodeId),
-    /// Dies, and its disk is replaced by a blank one.
+    /// The node dies, and its disk is replaced by a blank one.
     LoseDisk(NodeId),
-    /// Its clock drifts from now on by this many ppm (`Clock::set_drift`).
+    /// The node's clock drifts by this many ppm from now on (`Clock::set_drift`).
     Drift(NodeId, i32),
-    /// Its wall clock jumps by this many ms (`Clock::jump_wall`).
+    /// The node's wall clock jumps by this many ms (`Clock::jump_wall`).
     JumpWall(NodeId, i64),
 }
 
-/// Draws faults in time for one seed, within the atlas.
+/// The schedule of faults for one seed.
 #[derive(Clone, Debug)]
 pub struct Chaos {
     swarm: Swarm,
@@ -220,12 +222,14 @@ pub struct Chaos {
 
 #[derive(Clone, Debug)]
 enum Step {
+    /// Time to draw a new fault.
     Draw,
+    /// A fault that an earlier draw has scheduled, usually to end its own.
     Do(Fault),
 }
 
 impl Chaos {
-    /// Chaos among `members` from `now` on.
+    /// Begins to draw faults for `members` at the time `now`.
     pub fn new(swarm: Swarm, members: &[NodeId], now: Nanos, seed: &Rng) -> Self {
         let mut chaos = Self {
             swarm,
@@ -235,11 +239,11 @@ impl Chaos {
             damaged: BTreeSet::new(),
             drawn: 0,
         };
-        chaos.plan(now);
+        chaos.schedule_draw(now);
         chaos
     }
 
-    /// The mix in force.
+    /// The fault classes that are on.
     pub const fn swarm(&self) -> &Swarm {
         &self.swarm
     }
@@ -249,13 +253,13 @@ impl Chaos {
         self.events.peek_at()
     }
 
-    /// A fault that is due by `now`, if one is. Call until `None`.
+    /// Returns a fault that is due by `now`. Call it until it returns `None`.
     pub fn next(&mut self, now: Nanos) -> Option<Fault> {
         while let Some((at, step)) = self.events.pop_until(now) {
             match step {
                 Step::Do(fault) => return Some(fault),
                 Step::Draw => {
-                    self.plan(at);
+                    self.schedule_draw(at);
                     if let Some(fault) = self.draw(at) {
                         self.drawn += 1;
                         return Some(fault);
@@ -306,16 +310,18 @@ impl Chaos {
         order.into_iter().take(quorum).collect()
     }
 
-    fn plan(&mut self, now: Nanos) {
+    /// Schedules the next draw after a random gap, unless no class has events.
+    fn schedule_draw(&mut self, now: Nanos) {
         if self.swarm.classes.keys().any(|class| class.is_event()) {
             let gap = self.rng.exponential(self.swarm.gap_mean);
             self.events.push(now.after(gap), Step::Draw);
         }
     }
 
+    /// Draws a class and a node. Returns `None` if the class's strength or the limit on damage forbids the fault.
     fn draw(&mut self, now: Nanos) -> Option<Fault> {
-        let on: Vec<_> = self.swarm.classes.iter().filter(|(c, _)| c.is_event()).map(|(c, s)| (*c, *s)).collect();
-        let (class, strength) = *self.rng.pick(&on)?;
+        let classes: Vec<_> = self.swarm.classes.iter().filter(|(class, _)| class.is_event()).collect();
+        let (&class, &strength) = *self.rng.pick(&classes)?;
         if !self.rng.chance(strength) {
             return None;
         }
@@ -323,14 +329,15 @@ impl Chaos {
         if class.damages() && !self.may_damage(node) {
             return None;
         }
-        let back = now.after(Nanos::from_millis(10)).after(self.rng.exponential(Nanos::from_secs(1)));
+        let ends_at = now.after(Nanos::from_millis(10)).after(self.rng.exponential(Nanos::from_secs(1)));
         if class.damages() {
             self.damaged.insert(node);
         }
-        self.make(class, node, now, back)
+        self.make(class, node, now, ends_at)
     }
 
-    fn make(&mut self, class: FaultClass, node: NodeId, now: Nanos, back: Nanos) -> Option<Fault> {
+    /// Builds a fault of `class`, and schedules its end for `ends_at` if it has one.
+    fn make(&mut self, class: FaultClass, node: NodeId, now: Nanos, ends_at: Nanos) -> Option<Fault> {
         let (fault, undo) = match class {
             FaultClass::Loss | FaultClass::Duplication | FaultClass::Reordering | FaultClass::SlowDisk => return None,
             FaultClass::Partition => {
@@ -338,7 +345,7 @@ impl Chaos {
             }
             FaultClass::Clog => {
                 let others: Vec<_> = self.members.iter().copied().filter(|peer| *peer != node).collect();
-                (Fault::Clog { from: node, to: *self.rng.pick(&others)?, until: back }, None)
+                (Fault::Clog { from: node, to: *self.rng.pick(&others)?, until: ends_at }, None)
             }
             FaultClass::Kill => (Fault::Kill(node), Some(Fault::Start(node))),
             FaultClass::PowerLoss => (Fault::PowerLoss(node), Some(Fault::Start(node))),
@@ -346,7 +353,7 @@ impl Chaos {
                 for member in self.members.clone() {
                     if member != node {
                         self.events.push(now, Step::Do(Fault::PowerLoss(member)));
-                        let start = back.after(self.rng.exponential(Nanos::from_millis(200)));
+                        let start = ends_at.after(self.rng.exponential(Nanos::from_millis(200)));
                         self.events.push(start, Step::Do(Fault::Start(member)));
                     }
                 }
@@ -364,11 +371,12 @@ impl Chaos {
             FaultClass::WallJump => (Fault::JumpWall(node, self.rng.range(0, 7_200_000) as i64 - 3_600_000), None),
         };
         if let Some(undo) = undo {
-            self.events.push(back, Step::Do(undo));
+            self.events.push(ends_at, Step::Do(undo));
         }
         Some(fault)
     }
 
+    /// Whether the damaged nodes would still be a minority with `node` among them.
     fn may_damage(&self, node: NodeId) -> bool {
         let others = self.damaged.iter().filter(|damaged| **damaged != node).count();
         others < self.members.len().saturating_sub(1) / 2

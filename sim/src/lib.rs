@@ -16,10 +16,10 @@
 //! | [`Trace`], [`Counters`] | a 128-bit hash of all events, and coverage counters |
 //! | [`Plan`], [`Summary`] | runs many seeds and reports how to replay the first failure |
 //! | [`checker`] | checks histories for linearizability and against a watch's order |
-//! | [`explore`] | every state of a small world, breadth first, with a shortest trace to what breaks |
+//! | [`explore`] | visits every state of a small world, and gives a shortest trace to a violation |
 //!
 //! **Duties of the embedder.**
-//! 1. Draw everything from one [`Rng`], [forked](Rng::fork) by label; use no other source, no clock, no `HashMap` whose
+//! 1. Draw everything from one [`Rng`], [forked](Rng::fork) by label; use no other source, no clock, and no `HashMap` whose
 //!    order shows.
 //! 2. Put every [`Delivery`] into the queue and hand it to [`Net::arrive`] when due; never look inside.
 //! 3. Give a machine its own [`Clock`]'s time, and set its timer at [`Clock::true_time_of`] its deadline.
@@ -34,29 +34,41 @@
 //! This toy leader counts acknowledgements without checking their sender. A duplicated frame counts twice, so it
 //! commits a write that only one follower has.
 //! ```
+//! use std::collections::BTreeSet;
+//!
 //! use triune_sim::{EventQueue, Net, NetConfig, NetEvent, Plan, Ppm, Rng, SeedRun, Trace};
 //! use triune_transport::{Channel, Nanos, NodeId};
 //!
 //! fn one_seed(seed: u64) -> Result<SeedRun, String> {
-//!     let rng = Rng::new(seed);
-//!     let config = NetConfig { sessions: false, loss: Ppm::percent(20), duplication: Ppm::percent(5), ..NetConfig::default() };
-//!     let (mut net, mut queue, mut out) = (Net::new(config, &rng), EventQueue::new(), Vec::new());
-//!     let (mut trace, mut acks, mut has_it) = (Trace::new(), 0, 0);
-//!     (0..5).for_each(|n| net.start(Nanos::ZERO, NodeId(n), &mut out));
-//!     (1..5).for_each(|n| net.send(Nanos::ZERO, NodeId(0), NodeId(n), Channel::Log, "write", &mut out).unwrap());
+//!     let lossy = NetConfig { loss: Ppm::percent(20), duplication: Ppm::percent(5), ..NetConfig::default() };
+//!     let mut net = Net::new(NetConfig { sessions: false, ..lossy }, &Rng::new(seed));
+//!     let mut out = Vec::new();
+//!     for node in 0..5 {
+//!         net.start(Nanos::ZERO, NodeId(node), &mut out);
+//!     }
+//!     for follower in 1..5 {
+//!         net.send(Nanos::ZERO, NodeId(0), NodeId(follower), Channel::Log, "write", &mut out).unwrap();
+//!     }
+//!
+//!     let mut queue = EventQueue::new();
+//!     let mut trace = Trace::new();
+//!     let mut have_the_write = BTreeSet::new();
+//!     let mut acks = 0;
 //!     loop {
-//!         out.drain(..).for_each(|delivery| queue.push(delivery.at, delivery));
+//!         for delivery in out.drain(..) {
+//!             queue.push(delivery.at, delivery);
+//!         }
 //!         let Some((now, delivery)) = queue.pop() else { break };
 //!         let Some(arrival) = net.arrive(now, delivery, &mut out) else { continue };
 //!         trace.event(now, arrival.to, "arrive", &arrival);
 //!         match arrival.event {
 //!             NetEvent::Frame { frame: "write", .. } => {
-//!                 has_it |= 1_u32 << arrival.to.0;
+//!                 have_the_write.insert(arrival.to);
 //!                 let _ = net.send(now, arrival.to, NodeId(0), Channel::Log, "ack", &mut out);
 //!             }
-//!             _ => acks += 1, // the bug: whose?
+//!             _ => acks += 1, // The bug: it ignores the sender.
 //!         }
-//!         if acks == 2 && has_it.count_ones() < 2 {
+//!         if acks == 2 && have_the_write.len() < 2 {
 //!             return Err("committed without a quorum".into());
 //!         }
 //!     }
@@ -66,7 +78,7 @@
 //! let plan = Plan { first_seed: 0, seeds: 10_000, steps_max: 0, replay: "cargo run -- --seed {seed}".into() };
 //! let failure = plan.run(one_seed).failure.expect("a seed finds the bug");
 //! assert_eq!(failure.message, "committed without a quorum");
-//! // The same seed fails the same way, and a seed that holds has one trace.
+//! // The same seed fails the same way, and a seed that passes has one trace.
 //! assert_eq!(one_seed(failure.seed), Err(failure.message));
 //! assert_eq!(one_seed(0).map(|run| run.hash), one_seed(0).map(|run| run.hash));
 //! ```

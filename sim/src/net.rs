@@ -5,7 +5,8 @@
 //! whether the frame still arrives. It is generic over the frame, so that a simulation of bare state machines sends
 //! their messages without encoding them.
 //!
-//! With `sessions = true` it promises what the `Transport` trait promises. Per direction and lane a link is
+//! A *link* is one direction of one lane between two nodes, and a *session* is a run of its frames without a gap, like
+//! a TCP connection. With `sessions = true` the network promises what the `Transport` trait does. A link's states are:
 //!
 //! ```text
 //!            start, heal                 reconnect delay over
@@ -84,11 +85,13 @@ pub struct Delivery<F> {
     carried: Carried<F>,
 }
 
+/// What happens when a delivery is due.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Carried<F> {
     Up(Lane, LinkSession),
     Down(Lane, LinkSession),
     Frame(Channel, LinkSession, F),
+    /// The sender tries to begin a new session. The receiver sees nothing.
     Reconnect(Lane),
 }
 
@@ -113,14 +116,14 @@ pub struct Arrival<F> {
     pub event: NetEvent<F>,
 }
 
-/// The kinds of arrival: the twin of the transport's `Event`, generic over the frame.
+/// A frame or a change of a session. It corresponds to the transport's `Event`, but is generic over the frame.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum NetEvent<F> {
     /// A session begins.
     Up {
         lane: Lane,
-        /// Its number, larger than every earlier one of this link.
+        /// The session's number, larger than every earlier one of this link.
         session: LinkSession,
     },
     /// A session ended.
@@ -156,7 +159,7 @@ pub struct NetStats {
     pub duplicated: u64,
     /// Frames held back so that others could overtake them.
     pub reordered: u64,
-    /// Frames handed back.
+    /// Frames that [`Net::send`] refused.
     pub refused: u64,
     /// Sessions begun.
     pub sessions: u64,
@@ -171,8 +174,10 @@ pub struct Net {
     rng: Rng,
     /// Every node ever started, and whether it is up.
     nodes: BTreeMap<NodeId, bool>,
-    links: BTreeMap<(NodeId, NodeId, Lane), Link>,
+    links: BTreeMap<LinkKey, Link>,
+    /// The pairs of sender and receiver between which no frame passes.
     blocked: BTreeSet<(NodeId, NodeId)>,
+    /// Until when the frames from a sender to a receiver wait.
     clogged: BTreeMap<(NodeId, NodeId), Nanos>,
     stats: NetStats,
 }
@@ -184,12 +189,12 @@ struct Link {
     /// The newest session begun; 0 before the first.
     session: u64,
     /// The session the receiver has open.
-    /// Invariant: at most `session`, and above `cut`.
+    /// Invariant: at most `session`, and above `ended`.
     open: Option<u64>,
-    /// Nothing of sessions up to this one arrives any more.
-    cut: u64,
-    /// When the newest `Up` or `Down` arrives: frames come after their `Up`, an `Up` after the last `Down`.
-    mark_at: Nanos,
+    /// The sessions up to this number have ended for the receiver. Nothing of them arrives any more.
+    ended: u64,
+    /// When the newest `Up` or `Down` arrives. Frames must come after their `Up`, and an `Up` after the last `Down`.
+    signal_at: Nanos,
     /// When the newest frame of each channel arrives.
     last_at: [Nanos; Channel::ALL.len()],
     /// Frames in flight per channel.
@@ -214,8 +219,8 @@ impl Link {
             state: LinkState::Idle,
             session: 0,
             open: None,
-            cut: 0,
-            mark_at: Nanos::ZERO,
+            ended: 0,
+            signal_at: Nanos::ZERO,
             last_at: [Nanos::ZERO; Channel::ALL.len()],
             under_way: [0; Channel::ALL.len()],
             reconnecting: false,
@@ -252,7 +257,7 @@ impl Net {
         for peer in peers {
             for (from, to) in [(node, peer), (peer, node)] {
                 for lane in LANES {
-                    self.links.entry((from, to, lane)).or_insert_with(Link::new);
+                    self.links.entry(LinkKey { from, to, lane }).or_insert_with(Link::new);
                 }
             }
         }
@@ -262,11 +267,13 @@ impl Net {
     /// A node's process dies. Peers learn of it by `Down`; it receives nothing more until [`Net::start`].
     pub fn crash<F>(&mut self, now: Nanos, node: NodeId, out: &mut Vec<Delivery<F>>) {
         self.nodes.insert(node, false);
-        let keys: Vec<_> = self.links.keys().copied().filter(|(from, to, _)| *from == node || *to == node).collect();
-        for (from, to, lane) in keys {
-            self.end_session(now, (from, to, lane), to == node, out);
-            if let Some(link) = self.links.get_mut(&(from, to, lane)) {
-                if to == node {
+        let keys: Vec<_> = self.links.keys().copied().filter(|key| key.from == node || key.to == node).collect();
+        for key in keys {
+            let is_receiver = key.to == node;
+            self.end_session(now, key, if is_receiver { InFlight::Lost } else { InFlight::MayArrive }, out);
+            // The dead end forgets the session at once.
+            if let Some(link) = self.links.get_mut(&key) {
+                if is_receiver {
                     link.open = None;
                 } else {
                     link.state = LinkState::Idle;
@@ -291,7 +298,7 @@ impl Net {
         let result = if self.config.sessions {
             self.send_in_session(now, from, to, channel, frame, out)
         } else {
-            self.send_loose(now, from, to, channel, frame, out)
+            self.send_without_session(now, from, to, channel, frame, out)
         };
         match result {
             Ok(()) => self.stats.sent += 1,
@@ -306,13 +313,13 @@ impl Net {
         let alive = self.nodes.get(&to).copied().unwrap_or(false);
         let event = match carried {
             Carried::Reconnect(lane) => {
-                self.on_reconnect(now, (from, to, lane), out);
+                self.on_reconnect(now, LinkKey { from, to, lane }, out);
                 None
             }
-            Carried::Up(lane, session) => self.on_up((from, to, lane), session, alive),
-            Carried::Down(lane, session) => self.on_down((from, to, lane), session),
+            Carried::Up(lane, session) => self.on_up(LinkKey { from, to, lane }, session, alive),
+            Carried::Down(lane, session) => self.on_down(LinkKey { from, to, lane }, session),
             Carried::Frame(channel, session, frame) => {
-                self.on_frame((from, to, channel.lane()), channel, session, frame, alive)
+                self.on_frame(LinkKey { from, to, lane: channel.lane() }, channel, session, frame, alive)
             }
         }?;
         Some(Arrival { to, from, event })
@@ -324,7 +331,7 @@ impl Net {
             return;
         }
         for lane in LANES {
-            self.end_session(now, (from, to, lane), true, out);
+            self.end_session(now, LinkKey { from, to, lane }, InFlight::Lost, out);
         }
     }
 
@@ -394,7 +401,7 @@ impl Net {
         let arrives = self.draw_arrival(now, from, to);
         let lost = self.rng.chance(self.config.loss);
         let queue_frames_max = self.config.queue_frames_max;
-        let Some(link) = self.links.get_mut(&(from, to, lane)) else { return Err(Refused::Unknown(frame)) };
+        let Some(link) = self.links.get_mut(&LinkKey { from, to, lane }) else { return Err(Refused::Unknown(frame)) };
         match link.state {
             LinkState::Idle => return Err(Refused::NotConnected(frame)),
             LinkState::Broken { noticed_at } if now >= noticed_at => return Err(Refused::NotConnected(frame)),
@@ -409,17 +416,19 @@ impl Net {
         }
         if lost {
             self.stats.lost += 1;
-            self.end_session(now, (from, to, lane), false, out);
+            self.end_session(now, LinkKey { from, to, lane }, InFlight::MayArrive, out);
             return Ok(());
         }
-        let at = arrives.max(link.mark_at).max(*link.last_at(channel));
+
+        // A frame overtakes neither its session's `Up` nor an earlier frame of its channel.
+        let at = arrives.max(link.signal_at).max(*link.last_at(channel));
         *link.last_at(channel) = at;
         *link.under_way(channel) += 1;
         out.push(Delivery { at, from, to, carried: Carried::Frame(channel, LinkSession(link.session), frame) });
         Ok(())
     }
 
-    fn send_loose<F: Clone>(
+    fn send_without_session<F: Clone>(
         &mut self,
         now: Nanos,
         from: NodeId,
@@ -428,11 +437,12 @@ impl Net {
         frame: F,
         out: &mut Vec<Delivery<F>>,
     ) -> Result<(), Refused<F>> {
-        let key = (from, to, channel.lane());
+        let key = LinkKey { from, to, lane: channel.lane() };
         let Some(link) = self.links.get_mut(&key) else { return Err(Refused::Unknown(frame)) };
         if *link.under_way(channel) >= self.config.queue_frames_max {
             return Err(Refused::Full(frame));
         }
+
         if self.rng.chance(self.config.loss) || self.blocked.contains(&(from, to)) {
             self.stats.lost += 1;
             return Ok(());
@@ -441,22 +451,25 @@ impl Net {
         self.stats.duplicated += copies - 1;
         for _ in 0..copies {
             let mut at = self.draw_arrival(now, from, to);
-            let held = self.rng.chance(self.config.reorder);
-            let hold = if held { self.rng.span(Nanos::ZERO, self.config.reorder_span) } else { Nanos::ZERO };
+            let is_held_back = self.rng.chance(self.config.reorder);
+            let extra_delay =
+                if is_held_back { self.rng.span(Nanos::ZERO, self.config.reorder_span) } else { Nanos::ZERO };
             let Some(link) = self.links.get_mut(&key) else { break };
             at = at.max(*link.last_at(channel));
-            if held {
+            // A frame that is held back does not move `last_at`, so later frames overtake it.
+            if is_held_back {
                 self.stats.reordered += 1;
-                at = at.after(hold);
+                at = at.after(extra_delay);
             } else {
                 *link.last_at(channel) = at;
             }
             *link.under_way(channel) += 1;
-            out.push(Delivery { at, from, to, carried: Carried::Frame(channel, LOOSE_SESSION, frame.clone()) });
+            out.push(Delivery { at, from, to, carried: Carried::Frame(channel, ONLY_SESSION, frame.clone()) });
         }
         Ok(())
     }
 
+    /// Draws when something that is sent now arrives. A clog delays its departure.
     fn draw_arrival(&mut self, now: Nanos, from: NodeId, to: NodeId) -> Nanos {
         let delay = self.config.delay_min.after(self.rng.exponential(self.config.delay_mean));
         let clear_at = self.clogged.get(&(from, to)).copied().unwrap_or(Nanos::ZERO);
@@ -464,40 +477,40 @@ impl Net {
     }
 
     fn on_reconnect<F>(&mut self, now: Nanos, key: LinkKey, out: &mut Vec<Delivery<F>>) {
-        let (from, to, lane) = key;
-        let open = self.reaches(from, to);
+        let LinkKey { from, to, lane } = key;
+        let is_reachable = self.reaches(from, to);
         let arrives = self.draw_arrival(now, from, to);
         let Some(link) = self.links.get_mut(&key) else { return };
         link.reconnecting = false;
-        if !open {
+        if !is_reachable {
             link.state = LinkState::Idle;
             return;
         }
         link.session += 1;
         link.state = LinkState::Up;
-        link.mark_at = arrives.max(link.mark_at);
+        link.signal_at = arrives.max(link.signal_at);
         self.stats.sessions += 1;
-        out.push(Delivery { at: link.mark_at, from, to, carried: Carried::Up(lane, LinkSession(link.session)) });
+        out.push(Delivery { at: link.signal_at, from, to, carried: Carried::Up(lane, LinkSession(link.session)) });
     }
 
     fn on_up<F>(&mut self, key: LinkKey, session: LinkSession, alive: bool) -> Option<NetEvent<F>> {
         let link = self.links.get_mut(&key)?;
-        if !alive || session.0 <= link.cut {
+        if !alive || session.0 <= link.ended {
             return None;
         }
         assert_eq!(link.open, None, "a session begins only after the one before it ended");
         link.open = Some(session.0);
-        Some(NetEvent::Up { lane: key.2, session })
+        Some(NetEvent::Up { lane: key.lane, session })
     }
 
     fn on_down<F>(&mut self, key: LinkKey, session: LinkSession) -> Option<NetEvent<F>> {
         let link = self.links.get_mut(&key)?;
-        link.cut = link.cut.max(session.0);
+        link.ended = link.ended.max(session.0);
         if link.open != Some(session.0) {
             return None;
         }
         link.open = None;
-        Some(NetEvent::Down { lane: key.2, session })
+        Some(NetEvent::Down { lane: key.lane, session })
     }
 
     fn on_frame<F>(
@@ -509,11 +522,11 @@ impl Net {
         alive: bool,
     ) -> Option<NetEvent<F>> {
         let sessions = self.config.sessions;
-        let blocked = self.blocked.contains(&(key.0, key.1));
+        let blocked = self.blocked.contains(&(key.from, key.to));
         let link = self.links.get_mut(&key)?;
         let under_way = link.under_way(channel);
         *under_way = under_way.saturating_sub(1);
-        let valid = if sessions { link.open == Some(session.0) && session.0 > link.cut } else { !blocked };
+        let valid = if sessions { link.open == Some(session.0) && session.0 > link.ended } else { !blocked };
         if !alive || !valid {
             self.stats.lost += 1;
             return None;
@@ -522,27 +535,28 @@ impl Net {
         Some(NetEvent::Frame { channel, session, frame })
     }
 
-    /// Ends the session of a link that has one: the receiver learns it by a `Down`, the sender in a while, and a new
-    /// session is tried after both. With `now_cut` even frames in flight are lost.
-    fn end_session<F>(&mut self, now: Nanos, key: LinkKey, now_cut: bool, out: &mut Vec<Delivery<F>>) {
-        let (from, to, lane) = key;
+    /// Ends the session of a link, if it has one. After separate random delays, the receiver gets a `Down` and the
+    /// sender notices. A new session is tried after both.
+    fn end_session<F>(&mut self, now: Nanos, key: LinkKey, in_flight: InFlight, out: &mut Vec<Delivery<F>>) {
+        let LinkKey { from, to, lane } = key;
         let down = now.after(self.rng.span(Nanos::ZERO, self.config.detect_max));
         let noticed_at = now.after(self.rng.span(Nanos::ZERO, self.config.detect_max));
         let Some(link) = self.links.get_mut(&key) else { return };
-        if now_cut {
-            link.cut = link.cut.max(link.session);
+        if in_flight == InFlight::Lost {
+            link.ended = link.ended.max(link.session);
         }
         if link.state != LinkState::Up {
             return;
         }
         link.state = LinkState::Broken { noticed_at };
-        link.mark_at = down.max(link.mark_at);
+        link.signal_at = down.max(link.signal_at);
         self.stats.sessions_ended += 1;
-        let at = link.mark_at;
+        let at = link.signal_at;
         out.push(Delivery { at, from, to, carried: Carried::Down(lane, LinkSession(link.session)) });
         self.reconnect(at.max(noticed_at), key, out);
     }
 
+    /// Schedules an attempt to begin a session, unless one is scheduled already.
     fn reconnect<F>(&mut self, not_before: Nanos, key: LinkKey, out: &mut Vec<Delivery<F>>) {
         let pause = self.rng.exponential(self.config.reconnect_mean);
         let Some(link) = self.links.get_mut(&key) else { return };
@@ -550,29 +564,44 @@ impl Net {
             return;
         }
         link.reconnecting = true;
-        let (from, to, lane) = key;
+        let LinkKey { from, to, lane } = key;
         out.push(Delivery { at: not_before.after(pause), from, to, carried: Carried::Reconnect(lane) });
     }
 
+    /// Schedules a new session for every link that has none and whose ends reach each other.
     fn reconnect_all<F>(&mut self, now: Nanos, out: &mut Vec<Delivery<F>>) {
         if !self.config.sessions {
             return;
         }
         let down: Vec<_> = self.links.iter().filter(|(_, l)| l.state != LinkState::Up).map(|(key, _)| *key).collect();
         for key in down {
-            if self.reaches(key.0, key.1) {
+            if self.reaches(key.from, key.to) {
                 self.reconnect(now, key, out);
             }
         }
     }
 }
 
-type LinkKey = (NodeId, NodeId, Lane);
+/// Identifies a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LinkKey {
+    from: NodeId,
+    to: NodeId,
+    lane: Lane,
+}
+
+/// What happens to the frames in flight when their session ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InFlight {
+    Lost,
+    /// They arrive if they are due before the receiver learns of the end.
+    MayArrive,
+}
 
 const LANES: [Lane; 2] = [Lane::Main, Lane::Bulk];
 
 /// The one session of a network without sessions.
-const LOOSE_SESSION: LinkSession = LinkSession(1);
+const ONLY_SESSION: LinkSession = LinkSession(1);
 
 #[cfg(test)]
 mod tests;

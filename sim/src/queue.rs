@@ -1,20 +1,22 @@
-//! The event queue of a simulated world: earliest first, and first come first served among equals.
+//! The event queue of a simulated world, which also keeps its true time.
 //!
-//! 1. Two events of the same instant come out in the order in which they went in, so a run depends on nothing but its
-//!    seed. (`BinaryHeap` alone promises no order among equals.)
-//! 2. Time never goes back: an event pushed for the past comes out now.
+//! 1. Events come out earliest first. Those of the same instant come out in the order in which they went in, so a run
+//!    depends only on its seed. (`BinaryHeap` alone promises no order among equals.)
+//! 2. Time never goes back: an event that is pushed for the past comes out at the current time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use triune_transport::Nanos;
 
-/// Events in order of their time. The heap orders keys alone, since events are large and it moves what it holds.
+/// Events in the order of their time.
 #[derive(Clone, Debug)]
 pub struct EventQueue<T> {
+    /// Only small keys, because a heap moves its elements often and events are large.
     heap: BinaryHeap<Reverse<Key>>,
     /// Each key in the heap refers to an occupied slot. All other slots are free.
     events: Vec<Option<T>>,
+    /// The empty slots of `events`.
     free: Vec<usize>,
     pushed: u64,
     now: Nanos,
@@ -25,7 +27,7 @@ pub struct EventQueue<T> {
 struct Key {
     at: Nanos,
     seq: u64,
-    place: usize,
+    slot: usize,
 }
 
 impl<T> Default for EventQueue<T> {
@@ -50,23 +52,23 @@ impl<T> EventQueue<T> {
         if at == Nanos::MAX {
             return;
         }
-        let place = self.free.pop().unwrap_or(self.events.len());
-        match self.events.get_mut(place) {
-            Some(free) => *free = Some(event),
+        let slot = self.free.pop().unwrap_or(self.events.len());
+        match self.events.get_mut(slot) {
+            Some(empty) => *empty = Some(event),
             None => self.events.push(Some(event)),
         }
-        self.heap.push(Reverse(Key { at: at.max(self.now), seq: self.pushed, place }));
+        self.heap.push(Reverse(Key { at: at.max(self.now), seq: self.pushed, slot }));
         self.pushed += 1;
     }
 
-    /// The earliest event, and the clock moves to it.
+    /// Removes the earliest event, and advances the time to it.
     pub fn pop(&mut self) -> Option<(Nanos, T)> {
-        let Reverse(Key { at, place, .. }) = self.heap.pop()?;
+        let Reverse(Key { at, slot, .. }) = self.heap.pop()?;
         debug_assert!(at >= self.now);
         self.now = at;
-        self.free.push(place);
-        let event = self.events.get_mut(place).and_then(Option::take);
-        debug_assert!(event.is_some(), "a key's place holds its event");
+        self.free.push(slot);
+        let event = self.events.get_mut(slot).and_then(Option::take);
+        debug_assert!(event.is_some(), "a key's slot holds its event");
         event.map(|event| (at, event))
     }
 
@@ -75,7 +77,7 @@ impl<T> EventQueue<T> {
         self.heap.peek().map(|Reverse(key)| key.at)
     }
 
-    /// The earliest event if it is due by `until`; otherwise the clock moves to `until` and there is none.
+    /// Removes the earliest event if it is due by `until`. Otherwise advances the time to `until`.
     pub(crate) fn pop_until(&mut self, until: Nanos) -> Option<(Nanos, T)> {
         if self.peek_at().is_some_and(|at| at <= until) {
             return self.pop();
@@ -84,12 +86,12 @@ impl<T> EventQueue<T> {
         None
     }
 
-    /// How many events wait.
+    /// The number of waiting events.
     pub fn len(&self) -> usize {
         self.heap.len()
     }
 
-    /// Whether none waits.
+    /// Whether no event is waiting.
     pub fn is_empty(&self) -> bool {
         self.heap.is_empty()
     }
@@ -97,12 +99,14 @@ impl<T> EventQueue<T> {
     /// Forgets the events for which `keep` is false. O(n).
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
         let Self { heap, events, free, .. } = self;
-        heap.retain(|Reverse(Key { place, .. })| {
-            let dropped = events.get_mut(*place).and_then(|event| event.take_if(|event| !keep(event)));
-            if dropped.is_some() {
-                free.push(*place);
+        heap.retain(|Reverse(Key { slot, .. })| {
+            let Some(event) = events.get_mut(*slot) else { return true };
+            if event.as_ref().is_none_or(&mut keep) {
+                return true;
             }
-            dropped.is_none()
+            *event = None;
+            free.push(*slot);
+            false
         });
     }
 }

@@ -19,12 +19,12 @@ use triune_transport::Nanos;
 pub struct Ppm(pub u32);
 
 impl Ppm {
-    /// Never.
+    /// The probability 0.
     pub const NEVER: Self = Self(0);
-    /// Always.
+    /// The probability 1.
     pub const ALWAYS: Self = Self(1_000_000);
 
-    /// `n` percent.
+    /// The probability of `n` percent.
     pub const fn percent(n: u32) -> Self {
         Self(n.saturating_mul(10_000))
     }
@@ -43,7 +43,7 @@ pub struct Rng {
 }
 
 impl Rng {
-    /// The generator of `seed`. Every seed is a good one, 0 included.
+    /// Creates the generator of `seed`. Every seed is valid, including 0.
     pub fn new(seed: u64) -> Self {
         let mut x = seed;
         let state = std::array::from_fn(|_| splitmix64(&mut x));
@@ -79,7 +79,7 @@ impl Rng {
         result
     }
 
-    /// A number below `bound`, each as likely (Lemire's multiplication with rejection). 0 when `bound` is 0.
+    /// A uniform number below `bound`, or 0 if `bound` is 0. It uses Lemire's multiplication with rejection.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 {
             return 0;
@@ -93,7 +93,7 @@ impl Rng {
         }
     }
 
-    /// A number in `low ..= high`; `low` when the range is empty.
+    /// A uniform number in `low ..= high`, or `low` if the range is empty.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         if high <= low {
             return low;
@@ -104,7 +104,7 @@ impl Rng {
         }
     }
 
-    /// A span in `low ..= high`.
+    /// A uniform duration in `low ..= high`.
     pub fn span(&mut self, low: Nanos, high: Nanos) -> Nanos {
         Nanos(self.range(low.0, high.0))
     }
@@ -123,7 +123,7 @@ impl Rng {
         self.next_u64() >> 63 == 1
     }
 
-    /// An index below `len`; `None` when there is none.
+    /// A uniform index below `len`, or `None` if `len` is 0.
     pub fn index(&mut self, len: usize) -> Option<usize> {
         if len == 0 {
             return None;
@@ -131,7 +131,7 @@ impl Rng {
         Some(self.below(len as u64) as usize)
     }
 
-    /// One of `items`, each as likely; `None` when there is none.
+    /// One of `items`, chosen uniformly, or `None` if there is none.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
         let i = self.index(items.len())?;
         items.get(i)
@@ -145,15 +145,17 @@ impl Rng {
         }
     }
 
-    /// An exponentially distributed span with this mean: the gap between events that have no memory.
+    /// An exponentially distributed duration with this mean, such as the gap between independent events.
     ///
-    /// Von Neumann's method: compare uniforms, never take a logarithm, so the result is the same on every machine.
-    /// Cut at 64 × `mean`.
+    /// Von Neumann's method only compares uniform numbers and takes no logarithm, so the result is the same on every
+    /// machine. The result is at most 64 × `mean`.
     pub fn exponential(&mut self, mean: Nanos) -> Nanos {
         let mut whole: u64 = 0;
         while whole < 64 {
             let first = self.next_u64();
-            let (mut last, mut drawn) = (first, 1_u64);
+            // Draw until a number rises. After an even count of draws, `first` is the result's fraction of `mean`.
+            let mut last = first;
+            let mut drawn = 1_u64;
             loop {
                 let next = self.next_u64();
                 drawn += 1;
@@ -172,7 +174,7 @@ impl Rng {
     }
 }
 
-/// One output of splitmix64, and the step of its counter.
+/// Advances the counter `x`, and returns the next output of splitmix64.
 pub(crate) fn splitmix64(x: &mut u64) -> u64 {
     *x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     mix64(*x)

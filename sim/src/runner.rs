@@ -1,9 +1,11 @@
-//! Many seeds, one after the other: stops at the first that fails and says how to replay it.
+//! Runs a *scenario*, a function from a seed to a result, for many seeds. It stops at the first seed that fails, and
+//! says how to replay it. `threads.rs` does the same on several threads.
 //!
 //! 1. A seed's result depends on the seed alone; running seeds 0..100 in one go, in slices, or on two threads gives the
 //!    same summary.
 //! 2. A panic inside a seed is that seed's failure, not the run's.
 
+use std::any::Any;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -15,7 +17,7 @@ use crate::{Counters, TraceHash};
 pub struct Plan {
     /// Seeds run consecutively from this one.
     pub first_seed: u64,
-    /// How many seeds at most.
+    /// The largest number of seeds to run.
     pub seeds: u64,
     /// Start no further seed once this many steps were made. 0 is no limit.
     pub steps_max: u64,
@@ -26,7 +28,7 @@ pub struct Plan {
 /// The statistics of one passing seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeedRun {
-    /// Inputs given to machines, invariants checked after each.
+    /// The number of inputs that the simulation gave to its state machines.
     pub steps: u64,
     /// Faults injected.
     pub faults: u64,
@@ -55,13 +57,13 @@ pub struct Summary {
     pub seeds: u64,
     /// Total steps of the passing seeds.
     pub steps: u64,
-    /// Total faults injected into them.
+    /// Total faults injected into the passing seeds.
     pub faults: u64,
-    /// Their summed coverage counters.
+    /// The summed coverage counters of the passing seeds.
     pub counters: Counters,
-    /// The fingerprint of all of them, whatever their order.
+    /// The fingerprint of all passing seeds, independent of their order.
     pub hash: TraceHash,
-    /// Where the next slice begins: every seed before it was run.
+    /// The first seed that was not run. A later plan can continue there.
     pub next_seed: u64,
     /// The first seed that failed.
     pub failure: Option<SeedFailure>,
@@ -71,7 +73,7 @@ impl Plan {
     /// Runs the seeds in order on this thread.
     pub fn run<E: fmt::Display>(&self, scenario: impl Fn(u64) -> Result<SeedRun, E>) -> Summary {
         let mut summary = Summary { next_seed: self.first_seed, ..Summary::default() };
-        while self.goes_on(&summary) {
+        while self.should_continue(&summary) {
             let seed = summary.next_seed;
             summary.next_seed += 1;
             summary.add(seed, self.run_seed(seed, &scenario));
@@ -89,23 +91,28 @@ impl Plan {
         let message = match catch_unwind(AssertUnwindSafe(|| scenario(seed))) {
             Ok(Ok(run)) => return Ok(run),
             Ok(Err(error)) => error.to_string(),
-            Err(payload) => {
-                let text = payload.downcast_ref::<String>().map(String::as_str);
-                let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-                format!("panicked: {}", text.unwrap_or("no message"))
-            }
+            Err(payload) => describe_panic(&*payload),
         };
         Err(SeedFailure { seed, message, replay: self.replay.replace("{seed}", &seed.to_string()) })
     }
 
-    pub(crate) fn goes_on(&self, summary: &Summary) -> bool {
+    /// Whether the plan has another seed to run after those in `summary`.
+    pub(crate) fn should_continue(&self, summary: &Summary) -> bool {
         let end = self.first_seed.saturating_add(self.seeds);
         let steps_left = self.steps_max == 0 || summary.steps < self.steps_max;
         summary.failure.is_none() && summary.next_seed < end && steps_left
     }
 }
 
+/// The message for a caught panic.
+pub(crate) fn describe_panic(payload: &(dyn Any + Send)) -> String {
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+    format!("panicked: {}", text.unwrap_or("no message"))
+}
+
 impl Summary {
+    /// Adds the result of one seed.
     pub(crate) fn add(&mut self, seed: u64, result: Result<SeedRun, SeedFailure>) {
         match result {
             Ok(run) => {
@@ -113,7 +120,7 @@ impl Summary {
                 self.steps += run.steps;
                 self.faults += run.faults;
                 self.counters.merge(&run.counters);
-                // A sum, so that the order of the seeds does not matter; each bound to its seed.
+                // A sum does not depend on the order of the seeds. Mixing in the seed ties each hash to its run.
                 let high = mix64(seed ^ (run.hash.0 >> 64) as u64);
                 let low = mix64(seed ^ run.hash.0 as u64);
                 self.hash.0 = self.hash.0.wrapping_add(u128::from(high) << 64 | u128::from(low));

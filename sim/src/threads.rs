@@ -1,4 +1,7 @@
-//! Seeds on several threads and within a wall-time budget. A shell: it hands out seeds and adds up results.
+//! Runs the seeds of a [`Plan`] on several threads, within a budget of wall time.
+//!
+//! Threads finish their seeds in any order, but the results are added in the order of the seeds. So the summary does
+//! not depend on the number of threads.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +17,9 @@ struct Progress {
     next_seed: u64,
     /// No seed from here on is handed out: the end of the plan, or a seed that failed.
     end: u64,
-    /// Finished before a lower seed was.
+    /// The results that wait for the result of a lower seed.
     early: BTreeMap<u64, Result<SeedRun, SeedFailure>>,
-    /// The seeds below its `next_seed`, added in their order.
+    /// The results of all seeds below `summary.next_seed`.
     summary: Summary,
 }
 
@@ -39,18 +42,21 @@ impl Plan {
             early: BTreeMap::new(),
             summary: Summary { next_seed: self.first_seed, ..Summary::default() },
         });
-        let take = || {
+        let take_seed = || {
             let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
             let in_time = budget.is_none_or(|budget| started.elapsed() < budget);
-            let goes_on = progress.next_seed < progress.end && self.goes_on(&progress.summary);
-            let seed = (in_time && goes_on).then_some(progress.next_seed)?;
+            let has_more = progress.next_seed < progress.end && self.should_continue(&progress.summary);
+            if !in_time || !has_more {
+                return None;
+            }
+            let seed = progress.next_seed;
             progress.next_seed += 1;
             Some(seed)
         };
         thread::scope(|scope| {
             for _ in 0..threads.max(1) {
                 scope.spawn(|| {
-                    while let Some(seed) = take() {
+                    while let Some(seed) = take_seed() {
                         let result = self.run_seed(seed, &scenario);
                         progress.lock().unwrap_or_else(PoisonError::into_inner).finish(self, seed, result);
                     }
@@ -62,13 +68,13 @@ impl Plan {
 }
 
 impl Progress {
-    /// Adds the result, and those that waited for it, as far as the plan goes.
+    /// Stores the result of `seed`, and adds to the summary all results that no lower seed holds up.
     fn finish(&mut self, plan: &Plan, seed: u64, result: Result<SeedRun, SeedFailure>) {
         if result.is_err() {
             self.end = self.end.min(seed);
         }
         self.early.insert(seed, result);
-        while plan.goes_on(&self.summary) {
+        while plan.should_continue(&self.summary) {
             let seed = self.summary.next_seed;
             let Some(result) = self.early.remove(&seed) else { return };
             self.summary.next_seed += 1;

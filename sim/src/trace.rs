@@ -1,10 +1,9 @@
-//! What happened, as a running 128-bit hash and, if asked, as readable lines.
+//! The record of a simulation's events: a running 128-bit hash and, on request, the last events as text.
 //!
-//! The hash covers every event, so two runs of one seed either agree to the last bit or the first difference is worth
-//! finding. Lines are made only when they are kept, and only the last [`Trace::with_lines`] many are.
+//! Two runs of one seed must have the same hash. If they differ, something in the simulation is not deterministic.
 //!
-//! 1. The hash depends on the events alone, not on whether lines are kept.
-//! 2. The hash is a check on determinism, no defence against an adversary.
+//! 1. The hash depends only on the events, not on whether lines of text are kept.
+//! 2. The hash is not cryptographic.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -70,7 +69,7 @@ impl Trace {
         }
     }
 
-    /// Folds in a number that is no event of its own, such as a state's fingerprint.
+    /// Adds a value to the hash without counting an event, such as the fingerprint of a state.
     pub fn absorb(&mut self, value: u128) {
         self.hash.write_u128(value);
     }
@@ -120,7 +119,7 @@ impl TraceHasher {
         Self { low: 0x243f_6a88_85a3_08d3, high: 0x1319_8a2e_0370_7344 }
     }
 
-    /// All 128 bits, with `tail` (a count of what was hashed) folded in.
+    /// Returns all 128 bits, after mixing in `tail`, which is a count of what was hashed.
     pub(crate) fn finish128(&self, tail: u64) -> TraceHash {
         let mut end = self.clone();
         end.write_u64(tail);

@@ -1,8 +1,10 @@
-//! History checkers. [`wgl`] searches for any linearization. [`order`] checks a history against the order reported by a
-//! watch from the first revision.
+//! Checkers for *histories*: the calls of all clients, with their times and answers.
 //!
-//! Both take times from one clock that all clients share (virtual time, or one machine's monotonic clock), and both
-//! know the outcome "unknown": such an operation took effect once, at any time after its call, or never.
+//! [`wgl`] searches for any linearization, for a model such as [`register`]. [`order`] checks a history against the
+//! order that a watch has reported from the first revision on.
+//!
+//! All times come from one clock that the clients share: virtual time, or one machine's monotonic clock. An operation
+//! without an answer has an *unknown outcome*. It took effect once, at any time after its call, or never.
 
 pub mod order;
 pub mod register;
@@ -26,7 +28,7 @@ pub struct Operation<O, R> {
     pub ret: Option<(Nanos, R)>,
 }
 
-/// A history that no run can produce: the recorder is at fault.
+/// A history that no run can produce. The code that recorded it has a bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -39,7 +41,7 @@ pub enum Malformed {
     Overlap {
         client: u64,
         call: Nanos,
-        /// When the first was answered.
+        /// When the earlier call was answered.
         open_until: Nanos,
     },
 }
@@ -53,7 +55,7 @@ pub fn validate<O, R>(history: &[Operation<O, R>]) -> Result<(), Malformed> {
     sorted.sort_by_key(|o| o.call);
     let mut open: BTreeMap<u64, Nanos> = BTreeMap::new();
     for operation in sorted {
-        let (client, call) = (operation.client, operation.call);
+        let Operation { client, call, .. } = *operation;
         if let Some(open_until) = open.get(&client).copied().filter(|open_until| *open_until > call) {
             return Err(Malformed::Overlap { client, call, open_until });
         }

@@ -41,7 +41,7 @@ pub struct Report {
     pub writes: usize,
     /// Acknowledged operations without effect: reads, failed comparisons, deletes of nothing.
     pub reads: usize,
-    /// Revisions at which an acknowledged revoke removed keys, and which, by its number in the history.
+    /// The revisions at which an acknowledged revoke removed keys, each with the revoke's position in the history.
     pub revokes: BTreeMap<i64, usize>,
     /// The writes of unknown outcome that explain a revision, by their number in the history.
     pub took_effect: BTreeSet<usize>,
@@ -56,7 +56,7 @@ pub struct Report {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Violation {
-    /// The recorder is at fault.
+    /// The code that recorded the history has a bug.
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// Two members showed different orders.
@@ -65,9 +65,9 @@ pub enum Violation {
         first: String,
         second: String,
         revision: i64,
-        /// What the first showed there.
+        /// The events of the first member at that revision.
         left: String,
-        /// What the second showed there.
+        /// The events of the second member at that revision.
         right: String,
     },
     /// A revision that no store can have written.
@@ -97,7 +97,7 @@ pub enum Violation {
         op: Described,
         /// The revision in the response.
         revision: i64,
-        /// What the model says it does there.
+        /// The operation's effect in the model.
         expected: String,
         found: String,
     },
@@ -129,7 +129,7 @@ pub enum Violation {
 /// The description of an operation in a violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Described {
-    /// Its number in the history.
+    /// The operation's position in the history.
     pub number: usize,
     /// Client, times and request.
     pub text: String,
@@ -158,16 +158,16 @@ pub fn check(
     let seen = seen_before(history);
     let mut check = Check { history, timeline, seen, claimed: BTreeMap::new(), report: Report::default() };
     check.report.revisions = revisions.len();
-    check.presence()?;
+    check.check_no_write_is_lost()?;
     // A revoke's response does not show whether it removed keys. It owns its revision only if no other operation claims
     // it.
     let is_revoke = |number: &usize| matches!(history.get(*number).map(|o| &o.op), Some(Op::LeaseRevoke(_)));
     let (revokes, others): (Vec<_>, Vec<_>) = (0..history.len()).partition(is_revoke);
     for number in others.iter().chain(&revokes) {
-        check.acknowledged(*number)?;
+        check.check_answer(*number)?;
     }
-    check.real_time()?;
-    check.causes(revisions, may_end)?;
+    check.check_real_time()?;
+    check.check_causes(revisions, may_end)?;
     Ok(check.report)
 }
 
@@ -179,12 +179,14 @@ pub fn contents(revisions: &[Revision]) -> Result<Vec<Kv>, Violation> {
     Ok(Timeline::build(revisions)?.contents())
 }
 
+/// Rule 1: all members report the same revisions.
 fn members_agree(orders: &[MemberOrder]) -> Result<(), Violation> {
     let Some((first, others)) = orders.split_first() else { return Ok(()) };
     for second in others {
         let longest = first.revisions.len().max(second.revisions.len());
         for i in 0..longest {
-            let (left, right) = (first.revisions.get(i), second.revisions.get(i));
+            let left = first.revisions.get(i);
+            let right = second.revisions.get(i);
             if left != right {
                 return Err(Violation::MembersDiffer {
                     first: first.member.clone(),
@@ -199,6 +201,7 @@ fn members_agree(orders: &[MemberOrder]) -> Result<(), Violation> {
     Ok(())
 }
 
+/// A check in progress. An operation's *number* is its position in the history.
 struct Check<'a> {
     history: &'a [Operation<Op, Reply>],
     timeline: Timeline,
@@ -218,11 +221,12 @@ impl Check<'_> {
         Described { number, text: text.unwrap_or_default() }
     }
 
-    /// Rule 2, its first half.
-    fn presence(&self) -> Result<(), Violation> {
+    /// Rule 2: each answer that reports a change has such a change at its revision.
+    fn check_no_write_is_lost(&self) -> Result<(), Violation> {
         for (number, Operation { op, ret, .. }) in self.history.iter().enumerate() {
             let Some((_, reply)) = ret.as_ref().filter(|(_, reply)| reply.claims_effect()) else { continue };
-            let (revision, events) = (reply.revision, self.timeline.events(reply.revision));
+            let revision = reply.revision;
+            let events = self.timeline.events(revision);
             if !op.may_produce(&events) {
                 let found = if events.is_empty() { "nothing".into() } else { format!("{events:?}") };
                 return Err(Violation::Lost { op: self.describe(number), revision, found });
@@ -231,41 +235,45 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Rules 2 and 3, for one operation that was answered.
-    fn acknowledged(&mut self, number: usize) -> Result<(), Violation> {
+    /// Rules 2 and 3: compares the answer of operation `number`, if it has one, with the model.
+    fn check_answer(&mut self, number: usize) -> Result<(), Violation> {
         let Some(Operation { op, ret: Some((_, reply)), .. }) = self.history.get(number) else { return Ok(()) };
         let revision = reply.revision;
         if revision > self.timeline.last() {
             let last = self.timeline.last();
             return Err(Violation::BeyondTheEnd { op: self.describe(number), revision, last });
         }
+
         // An effective write is evaluated on the previous revision. Anything else is a read at its own.
         let written = self.timeline.effect(op, revision - 1, revision);
         let read = self.timeline.effect(op, revision, revision);
         let writes = op.may_write() && !written.events.is_empty() && written.agrees(reply);
         let reads = read.events.is_empty() && read.agrees(reply);
         // A revoke counts as a write if the revision matches its effect and is unclaimed.
-        let free = !self.claimed.contains_key(&revision) && self.seen(number) < revision;
-        if writes && (!reads || (free && self.timeline.events(revision) == written.events)) {
+        let is_unclaimed = !self.claimed.contains_key(&revision) && self.seen(number) < revision;
+        let fits_revision = || is_unclaimed && self.timeline.events(revision) == written.events;
+        if writes && (!reads || fits_revision()) {
             return self.claim(number, revision, &written);
         }
         if reads {
             self.report.reads += 1;
             return Ok(());
         }
-        let (expected, found) = (format!("{:?}", read.results), format!("{:?}", reply.results));
+        let expected = format!("{:?}", read.results);
+        let found = format!("{:?}", reply.results);
         Err(Violation::WrongAnswer { op: self.describe(number), revision, expected, found })
     }
 
+    /// Assigns `revision` to operation `number`, whose effect in the model is `written`.
     fn claim(&mut self, number: usize, revision: i64, written: &Effect) -> Result<(), Violation> {
         let found = self.timeline.events(revision);
         if found != written.events {
-            let (expected, found) = (format!("{:?}", written.events), format!("{found:?}"));
+            let expected = format!("{:?}", written.events);
+            let found = format!("{found:?}");
             return Err(Violation::WrongEffect { op: self.describe(number), revision, expected, found });
         }
         if let Some(other) = self.claimed.insert(revision, number) {
-            let (op, other) = (self.describe(number), self.describe(other));
-            return Err(Violation::ClaimedTwice { op, other, revision });
+            return Err(Violation::ClaimedTwice { op: self.describe(number), other: self.describe(other), revision });
         }
         if matches!(self.history.get(number).map(|o| &o.op), Some(Op::LeaseRevoke(_))) {
             self.report.revokes.insert(revision, number);
@@ -274,13 +282,16 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Rule 4.
-    fn real_time(&self) -> Result<(), Violation> {
+    /// Rule 4: no answer shows an older revision than one that was answered before its call.
+    fn check_real_time(&self) -> Result<(), Violation> {
         for (number, operation) in self.history.iter().enumerate() {
             let Operation { op, ret: Some((_, Reply { revision, .. })), .. } = operation else { continue };
-            let (revision, seen) = (*revision, self.seen(number));
+            let revision = *revision;
+            let seen = self.seen(number);
+            // A read may show the newest revision from before its call. A write must make a later one.
             let writes = self.claimed.get(&revision) == Some(&number);
-            if !op.is_serializable() && (revision < seen || (writes && revision == seen)) {
+            let is_too_old = revision < seen || (writes && revision == seen);
+            if is_too_old && !op.is_serializable() {
                 return Err(Violation::AgainstTime { op: self.describe(number), revision, seen });
             }
         }
@@ -291,20 +302,21 @@ impl Check<'_> {
         self.seen.get(number).copied().unwrap_or(0)
     }
 
-    /// Rule 5: matches each unclaimed revision with a distinct cause, by augmenting paths.
-    fn causes(&mut self, revisions: &[Revision], may_end: impl Fn(i64) -> bool) -> Result<(), Violation> {
+    /// Rule 5: gives each unclaimed revision its own cause, by a bipartite matching with the unknown writes.
+    fn check_causes(&mut self, revisions: &[Revision], may_end: impl Fn(i64) -> bool) -> Result<(), Violation> {
         let unknown: Vec<_> =
             self.history.iter().enumerate().filter(|(_, o)| o.ret.is_none() && o.op.may_write()).collect();
         let mut causes: BTreeMap<i64, Vec<usize>> = BTreeMap::new();
         for revision in revisions.iter().filter(|r| !self.claimed.contains_key(&r.revision)) {
             let number = revision.revision;
             let events = self.timeline.events(number);
-            let can = |(n, o): &&(usize, &Operation<Op, Reply>)| {
+            let could_cause = |(n, o): &&(usize, &Operation<Op, Reply>)| {
                 self.seen(*n) < number && self.timeline.effect(&o.op, number - 1, number).events == events
             };
-            let candidates: Vec<usize> = unknown.iter().filter(can).map(|(n, _)| *n).collect();
+            let candidates: Vec<usize> = unknown.iter().filter(could_cause).map(|(n, _)| *n).collect();
             causes.insert(number, candidates);
         }
+
         let mut used: BTreeMap<usize, i64> = BTreeMap::new();
         for number in causes.keys().copied().collect::<Vec<_>>() {
             if assign(number, &causes, &mut used, &mut BTreeSet::new()) {
@@ -328,6 +340,7 @@ fn seen_before(history: &[Operation<Op, Reply>]) -> Vec<i64> {
     let mut answered: Vec<(Nanos, i64)> =
         strict.filter_map(|o| o.ret.as_ref().map(|(at, reply)| (*at, reply.revision))).collect();
     answered.sort_unstable();
+    // Replace each revision with the highest one that was answered by then.
     let mut newest = 0;
     for (_, revision) in &mut answered {
         newest = newest.max(*revision);
@@ -340,7 +353,8 @@ fn seen_before(history: &[Operation<Op, Reply>]) -> Vec<i64> {
     history.iter().map(|o| seen(o.call)).collect()
 }
 
-/// Kuhn's step: finds a cause for `revision`, moving others to another cause of theirs if need be.
+/// One step of Kuhn's matching algorithm: finds an operation among the `causes` of `revision`. If that operation is
+/// `used` by another revision, tries to find another cause for that one. Returns whether it succeeded.
 fn assign(
     revision: i64,
     causes: &BTreeMap<i64, Vec<usize>>,
@@ -351,8 +365,8 @@ fn assign(
         if !tried.insert(*cause) {
             continue;
         }
-        let holder = used.get(cause).copied();
-        if holder.is_none_or(|holder| assign(holder, causes, used, tried)) {
+        let rival = used.get(cause).copied();
+        if rival.is_none_or(|rival| assign(rival, causes, used, tried)) {
             used.insert(*cause, revision);
             return true;
         }

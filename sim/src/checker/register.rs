@@ -1,5 +1,5 @@
-//! The model of one key of an etcd-like store: put, compare-and-set, delete, get, with versions and revisions where the
-//! responses include them.
+//! The model of one key of an etcd-like store, for the search in [`wgl`](super::wgl): put, compare-and-set, delete and
+//! get, with versions and revisions where the responses include them.
 //!
 //! The revision of an unanswered write is unknown until a read shows it. An unknown revision never causes a violation.
 //! It may hide one, which the [`order`](super::order) check then finds.
@@ -12,7 +12,7 @@ use std::marker::PhantomData;
 use super::wgl::{Hindsight, Model};
 use crate::trace::TraceHasher;
 
-/// The model; `V` is the value, unique per write where the workload can make it so.
+/// The model of one key. `V` is the value. The search is faster if each write has a unique one.
 #[derive(Clone, Copy, Debug)]
 pub struct Register<V>(PhantomData<V>);
 
@@ -20,13 +20,13 @@ pub struct Register<V>(PhantomData<V>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterOp<V> {
-    /// Sets it.
+    /// Sets the key.
     Put(V),
-    /// Sets it if it is as expected.
+    /// Sets the key if the comparison is true.
     Cas { expect: Expect<V>, value: V },
-    /// Removes it.
+    /// Removes the key.
     Delete,
-    /// Reads it.
+    /// Reads the key.
     Get,
 }
 
@@ -39,7 +39,7 @@ pub enum Expect<V> {
     Value(V),
     /// The revision of the last write.
     ModRevision(i64),
-    /// The number of writes since it was created.
+    /// The number of writes since the key was created.
     Version(i64),
 }
 
@@ -47,22 +47,22 @@ pub enum Expect<V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum RegisterRet<V> {
-    /// It was set, at this revision.
+    /// The key was set at this revision.
     Put { revision: Option<i64> },
-    /// Whether it was as expected; if so it was set.
+    /// Whether the comparison was true, so that the key was set.
     Cas {
         succeeded: bool,
         /// The write's revision. Only looked at if it succeeded.
         revision: Option<i64>,
     },
-    /// It is gone.
+    /// The key no longer exists.
     Delete {
         /// Whether there was something to remove.
         existed: bool,
         /// The removal's revision. Only looked at if something was removed.
         revision: Option<i64>,
     },
-    /// What was read.
+    /// The value that was read, or `None` if the key does not exist.
     Get(Option<Seen<V>>),
 }
 
@@ -71,9 +71,9 @@ pub enum RegisterRet<V> {
 pub struct Seen<V> {
     /// The value.
     pub value: V,
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     pub mod_revision: Option<i64>,
-    /// Its number of writes since it was created.
+    /// The number of writes since the key was created.
     pub version: Option<i64>,
 }
 
@@ -81,7 +81,7 @@ pub struct Seen<V> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct RegisterState<V> {
     cell: Option<Cell<V>>,
-    /// The greatest revision known to be reached: the next write's is above it.
+    /// The highest revision that the key is known to have reached. The next write must have a higher one.
     floor: i64,
 }
 
@@ -108,36 +108,37 @@ impl<V> Register<V> {
 
 /// The result of a comparison, if the state determines it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Holds {
-    Yes,
-    No,
-    Perhaps,
+enum Comparison {
+    True,
+    False,
+    Unknown,
 }
 
 impl<V: Clone + Eq> RegisterState<V> {
-    fn holds(&self, expect: &Expect<V>) -> Holds {
-        let known = |holds| if holds { Holds::Yes } else { Holds::No };
+    fn compare(&self, expect: &Expect<V>) -> Comparison {
+        let known = |holds| if holds { Comparison::True } else { Comparison::False };
         match (expect, &self.cell) {
             (Expect::Absent | Expect::ModRevision(0) | Expect::Version(0), cell) => known(cell.is_none()),
-            (_, None) => Holds::No,
+            (_, None) => Comparison::False,
             (Expect::Value(value), Some(cell)) => known(cell.value == *value),
             (Expect::Version(version), Some(cell)) => known(cell.version == *version),
             (Expect::ModRevision(revision), Some(cell)) => match cell.mod_revision {
                 Some(known_revision) => known(known_revision == *revision),
-                None if *revision > self.floor => Holds::Perhaps,
-                None => Holds::No,
+                None if *revision > self.floor => Comparison::Unknown,
+                None => Comparison::False,
             },
         }
     }
 
     /// The state after a write of `value`, if `revision` can be its revision.
     fn written(&self, value: &V, revision: Option<i64>) -> Option<Self> {
-        let floor = self.raised(revision)?;
+        let floor = self.floor_after(revision)?;
         let version = self.cell.as_ref().map_or(1, |cell| cell.version + 1);
         Some(Self { cell: Some(Cell { value: value.clone(), version, mod_revision: revision }), floor })
     }
 
-    fn raised(&self, revision: Option<i64>) -> Option<i64> {
+    /// The floor after a write at `revision`, or `None` if that revision is too low.
+    fn floor_after(&self, revision: Option<i64>) -> Option<i64> {
         match revision {
             Some(revision) if revision <= self.floor => None,
             Some(revision) => Some(revision),
@@ -145,7 +146,7 @@ impl<V: Clone + Eq> RegisterState<V> {
         }
     }
 
-    /// The state after a comparison with this revision was seen to hold.
+    /// The state after `expect` was found true. That reveals the revision of the last write, if it was unknown.
     fn learned(&self, expect: &Expect<V>) -> Self {
         let mut state = self.clone();
         if let (Expect::ModRevision(revision), Some(cell)) = (expect, &mut state.cell)
@@ -166,7 +167,7 @@ impl<V: Clone + Eq> RegisterState<V> {
             return None;
         }
         match seen.mod_revision {
-            Some(revision) if self.holds(&Expect::ModRevision(revision)) == Holds::No => None,
+            Some(revision) if self.compare(&Expect::ModRevision(revision)) == Comparison::False => None,
             Some(revision) => Some(self.learned(&Expect::ModRevision(revision))),
             None => Some(self.clone()),
         }
@@ -186,20 +187,20 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
         match (op, ret) {
             (RegisterOp::Put(value), None) => state.written(value, None),
             (RegisterOp::Put(value), Some(RegisterRet::Put { revision })) => state.written(value, *revision),
-            (RegisterOp::Cas { expect, value }, None) => match state.holds(expect) {
-                Holds::No => None,
-                Holds::Yes | Holds::Perhaps => state.learned(expect).written(value, None),
+            (RegisterOp::Cas { expect, value }, None) => match state.compare(expect) {
+                Comparison::False => None,
+                Comparison::True | Comparison::Unknown => state.learned(expect).written(value, None),
             },
             (RegisterOp::Cas { expect, value }, Some(RegisterRet::Cas { succeeded, revision })) => {
-                match (state.holds(expect), succeeded) {
-                    (Holds::Yes, false) | (Holds::No, true) => None,
+                match (state.compare(expect), succeeded) {
+                    (Comparison::True, false) | (Comparison::False, true) => None,
                     (_, true) => state.learned(expect).written(value, *revision),
                     (_, false) => Some(state.clone()),
                 }
             }
             (RegisterOp::Delete, None) => state.cell.as_ref().map(|_| RegisterState { cell: None, floor: state.floor }),
             (RegisterOp::Delete, Some(RegisterRet::Delete { existed, revision })) => match (&state.cell, existed) {
-                (Some(_), true) => Some(RegisterState { cell: None, floor: state.raised(*revision)? }),
+                (Some(_), true) => Some(RegisterState { cell: None, floor: state.floor_after(*revision)? }),
                 (None, false) => Some(state.clone()),
                 _ => None,
             },
@@ -232,15 +233,15 @@ impl<V: Clone + Eq + Hash + fmt::Debug> Model for Register<V> {
     /// Values that were never observed are interchangeable. An unanswered write of a unique value has the revision at
     /// which that value was read.
     fn hindsight(&self, history: &[(&Self::Op, Option<&Self::Ret>)]) -> Vec<Hindsight<Self::Op>> {
-        let sightings = ObservedValues::of(history);
-        let told = |(op, ret): &(&Self::Op, Option<&Self::Ret>)| Hindsight {
-            op: sightings.blurred(op),
+        let observed = ObservedValues::of(history);
+        let hints = |(op, ret): &(&Self::Op, Option<&Self::Ret>)| Hindsight {
+            op: observed.canonical(op),
             order: match ret {
                 Some(ret) => self.order(op, ret),
-                None => sightings.revision_of(op),
+                None => observed.revision_of(op),
             },
         };
-        history.iter().map(told).collect()
+        history.iter().map(hints).collect()
     }
 }
 
@@ -249,43 +250,48 @@ type ByValue<'a, V, T> = HashMap<&'a V, T, BuildHasherDefault<TraceHasher>>;
 
 /// How the history uses each value.
 struct ObservedValues<'a, V> {
-    /// How often each was to be written.
+    /// The number of operations that write each value.
     writers: ByValue<'a, V, usize>,
     /// The values that were read or compared, with their revisions if known.
     seen: ByValue<'a, V, Option<i64>>,
-    /// Represents all unobserved values.
+    /// One value that was never observed. It stands for all such values.
     unseen: Option<&'a V>,
 }
 
 impl<'a, V: Clone + Eq + Hash> ObservedValues<'a, V> {
     fn of(history: &[(&'a RegisterOp<V>, Option<&'a RegisterRet<V>>)]) -> Self {
-        let mut sightings = Self { writers: HashMap::default(), seen: HashMap::default(), unseen: None };
+        let mut observed = Self { writers: HashMap::default(), seen: HashMap::default(), unseen: None };
         for (op, ret) in history {
             if let Some(value) = op.value() {
-                *sightings.writers.entry(value).or_default() += 1;
+                *observed.writers.entry(value).or_default() += 1;
             }
             if let RegisterOp::Cas { expect: Expect::Value(value), .. } = op {
-                sightings.seen.entry(value).or_default();
+                observed.seen.entry(value).or_default();
             }
             if let Some(RegisterRet::Get(Some(Seen { value, mod_revision, .. }))) = ret {
-                let revision = sightings.seen.entry(value).or_default();
+                let revision = observed.seen.entry(value).or_default();
                 *revision = revision.or(*mod_revision);
             }
         }
         let written = history.iter().filter_map(|(op, _)| op.value());
-        sightings.unseen = written.into_iter().find(|value| !sightings.seen.contains_key(value));
-        sightings
+        observed.unseen = written.into_iter().find(|value| !observed.seen.contains_key(value));
+        observed
     }
 
-    fn blurred(&self, op: &RegisterOp<V>) -> RegisterOp<V> {
-        let blur = |value: &V| self.unseen.filter(|_| !self.seen.contains_key(value)).unwrap_or(value).clone();
+    /// Replaces a value that was never observed with the one that stands for all of them.
+    fn canonical(&self, op: &RegisterOp<V>) -> RegisterOp<V> {
+        let canonical_value =
+            |value: &V| self.unseen.filter(|_| !self.seen.contains_key(value)).unwrap_or(value).clone();
         match op {
-            RegisterOp::Put(value) => RegisterOp::Put(blur(value)),
-            RegisterOp::Cas { expect, value } => RegisterOp::Cas { expect: expect.clone(), value: blur(value) },
+            RegisterOp::Put(value) => RegisterOp::Put(canonical_value(value)),
+            RegisterOp::Cas { expect, value } => {
+                RegisterOp::Cas { expect: expect.clone(), value: canonical_value(value) }
+            }
             RegisterOp::Delete | RegisterOp::Get => op.clone(),
         }
     }
 
+    /// The revision at which the value of `op` was read, if only `op` writes that value.
     fn revision_of(&self, op: &RegisterOp<V>) -> Option<i64> {
         let value = op.value().filter(|value| self.writers.get(value) == Some(&1))?;
         self.seen.get(value).copied().flatten()
@@ -293,7 +299,7 @@ impl<'a, V: Clone + Eq + Hash> ObservedValues<'a, V> {
 }
 
 impl<V> RegisterOp<V> {
-    /// What it would write.
+    /// The value that the operation would write.
     const fn value(&self) -> Option<&V> {
         match self {
             Self::Put(value) | Self::Cas { value, .. } => Some(value),
@@ -310,7 +316,7 @@ pub struct Keyed<K, M> {
 }
 
 impl<K, M> Keyed<K, M> {
-    /// The model of each key.
+    /// Wraps the model that each key follows.
     pub const fn new(model: M) -> Self {
         Self { model, key: PhantomData }
     }
@@ -339,9 +345,9 @@ impl<K: Clone + PartialEq + fmt::Debug, M: Model> Model for Keyed<K, M> {
 
     fn hindsight(&self, history: &[(&Self::Op, Option<&Self::Ret>)]) -> Vec<Hindsight<Self::Op>> {
         let inner: Vec<_> = history.iter().map(|(op, ret)| (&op.1, *ret)).collect();
-        let keyed = |((op, _), told): (&(&Self::Op, _), Hindsight<M::Op>)| Hindsight {
-            op: (op.0.clone(), told.op),
-            order: told.order,
+        let keyed = |((op, _), hints): (&(&Self::Op, _), Hindsight<M::Op>)| Hindsight {
+            op: (op.0.clone(), hints.op),
+            order: hints.order,
         };
         history.iter().zip(self.model.hindsight(&inner)).map(keyed).collect()
     }

@@ -1,8 +1,9 @@
-//! Linearizability by search: is there one order of the operations, each within its call and return, that the model
-//! could have produced one after the other?
+//! Checks linearizability by search. A history is linearizable if its operations have one order that the sequential
+//! [`Model`] accepts, and in which each takes effect between its call and its return.
 //!
-//! Depth first over "which operation comes next", with the states already tried kept by (set of operations done, model
-//! state). On top of that, in the order in which they save most:
+//! The search is depth first, and chooses which operation comes next. The *window* is the operations that may: those
+//! called before the first return among the remaining ones. A *configuration* is a set of operations that are done,
+//! with the model's state after them, and none is tried twice. Five techniques prune the search, the strongest first:
 //!
 //! 1. *By key* ([`check_by_key`]): a history is linearizable if each key's is (Herlihy and Wing's locality).
 //! 2. *Absorption*: an observation ([`Model::observes`]) that may come next and is true of the state comes next. Any order
@@ -38,8 +39,9 @@ pub trait Model {
     /// The state before the first operation.
     fn init(&self) -> Self::State;
 
-    /// The state after `op`, if it can be answered with `ret` in `state`. `ret` is `None` when the outcome is unknown:
-    /// then the state after it took effect, or `None` if in this state it would have none.
+    /// Returns the state after `op`, or `None` if `op` cannot be answered with `ret` in `state`. If the outcome is
+    /// unknown, `ret` is `None`, and the result is the state after `op` took effect, or `None` if it would have no
+    /// effect.
     ///
     /// A model may learn from an answer (an unknown revision seen by a read): the state returned may hold more than the
     /// operation alone would tell.
@@ -75,7 +77,7 @@ pub trait Model {
 pub struct Hindsight<O> {
     /// The operation in canonical form. Equal operations with unknown outcomes are interchangeable.
     pub op: O,
-    /// As [`Model::order`]. One of unknown outcome that has one took effect.
+    /// The operation's number, as in [`Model::order`]. An operation of unknown outcome has one only if it took effect.
     pub order: Option<i64>,
 }
 
@@ -116,14 +118,14 @@ impl<M: Model> Verdict<M> {
 /// The shortest prefix of a history that no order explains.
 #[derive(Clone, Debug)]
 pub struct Counterexample<M: Model> {
-    /// The best order found for what came before.
+    /// The longest valid order that was found.
     pub explained: Vec<Operation<M::Op, M::Ret>>,
-    /// The state after it.
+    /// The state after the operations in `explained`.
     pub state: M::State,
     /// The candidates for the next operation, none of which is valid. The last to return is the first that cannot be
     /// explained.
     pub stuck: Vec<Operation<M::Op, M::Ret>>,
-    /// Those of unknown outcome that were not needed so far.
+    /// The operations of unknown outcome that could come next, and that the order has not used.
     pub unknown: Vec<Operation<M::Op, M::Ret>>,
 }
 
@@ -197,6 +199,7 @@ pub fn check<M: Model>(
     Ok(check_refs(model, &history.iter().collect::<Vec<_>>(), limits))
 }
 
+/// Searches one object's history, and narrows a violation down to its shortest prefix.
 fn check_refs<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits: Limits) -> Verdict<M> {
     let mut search = Search::new(model, history, None);
     match search.run(limits) {
@@ -234,9 +237,9 @@ struct Item<'a, M: Model> {
     op: M::Op,
     ret: Option<&'a M::Ret>,
     call: Nanos,
-    /// [`Nanos::MAX`] if unknown.
+    /// When the answer came, or [`Nanos::MAX`] if the outcome is unknown.
     returned: Nanos,
-    /// Its place among those with a known order, or `None`.
+    /// The operation's position among those with a known order.
     rank: Option<usize>,
 }
 
@@ -244,31 +247,52 @@ struct Item<'a, M: Model> {
 /// are kept.
 type Tried<S> = HashMap<(Box<[u64]>, S), Vec<Box<[u64]>>, BuildHasherDefault<TraceHasher>>;
 
-/// Invariant: the linked list holds exactly the items whose bit is clear, by call time.
+/// A search in progress. `next` and `prev` form a linked list of the items that are not done, by call time. An item
+/// keeps its own links when it is taken out, so undoing in reverse order restores the list.
 struct Search<'a, M: Model> {
     model: &'a M,
     items: Vec<Item<'a, M>>,
     /// `next[i]` follows item `i`; the last element is the head. [`END`] ends the list.
     next: Vec<usize>,
     prev: Vec<usize>,
+    /// One bit for each item: whether it is in the current order.
     done: Box<[u64]>,
-    /// Answered items not done.
-    open: usize,
-    /// How many of those with a known order are done: the next must have this rank.
+    /// The number of answered items that are not done. The search has succeeded at 0.
+    answered_left: usize,
+    /// The number of done items with a known order. The next such item must have this rank.
     ranked_done: usize,
-    /// The words of `done` that are of answered operations.
+    /// One bit for each item: whether it has an answer.
     answered: Box<[u64]>,
     tried: Tried<M::State>,
     /// The number of sets added to `tried`.
     states: usize,
+    /// The current order.
     trail: Vec<usize>,
-    deepest: (usize, Vec<usize>, M::State),
+    deepest: Deepest<M::State>,
 }
 
+/// The order that has explained the most answers so far, for the counterexample.
+struct Deepest<S> {
+    answered: usize,
+    trail: Vec<usize>,
+    state: S,
+}
+
+/// Which candidates are tried first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    /// The next operation of the known order, or an unknown one that explains a waiting read.
+    Likely,
+    Answered,
+    Unknown,
+}
+
+/// One level of the depth-first search.
 struct Frame<S> {
     /// The state before the choices of this frame.
     state: S,
     candidates: Vec<usize>,
+    /// The number of candidates that were tried.
     tried: usize,
     /// How long the trail was before the current candidate.
     trail: usize,
@@ -283,11 +307,13 @@ impl<'a, M: Model> Search<'a, M> {
         let mut called: Vec<_> = history.iter().copied().filter(|o| o.call <= until).collect();
         called.sort_by_key(|o| o.call);
         let answer = |o: &'a Operation<M::Op, M::Ret>| o.ret.as_ref().filter(|(at, _)| *at <= until);
-        let told: Vec<_> = called.iter().map(|o| (&o.op, answer(o).map(|(_, ret)| ret))).collect();
+        let visible: Vec<_> = called.iter().map(|o| (&o.op, answer(o).map(|(_, ret)| ret))).collect();
         let mut ranked = Vec::new();
         let mut items = Vec::with_capacity(called.len());
-        for (operation, Hindsight { op, order }) in called.into_iter().zip(model.hindsight(&told)) {
-            ranked.extend(order.map(|order| (order, items.len())));
+        for (operation, Hindsight { op, order }) in called.into_iter().zip(model.hindsight(&visible)) {
+            if let Some(order) = order {
+                ranked.push((order, items.len()));
+            }
             let (returned, ret) = answer(operation).map_or((Nanos::MAX, None), |(at, ret)| (*at, Some(ret)));
             items.push(Item { operation, op, ret, call: operation.call, returned, rank: None });
         }
@@ -297,19 +323,22 @@ impl<'a, M: Model> Search<'a, M> {
                 item.rank = Some(rank);
             }
         }
+
+        // Link all items in order. The list's head has the index `n`.
         let n = items.len();
+        let link = |i: usize| if i < n { i } else { END };
         Self {
             model,
-            next: (1..n).chain([END, if n == 0 { END } else { 0 }]).skip(usize::from(n == 0)).collect(),
+            next: (1..=n).chain([0]).map(link).collect(),
             prev: (0..=n).map(|i| if i == 0 { n } else { i - 1 }).collect(),
             done: vec![0; n.div_ceil(64)].into_boxed_slice(),
-            open: items.iter().filter(|item| item.ret.is_some()).count(),
+            answered_left: items.iter().filter(|item| item.ret.is_some()).count(),
             ranked_done: 0,
             answered: bits(&items, |item| item.ret.is_some()),
             tried: HashMap::default(),
             states: 0,
             trail: Vec::new(),
-            deepest: (0, Vec::new(), model.init()),
+            deepest: Deepest { answered: 0, trail: Vec::new(), state: model.init() },
             items,
         }
     }
@@ -320,27 +349,25 @@ impl<'a, M: Model> Search<'a, M> {
         self.note_depth(&state);
         let candidates = self.candidates(&state);
         let mut frames = vec![Frame { state, candidates, tried: 0, trail: self.trail.len() }];
-        while self.open > 0 {
+        while self.answered_left > 0 {
             let Some(frame) = frames.last_mut() else { return Outcome::Exhausted };
-            let keep = frame.trail;
-            let candidate = frame.candidates.get(frame.tried).copied();
-            frame.tried += 1;
-            let step = candidate.and_then(|c| Some((c, self.step(&frame.state, c)?)));
-            while self.trail.len() > keep {
+            // Take back the frame's previous candidate, with all that followed it.
+            while self.trail.len() > frame.trail {
                 self.undo();
             }
-            let Some((chosen, state)) = step else {
-                if candidate.is_none() {
-                    frames.pop();
-                }
+            let Some(&chosen) = frame.candidates.get(frame.tried) else {
+                frames.pop();
                 continue;
             };
+            frame.tried += 1;
+            let Some(state) = self.step(&frame.state, chosen) else { continue };
+
             self.take(chosen);
             self.absorb(&state);
             if self.states >= limits.states_max {
                 return Outcome::CutShort;
             }
-            if self.is_new(&state) {
+            if self.visit(&state) {
                 self.note_depth(&state);
                 let candidates = self.candidates(&state);
                 frames.push(Frame { state, candidates, tried: 0, trail: self.trail.len() });
@@ -352,13 +379,13 @@ impl<'a, M: Model> Search<'a, M> {
     fn step(&self, state: &M::State, i: usize) -> Option<M::State> {
         let item = self.items.get(i)?;
         let after = self.model.step(state, &item.op, item.ret)?;
-        // An unknown one without effect need never have happened.
+        // An operation of unknown outcome that changes nothing is the same as one that never happened.
         (item.ret.is_some() || after != *state).then_some(after)
     }
 
     /// Records this configuration. Returns false if a visited one has the same state and answered operations, and used
     /// a subset of the unknown ones.
-    fn is_new(&mut self, state: &M::State) -> bool {
+    fn visit(&mut self, state: &M::State) -> bool {
         let answered = self.done.iter().zip(&self.answered).map(|(done, answered)| done & answered).collect();
         let tried = self.tried.entry((answered, state.clone())).or_default();
         if tried.iter().any(|earlier| is_subset(earlier, &self.done)) {
@@ -373,11 +400,11 @@ impl<'a, M: Model> Search<'a, M> {
     /// Does every observation that may come next and tells nothing new, until there is none.
     fn absorb(&mut self, state: &M::State) {
         loop {
-            let free: Vec<_> = self.window().filter(|i| self.is_seen(state, *i)).collect();
-            if free.is_empty() {
+            let observations: Vec<_> = self.window().filter(|i| self.is_observation_of(state, *i)).collect();
+            if observations.is_empty() {
                 return;
             }
-            for i in free {
+            for i in observations {
                 self.take(i);
             }
         }
@@ -387,7 +414,7 @@ impl<'a, M: Model> Search<'a, M> {
     /// order.
     fn window(&self) -> impl Iterator<Item = usize> + '_ {
         let mut first_return = Nanos::MAX;
-        let mut at = self.follow(self.items.len());
+        let mut at = self.next_of(self.items.len());
         let scanned = std::iter::from_fn(move || {
             let i = at;
             let item = self.items.get(i)?;
@@ -395,27 +422,28 @@ impl<'a, M: Model> Search<'a, M> {
                 return None;
             }
             first_return = first_return.min(item.returned);
-            at = self.follow(i);
+            at = self.next_of(i);
             Some(i)
         });
         scanned.filter(|i| self.item(*i).rank.is_none_or(|rank| rank == self.ranked_done))
     }
 
+    /// The operations of the window in the order in which to try them.
     fn candidates(&self, state: &M::State) -> Vec<usize> {
         let window: Vec<_> = self.window().collect();
-        let mut candidates: Vec<((u8, Nanos), usize)> = Vec::with_capacity(window.len());
-        for i in &window {
-            let item = self.item(*i);
-            let urgency = if item.ret.is_none() {
-                let twin = |j: &usize| *j < *i && self.item(*j).ret.is_none() && self.same_op(*i, *j);
-                if window.iter().any(twin) {
-                    continue;
-                }
-                if self.explains_a_read(state, *i, &window) { 0 } else { 2 }
-            } else {
-                u8::from(item.rank.is_none())
+        let mut candidates = Vec::with_capacity(window.len());
+        for &i in &window {
+            let item = self.item(i);
+            // Equal operations of unknown outcome are interchangeable, so only the one called first is tried.
+            let is_earlier_twin = |&j: &usize| j < i && self.item(j).ret.is_none() && self.same_op(i, j);
+            let priority = match item.ret {
+                Some(_) if item.rank.is_some() => Priority::Likely,
+                Some(_) => Priority::Answered,
+                None if window.iter().any(is_earlier_twin) => continue,
+                None if self.explains_a_read(state, i, &window) => Priority::Likely,
+                None => Priority::Unknown,
             };
-            candidates.push(((urgency, item.returned), *i));
+            candidates.push(((priority, item.returned), i));
         }
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, i)| i).collect()
@@ -424,11 +452,11 @@ impl<'a, M: Model> Search<'a, M> {
     /// Whether the unknown operation `i` would explain a read that may come next.
     fn explains_a_read(&self, state: &M::State, i: usize, window: &[usize]) -> bool {
         let Some(after) = self.step(state, i) else { return false };
-        window.iter().any(|j| self.is_seen(&after, *j))
+        window.iter().any(|j| self.is_observation_of(&after, *j))
     }
 
     /// Whether `i` is an observation of `state` that adds nothing to it.
-    fn is_seen(&self, state: &M::State, i: usize) -> bool {
+    fn is_observation_of(&self, state: &M::State, i: usize) -> bool {
         let Item { op, ret: Some(ret), .. } = self.item(i) else { return false };
         self.model.observes(op, ret) && self.step(state, i).as_ref() == Some(state)
     }
@@ -441,48 +469,55 @@ impl<'a, M: Model> Search<'a, M> {
         self.items.get(i).expect("an index from the list")
     }
 
-    fn follow(&self, i: usize) -> usize {
+    fn next_of(&self, i: usize) -> usize {
         self.next.get(i).copied().unwrap_or(END)
     }
 
+    /// Appends item `i` to the current order.
     fn take(&mut self, i: usize) {
-        let (before, after) = (self.prev.get(i).copied().unwrap_or(END), self.follow(i));
+        let before = self.prev.get(i).copied().unwrap_or(END);
+        let after = self.next_of(i);
         set(&mut self.next, before, after);
         set(&mut self.prev, after, before);
-        self.flip(i);
-        self.open -= usize::from(self.item(i).ret.is_some());
+        self.toggle_done(i);
+        self.answered_left -= usize::from(self.item(i).ret.is_some());
         self.ranked_done += usize::from(self.item(i).rank.is_some());
         self.trail.push(i);
     }
 
+    /// Removes the last item from the current order.
     fn undo(&mut self) {
         let Some(i) = self.trail.pop() else { return };
-        let (before, after) = (self.prev.get(i).copied().unwrap_or(END), self.follow(i));
+        let before = self.prev.get(i).copied().unwrap_or(END);
+        let after = self.next_of(i);
         set(&mut self.next, before, i);
         set(&mut self.prev, after, i);
-        self.flip(i);
-        self.open += usize::from(self.item(i).ret.is_some());
+        self.toggle_done(i);
+        self.answered_left += usize::from(self.item(i).ret.is_some());
         self.ranked_done -= usize::from(self.item(i).rank.is_some());
     }
 
-    fn flip(&mut self, i: usize) {
+    fn toggle_done(&mut self, i: usize) {
         if let Some(word) = self.done.get_mut(i / 64) {
             *word ^= 1 << (i % 64);
         }
     }
 
+    /// Remembers the current order if it explains more answers than any before.
     fn note_depth(&mut self, state: &M::State) {
         let answered = self.trail.iter().filter(|i| self.item(**i).ret.is_some()).count();
-        if answered > self.deepest.0 {
-            self.deepest = (answered, self.trail.clone(), state.clone());
+        if answered > self.deepest.answered {
+            self.deepest = Deepest { answered, trail: self.trail.clone(), state: state.clone() };
         }
     }
 
+    /// Goes back to the deepest order, and lists what could not follow it.
     fn counterexample(mut self) -> Counterexample<M> {
         while !self.trail.is_empty() {
             self.undo();
         }
-        let (_, order, state) = std::mem::replace(&mut self.deepest, (0, Vec::new(), self.model.init()));
+        let order = std::mem::take(&mut self.deepest.trail);
+        let state = self.deepest.state.clone();
         for i in &order {
             self.take(*i);
         }
@@ -492,11 +527,11 @@ impl<'a, M: Model> Search<'a, M> {
         };
         let mut first_return = Nanos::MAX;
         let mut stuck = Vec::new();
-        let mut at = self.follow(self.items.len());
+        let mut at = self.next_of(self.items.len());
         while let Some(item) = self.items.get(at).filter(|item| item.call <= first_return) {
             first_return = first_return.min(item.returned);
             stuck.push(at);
-            at = self.follow(at);
+            at = self.next_of(at);
         }
         let (stuck, unknown): (Vec<_>, Vec<_>) = stuck.iter().map(copy).partition(|o| o.ret.is_some());
         Counterexample { explained: order.iter().map(copy).collect(), state, stuck, unknown }
@@ -519,7 +554,7 @@ fn set(list: &mut [usize], i: usize, value: usize) {
     }
 }
 
-/// Operations of the explained part that are printed.
+/// How many of the last explained operations a counterexample prints.
 const EXPLAINED_SHOWN: usize = 8;
 
 impl<M: Model> fmt::Display for Counterexample<M> {
@@ -552,6 +587,7 @@ impl<M: Model> fmt::Display for Verdict<M> {
     }
 }
 
+/// Prints one operation.
 struct Line<'a, O, R>(&'a Operation<O, R>);
 
 impl<O: fmt::Debug, R: fmt::Debug> fmt::Display for Line<'_, O, R> {

@@ -80,8 +80,9 @@ pub(super) struct Device {
     rng: Rng,
     /// The number of operations of each kind up to the one that fails. 1 is the next.
     countdown: BTreeMap<DiskOp, u64>,
-    /// Handles from another generation belong to a dead process.
+    /// Counts the kills and crashes. A file from an earlier generation belongs to a dead process.
     generation: u64,
+    /// How often each file is open. An open file keeps its bytes after it loses its name.
     open: BTreeMap<Inode, u32>,
 }
 

@@ -1,7 +1,7 @@
-//! The transition graph, for finding states that cannot reach a goal.
+//! The transitions of an exhaustive search, kept to find the *trapped* states: those that cannot reach a goal.
 //!
-//! Edges are kept in the order in which states are expanded, which is the order of their ids; the second pass reverses
-//! them and walks back from the goals.
+//! The search expands states in the order of their ids, so one array holds the successors of all states. At the end,
+//! [`Graph::trapped`] reverses the edges and walks back from the goals. What it does not reach is trapped.
 
 use super::visited::Id;
 
@@ -9,24 +9,24 @@ use super::visited::Id;
 pub(super) struct Graph {
     /// The successors of all states, in id order.
     edges: Vec<Id>,
-    /// Where the edges of each state end. Invariant: as long as the number of states expanded, rising.
+    /// For each expanded state, the offset in `edges` at which its successors end.
     ends: Vec<u64>,
     goals: Vec<Id>,
 }
 
 impl Graph {
-    /// The state now being expanded leads to `to`.
-    pub(super) fn edge(&mut self, to: Id) {
+    /// Adds an edge from the state that is being expanded to the state `to`.
+    pub(super) fn add_edge(&mut self, to: Id) {
         self.edges.push(to);
     }
 
-    /// The state `id` has been expanded.
-    pub(super) fn close(&mut self, id: Id) {
+    /// Ends the edges of the state `id`.
+    pub(super) fn end_state(&mut self, id: Id) {
         assert_eq!(self.ends.len(), id as usize, "states are expanded in the order of their ids");
         self.ends.push(self.edges.len() as u64);
     }
 
-    pub(super) fn goal(&mut self, id: Id) {
+    pub(super) fn add_goal(&mut self, id: Id) {
         self.goals.push(id);
     }
 
@@ -38,7 +38,7 @@ impl Graph {
     /// How many states have no way to a goal, and the first of them.
     pub(super) fn trapped(self) -> (u64, Option<Id>) {
         let states = self.ends.len();
-        let (starts, before) = self.turned();
+        let (starts, predecessors) = self.reversed();
         let mut reached = vec![false; states];
         let mut stack = self.goals;
         for goal in &stack {
@@ -46,9 +46,8 @@ impl Graph {
         }
         while let Some(id) = stack.pop() {
             let id = id as usize;
-            let (from, to) = (starts.get(id), starts.get(id + 1));
-            let (Some(from), Some(to)) = (from, to) else { continue };
-            for &earlier in before.get(*from as usize..*to as usize).unwrap_or_default() {
+            let Some(&[from, to]) = starts.get(id..id + 2) else { continue };
+            for &earlier in predecessors.get(from as usize..to as usize).unwrap_or_default() {
                 if mark(&mut reached, earlier) {
                     stack.push(earlier);
                 }
@@ -58,8 +57,10 @@ impl Graph {
         (count, reached.iter().position(|reached| !reached).and_then(|id| Id::try_from(id).ok()))
     }
 
-    /// Reverses the edges. Returns each state's offset, and the predecessors.
-    fn turned(&self) -> (Vec<u64>, Vec<Id>) {
+    /// Reverses the edges with a counting sort. Returns where each state's predecessors start, and the predecessors of
+    /// all states.
+    fn reversed(&self) -> (Vec<u64>, Vec<Id>) {
+        // Count the predecessors of each state, and sum the counts into offsets.
         let mut starts = vec![0_u64; self.ends.len() + 1];
         for to in &self.edges {
             if let Some(count) = starts.get_mut(*to as usize + 1) {
@@ -71,13 +72,15 @@ impl Graph {
             sum += *start;
             *start = sum;
         }
+
+        // Put the source of each edge into the next free place of its target.
         let mut next = starts.clone();
-        let mut before = vec![0; self.edges.len()];
+        let mut predecessors = vec![0; self.edges.len()];
         let mut edge = 0;
         for (from, end) in (0..).zip(&self.ends) {
             for to in self.edges.get(edge..*end as usize).unwrap_or_default() {
                 if let Some(slot) = next.get_mut(*to as usize) {
-                    if let Some(entry) = before.get_mut(*slot as usize) {
+                    if let Some(entry) = predecessors.get_mut(*slot as usize) {
                         *entry = from;
                     }
                     *slot += 1;
@@ -85,13 +88,16 @@ impl Graph {
             }
             edge = *end as usize;
         }
-        (starts, before)
+        (starts, predecessors)
     }
 }
 
 /// Marks a state. Returns whether it was unmarked.
 fn mark(reached: &mut [bool], id: Id) -> bool {
-    reached.get_mut(id as usize).is_some_and(|reached| !std::mem::replace(reached, true))
+    let Some(is_reached) = reached.get_mut(id as usize) else { return false };
+    let is_new = !*is_reached;
+    *is_reached = true;
+    is_new
 }
 
 #[cfg(test)]
@@ -103,17 +109,17 @@ mod tests {
         // 0 → 1 → 2 (goal), 0 → 3 → 4 → 3.
         let mut graph = Graph::default();
         for (id, edges) in (0..).zip([&[1, 3][..], &[2], &[], &[4], &[3]]) {
-            edges.iter().for_each(|to| graph.edge(*to));
-            graph.close(id);
+            edges.iter().for_each(|to| graph.add_edge(*to));
+            graph.end_state(id);
         }
-        graph.goal(2);
+        graph.add_goal(2);
         assert_eq!(graph.trapped(), (2, Some(3)));
     }
 
     #[test]
     fn without_a_goal_all_are_trapped() {
         let mut graph = Graph::default();
-        graph.close(0);
+        graph.end_state(0);
         assert_eq!(graph.trapped(), (1, Some(0)));
     }
 }

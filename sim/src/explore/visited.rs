@@ -1,9 +1,11 @@
-//! The states found so far: their fingerprints, and from where each was first reached.
+//! The states that an exhaustive search has found: their fingerprints, and how each was first reached.
 //!
-//! 33 to 46 bytes per state: the fingerprint by id, an open-addressed table of ids, a parent and a choice.
+//! The states themselves are not kept. A state is rebuilt by replaying *choices*, the indexes of the actions that lead
+//! to it from a root. That takes 33 to 46 bytes for each state: its fingerprint, its parent, its choice, and its share
+//! of a hash table with linear probing.
 //!
-//! 1. Ids are dense, in the order of discovery; a parent's id is smaller than its child's.
-//! 2. The table is at most half full, its size a power of two.
+//! 1. Ids count from 0 in the order of discovery, so a parent's id is smaller than its child's.
+//! 2. The table is at most half full, and its size is a power of two.
 
 /// A state's number, in the order of discovery.
 pub(super) type Id = u32;
@@ -18,13 +20,14 @@ pub(super) struct Visited {
     parents: Vec<Id>,
     /// The parent's action, or a root's number.
     choices: Vec<u16>,
-    /// How many actions from a root, by first id of each level: `levels[d]` is the first state at depth d.
+    /// `levels[d]` is the first state at depth `d`. The search is breadth first, so depths rise with the ids.
     levels: Vec<Id>,
+    /// The hash table from fingerprints to ids.
     slots: Vec<Id>,
 }
 
 impl Visited {
-    /// The state with this fingerprint, and whether it is new.
+    /// Adds a state unless its fingerprint is known. Returns its id, and whether it is new.
     pub(super) fn insert(&mut self, fingerprint: u128, parent: Option<Id>, choice: usize) -> (Id, bool) {
         if (self.fingerprints.len() + 1) * 2 > self.slots.len() {
             self.grow();
@@ -53,9 +56,10 @@ impl Visited {
         (self.levels.partition_point(|first| *first <= id) as u64).saturating_sub(1)
     }
 
-    /// The way to a state: its root, and the choices from there.
-    pub(super) fn way(&self, id: Id) -> (usize, Vec<usize>) {
-        let (mut at, mut choices) = (id as usize, Vec::new());
+    /// Returns the number of a state's root, and the choices that lead from there to the state.
+    pub(super) fn path_to(&self, id: Id) -> (usize, Vec<usize>) {
+        let mut at = id as usize;
+        let mut choices = Vec::new();
         loop {
             let choice = self.choices.get(at).copied().map_or(0, usize::from);
             match self.parents.get(at) {
@@ -64,6 +68,7 @@ impl Visited {
                     at = parent as usize;
                 }
                 _ => {
+                    // A root stores its own number in place of a choice.
                     choices.reverse();
                     return (choice, choices);
                 }
@@ -80,7 +85,7 @@ impl Visited {
     /// The id with this fingerprint, or the slot where it belongs.
     fn find(&self, fingerprint: u128) -> Result<Id, usize> {
         let mask = self.slots.len() - 1;
-        let mut slot = home(fingerprint) & mask;
+        let mut slot = first_slot(fingerprint) & mask;
         loop {
             match self.slots.get(slot).copied() {
                 None | Some(EMPTY) => return Err(slot),
@@ -90,6 +95,7 @@ impl Visited {
         }
     }
 
+    /// Doubles the hash table.
     fn grow(&mut self) {
         let size = (self.slots.len() * 2).max(SLOTS_MIN);
         self.slots = vec![EMPTY; size];
@@ -104,7 +110,7 @@ impl Visited {
 }
 
 /// Where a fingerprint is looked for first. Fingerprints are hashes, but perhaps badly mixed ones.
-const fn home(fingerprint: u128) -> usize {
+const fn first_slot(fingerprint: u128) -> usize {
     crate::rng::mix64(fingerprint as u64 ^ (fingerprint >> 64) as u64) as usize
 }
 
@@ -122,7 +128,7 @@ mod tests {
             assert_eq!(visited.insert(u128::from(n) << 64, None, 0), (n, false));
         }
         assert_eq!(visited.depth(77), 77);
-        let (root, way) = visited.way(5);
+        let (root, way) = visited.path_to(5);
         assert_eq!((root, way), (3, vec![3; 5]));
     }
 }

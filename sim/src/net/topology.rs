@@ -1,4 +1,4 @@
-//! Shapes of partition: whole, one-way and partial, by name.
+//! The shapes of network partitions: full, one-way and partial. `Chaos` draws them, and `Net::apply` blocks their links.
 //!
 //! The three partial ones are those in which leader election is known to fail or to flap: *quorum loss* (`Star`: all
 //! but the hub lose their quorum), *constrained election* (`Bridge` with an out-of-date middle) and *chained* (`Chain`).
@@ -11,15 +11,15 @@ use triune_transport::NodeId;
 
 use crate::Rng;
 
-/// The links that still work.
+/// A partition of the network, described by the links that still work.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Topology {
-    /// `node` can neither send nor receive.
+    /// The node can neither send nor receive.
     Isolate(NodeId),
-    /// `node` can receive but not send.
+    /// The node can receive but not send.
     Mute(NodeId),
-    /// `node` can send but not receive.
+    /// The node can send but not receive.
     Deaf(NodeId),
     /// Frames from the first to the second are lost; the other direction works.
     OneWay(NodeId, NodeId),
@@ -73,15 +73,15 @@ impl Topology {
         rng.shuffle(&mut order);
         let (first, rest) = order.split_first()?;
         let second = *rest.first()?;
-        let some = rng.range(1, rest.len() as u64) as usize;
+        let side_len = rng.range(1, rest.len() as u64) as usize;
         Some(match rng.below(8) {
             0 => Self::Isolate(*first),
             1 => Self::Mute(*first),
             2 => Self::Deaf(*first),
             3 => Self::OneWay(*first, second),
-            4 => Self::Split(rest.iter().copied().take(some).collect()),
+            4 => Self::Split(rest.iter().copied().take(side_len).collect()),
             5 => Self::Star(*first),
-            6 => Self::Bridge { middle: *first, left: rest.iter().copied().take(some.div_ceil(2)).collect() },
+            6 => Self::Bridge { middle: *first, left: rest.iter().copied().take(side_len.div_ceil(2)).collect() },
             _ => Self::Chain(order),
         })
     }

@@ -1,4 +1,7 @@
-//! The reference store: the history of every key, and the effect of an operation at a revision.
+//! The operations of an etcd-like store, and the reference store against which `order.rs` checks their answers.
+//!
+//! A [`Timeline`] is built from the revisions that a watch reported, and has every past value of every key. From it
+//! follows the [`Effect`] that an operation must have at any revision: its events and its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,13 +28,13 @@ pub struct Kv {
     pub key: Key,
     /// The value.
     pub value: Bytes,
-    /// The revision at which it was created.
+    /// The revision at which the key was created.
     pub create_revision: i64,
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     pub mod_revision: i64,
-    /// Writes since it was created.
+    /// The number of writes since the key was created.
     pub version: i64,
-    /// The lease it is bound to; 0 is none.
+    /// The key's lease, or 0 if it has none.
     pub lease: i64,
 }
 
@@ -47,9 +50,9 @@ pub enum Event {
 /// All changes of one revision, by key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revision {
-    /// Its number; the store's first write is 2.
+    /// The revision's number. The store's first write has 2.
     pub revision: i64,
-    /// What it changed; at least one thing. The order among keys does not matter.
+    /// The changes, at least one, in any order.
     pub events: Vec<Event>,
 }
 
@@ -59,10 +62,10 @@ pub struct Revision {
 pub enum Op {
     /// Compares, then does all of one branch at one revision. A plain put, delete or range is a branch of one.
     Txn {
-        /// All must hold for `success`; none given always holds.
+        /// The conditions. `success` runs if all are true, or if there are none.
         compares: Vec<Compare>,
         success: Vec<Act>,
-        /// Done if one does not.
+        /// The branch that runs if a condition is false.
         failure: Vec<Act>,
     },
     /// A range read that any member may answer from the past.
@@ -101,35 +104,35 @@ pub struct Compare {
     pub key: Key,
     /// The field to compare, with its operand.
     pub target: Target,
-    /// How it must relate to the target's value.
+    /// How the key's field must relate to the operand.
     pub relation: Relation,
 }
 
 /// What a condition looks at. An absent key has revision, version and lease 0; no condition on its value holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Its value.
+    /// The key's value.
     Value(Bytes),
-    /// Its version.
+    /// The key's version.
     Version(i64),
-    /// The revision at which it was created.
+    /// The revision at which the key was created.
     Create(i64),
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     Mod(i64),
-    /// Its lease.
+    /// The key's lease.
     Lease(i64),
 }
 
 /// How the key's side relates to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// Equal.
+    /// The key's field equals the operand.
     Equal,
-    /// Not equal.
+    /// The key's field differs from the operand.
     NotEqual,
-    /// Less.
+    /// The key's field is less than the operand.
     Less,
-    /// Greater.
+    /// The key's field is greater than the operand.
     Greater,
 }
 
@@ -154,9 +157,9 @@ pub enum ActResult {
     Replaced(Option<Kv>),
     /// The number of keys removed.
     Deleted(i64),
-    /// These were removed, by key.
+    /// The pairs that were removed, sorted by key.
     Removed(Vec<Kv>),
-    /// What was read, by key.
+    /// The pairs that were read, sorted by key.
     Range {
         /// The pairs, at most as many as the limit.
         kvs: Vec<Kv>,
@@ -253,11 +256,12 @@ impl KeyRange {
 pub(super) struct Effect {
     pub(super) succeeded: bool,
     pub(super) events: Vec<Event>,
-    /// Each with what was there before.
+    /// The full result of each act, including the previous pairs.
     pub(super) results: Vec<ActResult>,
 }
 
 impl Effect {
+    /// Whether the answered `results` are consistent with this effect's.
     fn gives(&self, results: &[ActResult]) -> bool {
         let agree = |(answered, whole): (&ActResult, &ActResult)| answered.agrees(whole);
         results.len() == self.results.len() && results.iter().zip(&self.results).all(agree)
@@ -272,6 +276,7 @@ impl Effect {
 
 /// Every key's past.
 pub(super) struct Timeline {
+    /// For each key, the revisions that changed it, each with the new pair or `None` for a removal.
     keys: BTreeMap<Key, Vec<(i64, Option<Kv>)>>,
     revisions: BTreeMap<i64, Vec<Event>>,
 }
@@ -341,7 +346,7 @@ impl Timeline {
         }
     }
 
-    /// The lease of which the revision removes all keys and does nothing else, if there is one.
+    /// The lease whose end explains `revision`: the revision removes exactly the keys of that lease.
     pub(super) fn ended_lease(&self, revision: i64) -> Option<i64> {
         let events = self.events(revision);
         let lease = self.at(events.first()?.key(), revision - 1)?.lease;
@@ -349,17 +354,17 @@ impl Timeline {
         (lease != 0 && events == all).then_some(lease)
     }
 
-    /// What is there at the end.
+    /// The pairs that exist after the last revision.
     pub(super) fn contents(&self) -> Vec<Kv> {
         self.keys.values().filter_map(|past| past.last()?.1.clone()).collect()
     }
 
-    /// Acts see what earlier acts of the same branch did.
+    /// Runs the acts of one branch on the state at `base`. Each act sees the changes of the earlier ones.
     fn branch(&self, succeeded: bool, acts: &[Act], base: i64, revision: i64) -> Effect {
         let mut changed: BTreeMap<Key, Option<Kv>> = BTreeMap::new();
         let mut results = Vec::new();
         for act in acts {
-            results.push(match act {
+            let result = match act {
                 Act::Put { key, value, lease } => {
                     let before = changed.get(key).map_or_else(|| self.at(key, base), Option::as_ref);
                     let kv = Kv {
@@ -370,7 +375,8 @@ impl Timeline {
                         version: 0,
                         lease: *lease,
                     };
-                    let (kv, before) = (written(before, kv, revision), before.cloned());
+                    let kv = written(before, kv, revision);
+                    let before = before.cloned();
                     changed.insert(key.clone(), Some(kv));
                     ActResult::Replaced(before)
                 }
@@ -390,20 +396,25 @@ impl Timeline {
                     }
                     ActResult::Range { kvs, count }
                 }
-            });
+            };
+            results.push(result);
         }
+
+        // A key that the branch has created and removed again has no event.
         let is_change = |(key, kv): &(Key, Option<Kv>)| kv.is_some() || self.at(key, base).is_some();
         let events = changed.into_iter().filter(is_change);
         let events = events.map(|(key, kv)| kv.map_or(Event::Delete(key), Event::Put)).collect();
         Effect { succeeded, events, results }
     }
 
+    /// The pair of `key` as of `revision`, if the key existed then.
     fn at(&self, key: &Key, revision: i64) -> Option<&Kv> {
         let past = self.keys.get(key)?;
         let before = past.partition_point(|(at, _)| *at <= revision);
         past.get(before.checked_sub(1)?)?.1.as_ref()
     }
 
+    /// The pairs in `range` as of `revision`, with the uncommitted `changed` ones on top.
     fn in_range(&self, range: &KeyRange, revision: i64, changed: &BTreeMap<Key, Option<Kv>>) -> Vec<Kv> {
         let current = |key: &Key| changed.get(key).cloned().unwrap_or_else(|| self.at(key, revision).cloned());
         let Some(end) = &range.end else { return current(&range.start).into_iter().collect() };
@@ -416,6 +427,7 @@ impl Timeline {
         keys.into_iter().filter_map(current).collect()
     }
 
+    /// The keys that had `lease` as of `revision`.
     fn bound_to(&self, lease: i64, revision: i64) -> Vec<Key> {
         let bound = |key: &&Key| self.at(key, revision).is_some_and(|kv| kv.lease == lease);
         self.keys.keys().filter(bound).cloned().collect()
@@ -450,7 +462,7 @@ impl Compare {
     }
 }
 
-/// `kv` with the counters a write at `revision` gives it.
+/// Returns `kv` with the revisions and the version that a write at `revision` gives it.
 fn written(before: Option<&Kv>, kv: Kv, revision: i64) -> Kv {
     let (create_revision, version) = before.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
     Kv { create_revision, mod_revision: revision, version, ..kv }

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
-use crate::survey::Survey;
+use crate::status_poll::Survey;
 
 /// One member's console. A clone shares it.
 #[derive(Clone, Debug)]

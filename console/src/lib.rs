@@ -22,7 +22,7 @@ mod plot;
 mod problems;
 mod recorder;
 mod report;
-mod survey;
+mod status_poll;
 mod text;
 
 pub use cluster::{Cluster, Member};

@@ -12,14 +12,20 @@
 
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "all-stores")]
-mod across;
 mod admin;
+#[cfg(feature = "all-stores")]
+mod all_stores;
 #[cfg(feature = "all-stores")]
 pub mod backup;
 pub mod cli;
+#[cfg(feature = "all-stores")]
+mod commit;
 pub mod config;
 mod progress;
+#[cfg(feature = "all-stores")]
+mod read_through;
 pub mod run;
 mod shell;
+#[cfg(feature = "all-stores")]
+mod sources;
 pub mod stores;

@@ -22,7 +22,7 @@ use triune_txn::source::Sources;
 
 use self::visit::{Page, Visit, blocking};
 use crate::overview::overview_html;
-use crate::survey::Survey;
+use crate::status_poll::Survey;
 
 /// What the pages read from.
 #[derive(Clone, Debug)]

@@ -11,6 +11,7 @@ mod checksum;
 pub mod etcd;
 pub mod native;
 pub mod restore;
+pub(crate) mod serve;
 #[cfg(test)]
 mod tests;
 

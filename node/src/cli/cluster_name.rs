@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::client::Target;
 use super::output::print_line;
-use crate::across::cluster_name::{NameRequest, PATH};
+use crate::admin::api::cluster_name::{NameRequest, PATH};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {

@@ -14,7 +14,7 @@ use triune_transport::GroupId;
 use super::client::Target;
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::across::slots::{PATH, SlotsRequest, SlotsResponse};
+use crate::admin::api::slots::{PATH, SlotsRequest, SlotsResponse};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Subcommand)]

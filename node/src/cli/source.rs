@@ -10,7 +10,7 @@ use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::across::sources::{PATH, SourcesRequest, SourcesResponse};
+use crate::sources::{PATH, SourcesRequest, SourcesResponse};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {

@@ -11,7 +11,7 @@ use triune_console::{Cluster, Member, Role};
 use super::client::{Session, Target};
 use super::output::print_line;
 use super::table::Table;
-use crate::across::status::{PATH, StatusResponse};
+use crate::admin::api::status::{PATH, StatusResponse};
 
 #[derive(Debug, Args)]
 #[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable.")]

@@ -9,7 +9,7 @@ use triune_member::system::MemberRecord;
 use super::client::Target;
 use super::output::print_line;
 use super::table::Table;
-use crate::across::upgrade::{PATH, UpgradeRequest, UpgradeResponse};
+use crate::admin::api::upgrade::{PATH, UpgradeRequest, UpgradeResponse};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {

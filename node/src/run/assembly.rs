@@ -12,11 +12,11 @@ use triune_transport::{ClusterId, Network};
 
 use super::open_files::OpenFiles;
 use super::{phases, settings};
-#[cfg(feature = "all-stores")]
-use crate::across::{self, read_through};
 use crate::admin::metrics::Exporter;
 use crate::admin::pages;
 use crate::config::{Listener, PeerTransport, Resolved};
+#[cfg(feature = "all-stores")]
+use crate::{all_stores, read_through};
 
 /// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
 pub(super) async fn run_member(
@@ -83,7 +83,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
     #[cfg(feature = "all-stores")]
-    let (extension, console) = across::connect(host, listeners, config, cache);
+    let (extension, console) = all_stores::connect(host, listeners, config, cache);
     #[cfg(feature = "all-stores")]
     let etcd = etcd.with_extension(extension);
     #[cfg(feature = "kv")]

@@ -13,9 +13,9 @@ use tonic::{Request, Streaming};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 
-use crate::across::backup::BACKUP_HEADER;
 use crate::backup::Verifier;
 use crate::backup::native::{HEADER_BYTES, Header, MAGIC};
+use crate::backup::serve::BACKUP_HEADER;
 use crate::cli::client::{Target, refused};
 use crate::cli::output::print_line;
 use crate::cli::part_file::PartFile;

@@ -9,7 +9,7 @@ use triune_console::{Groups, Share};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
 
 use super::follow::{POLL_INTERVAL, ask, follow};
-use crate::across::groups::GroupsRequest;
+use crate::admin::api::groups::GroupsRequest;
 use crate::cli::client::{Session, Target};
 use crate::cli::output::print_line;
 

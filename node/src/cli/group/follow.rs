@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use triune_console::{Groups, size};
 
-use crate::across::groups::{GroupsRequest, PATH};
+use crate::admin::api::groups::{GroupsRequest, PATH};
 use crate::cli::client::Session;
 use crate::progress::{self, Unit};
 

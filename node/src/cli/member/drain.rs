@@ -7,7 +7,7 @@ use triune_console::{Groups, Share};
 use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
 
 use super::{Server, id_text, label};
-use crate::across::groups::GroupsRequest;
+use crate::admin::api::groups::GroupsRequest;
 use crate::cli::client::Target;
 use crate::cli::group::add::{await_announcements, grow};
 use crate::cli::group::follow::{ask, follow};

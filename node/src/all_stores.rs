@@ -1,16 +1,5 @@
 //! The requests that concern more than one store.
 
-pub(crate) mod backup;
-pub(crate) mod cluster_name;
-mod commit;
-pub(crate) mod group_recovery;
-pub(crate) mod groups;
-pub(crate) mod read_through;
-pub(crate) mod slots;
-pub(crate) mod sources;
-pub(crate) mod status;
-pub(crate) mod upgrade;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,9 +15,12 @@ use triune_listener::Listeners;
 use triune_member::api::{Call, Header, Refusal};
 use triune_member::host::Host;
 
-use self::commit::Commits;
-use self::read_through::{BoundKeys, SourceChanges};
+use crate::admin::api::{cluster_name, group_recovery, groups, slots, status, upgrade};
+use crate::backup::serve as backup;
+use crate::commit::Commits;
 use crate::config::Resolved;
+use crate::read_through::{BoundKeys, SourceChanges};
+use crate::sources;
 
 /// What the cache and the queue add to the etcd port.
 #[derive(Debug)]

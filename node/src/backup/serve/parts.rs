@@ -17,7 +17,7 @@ use triune_member::system::MemberRecord;
 use triune_member::{Bridge, Topology};
 use triune_transport::{GroupId, NodeId};
 
-use super::loan::{Loan, READ_BYTES, Request, Response, Step};
+use super::source::{Loan, READ_BYTES, Request, Response, Step};
 use super::{STALL_TIMEOUT, failed};
 use crate::backup::native::length_field;
 

@@ -3,6 +3,7 @@
 
 pub(super) mod add;
 pub(super) mod follow;
+mod recover;
 
 use std::process::ExitCode;
 
@@ -15,7 +16,7 @@ use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::across::groups::GroupsRequest;
+use crate::admin::api::groups::GroupsRequest;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -59,7 +60,7 @@ pub(super) enum Action {
         target: Target,
     },
     /// Continue a data group after most of its voters are permanently lost
-    Recover(super::group_recovery::Options),
+    Recover(recover::Options),
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
@@ -83,7 +84,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
             ask(&mut target.session(), request).await?.summary()
         }
         Action::Move { group, to, no_wait, target } => move_group(&target, group, to, no_wait).await?,
-        Action::Recover(options) => super::group_recovery::run(options).await?,
+        Action::Recover(options) => recover::run(options).await?,
     });
     Ok(ExitCode::SUCCESS)
 }

@@ -16,7 +16,7 @@ use triune_mq::store::{self as mq, MqStore};
 use triune_txn::global::Transaction;
 use triune_txn::source::{Call, Outcome, Sink};
 
-use crate::across::commit::{CommitError, Commits};
+use crate::commit::{CommitError, Commits};
 
 pub(super) struct StoreSink {
     pub(super) commits: Arc<Commits>,

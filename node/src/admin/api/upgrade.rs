@@ -26,7 +26,7 @@ pub(crate) struct UpgradeResponse {
     pub(crate) unreachable: Vec<String>,
 }
 
-pub(super) async fn serve(
+pub(crate) async fn serve(
     etcd: &EtcdApi,
     request: Request<UpgradeRequest>,
 ) -> Result<Response<UpgradeResponse>, Status> {

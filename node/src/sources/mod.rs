@@ -18,7 +18,7 @@ use triune_txn::source::{Answer, Connect, Op, Query, Report, Sink, SourceStore, 
 
 use self::metrics::SourceMetrics;
 use self::sink::StoreSink;
-use super::commit::Commits;
+use crate::commit::Commits;
 use crate::config::{SourceUrl, SourceUrls};
 
 pub(crate) const PATH: &str = "/triune.Sources/Manage";
@@ -38,7 +38,7 @@ pub(crate) struct SourcesResponse {
     pub(crate) reports: Vec<Report>,
 }
 
-pub(super) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
+pub(crate) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
     let connect = |url| -> Connect {
         match url {
             SourceUrl::Postgres(url) => Box::new(move || Box::new(PostgresOutbox::new((*url).clone()))),
@@ -49,13 +49,13 @@ pub(super) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
     Sources::add_store(host, urls.iter().map(|(name, url)| (name.clone(), connect(url.clone()))))
 }
 
-pub(super) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commits>) {
+pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commits>) {
     let sink: Arc<dyn Sink> = Arc::new(StoreSink { commits: Arc::clone(commits), logins: listeners.logins().clone() });
     commits.sources.start(host, &sink);
     listeners.collectors().add(Arc::new(SourceMetrics(commits.sources.clone())));
 }
 
-pub(super) async fn serve(
+pub(crate) async fn serve(
     etcd: &EtcdApi,
     sources: &Sources,
     request: Request<SourcesRequest>,

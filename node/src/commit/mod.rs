@@ -28,22 +28,22 @@ use triune_mq::Published;
 use triune_txn::global::{Branch, Committed, Error, Options, Setback, Transaction};
 use triune_txn::source::Sources;
 
-use super::read_through::BoundKeys;
+use crate::read_through::BoundKeys;
 
 /// Commits the transactions of all clients and sources.
 #[derive(Debug)]
-pub(super) struct Commits {
-    pub(super) bridge: Arc<Bridge>,
-    pub(super) bound_keys: BoundKeys,
+pub(crate) struct Commits {
+    pub(crate) bridge: Arc<Bridge>,
+    pub(crate) bound_keys: BoundKeys,
     /// etcd's limit. It applies only to etcd's clients.
-    pub(super) txn_ops_max: usize,
+    pub(crate) txn_ops_max: usize,
     /// For `SOURCE.WAIT`.
-    pub(super) sources: Sources,
+    pub(crate) sources: Sources,
 }
 
 /// Why commands have no replies. A text is a Redis error, which begins with its code.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum CommitError {
+pub(crate) enum CommitError {
     /// Nothing has changed, and a retry would fail too.
     Rejected(String),
     /// Nothing has changed. A retry may succeed.
@@ -54,7 +54,7 @@ pub(super) enum CommitError {
 
 impl Commits {
     /// Runs an etcd transaction whose outermost level has a reserved key.
-    pub(super) async fn run_txn(
+    pub(crate) async fn run_txn(
         &self,
         api: &EtcdApi,
         options: &CallOptions,
@@ -77,7 +77,7 @@ impl Commits {
     }
 
     /// Adds Redis commands to `transaction` and commits it. Returns their replies, or `None` if a guard has failed.
-    pub(super) async fn run_commands(
+    pub(crate) async fn run_commands(
         &self,
         mut transaction: Transaction,
         exec: Exec,

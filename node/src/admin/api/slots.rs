@@ -27,7 +27,7 @@ pub(crate) struct SlotsResponse {
     pub(crate) owners: Vec<String>,
 }
 
-pub(super) async fn serve(etcd: &EtcdApi, request: Request<SlotsRequest>) -> Result<Response<SlotsResponse>, Status> {
+pub(crate) async fn serve(etcd: &EtcdApi, request: Request<SlotsRequest>) -> Result<Response<SlotsResponse>, Status> {
     let (options, SlotsRequest { assign, rebalance }) = (CallOptions::of(&request), *request.get_ref());
     // After this read the member has started all its groups.
     ownership(etcd, &options).await?;

@@ -13,7 +13,7 @@ pub(crate) struct StatusResponse {
     pub(crate) json: String,
 }
 
-pub(super) async fn serve(console: &Console) -> Response<StatusResponse> {
+pub(crate) async fn serve(console: &Console) -> Response<StatusResponse> {
     let json = serde_json::to_string_pretty(&*console.cluster().await).expect("all its keys are strings");
     Response::new(StatusResponse { json })
 }

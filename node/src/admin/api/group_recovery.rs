@@ -34,7 +34,7 @@ pub(crate) struct RecoverResponse {
     pub(crate) voters: Vec<String>,
 }
 
-pub(super) async fn serve(
+pub(crate) async fn serve(
     etcd: &EtcdApi,
     request: Request<RecoverRequest>,
 ) -> Result<Response<RecoverResponse>, Status> {

@@ -14,7 +14,7 @@ pub(crate) struct NameRequest {
     pub(crate) set: Option<String>,
 }
 
-pub(super) async fn serve(etcd: &EtcdApi, request: Request<NameRequest>) -> Result<Response<String>, Status> {
+pub(crate) async fn serve(etcd: &EtcdApi, request: Request<NameRequest>) -> Result<Response<String>, Status> {
     let options = CallOptions::of(&request);
     // After this read, the member has the current name and cluster version.
     etcd.ask(&options, Call::Health).await?;

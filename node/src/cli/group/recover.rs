@@ -2,11 +2,11 @@
 
 use clap::Args;
 
-use super::client::Target;
-use crate::across::group_recovery::{PATH, RecoverRequest, RecoverResponse};
+use crate::admin::api::group_recovery::{PATH, RecoverRequest, RecoverResponse};
+use crate::cli::client::Target;
 
 #[derive(Debug, Args)]
-pub(super) struct Options {
+pub(in crate::cli) struct Options {
     /// Its number, as in `triune group list`
     group: u32,
     /// Confirm that the data of its stopped voters is lost for good

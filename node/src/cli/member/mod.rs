@@ -1,7 +1,7 @@
 //! `triune member`: lists and changes the members of a running cluster through the etcd API. The cluster decides
 //! whether a change is safe.
 
-#[cfg_attr(not(feature = "all-stores"), path = "member/no_drain.rs")]
+#[cfg_attr(not(feature = "all-stores"), path = "no_drain.rs")]
 mod drain;
 mod set;
 

@@ -9,9 +9,9 @@
 //!    the disk's free space is gone.
 //! 3. The data groups are `parts` that their voters `loan` to the backup. They follow the global groups in the file.
 
-mod loan;
 mod parts;
 mod pause;
+mod source;
 mod views;
 
 use std::io::{self, BufWriter, Write};
@@ -43,15 +43,15 @@ pub(crate) const BACKUPS_MAX: usize = 4;
 
 /// What the backups of one member share.
 #[derive(Clone, Debug)]
-pub(super) struct Backups {
+pub(crate) struct Backups {
     /// One for each backup that may be sent.
     permits: Arc<Semaphore>,
     relay: Arc<Relay>,
 }
 
 impl Backups {
-    pub(super) fn add(host: &mut Host) -> Self {
-        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: loan::lend(host) }
+    pub(crate) fn add(host: &mut Host) -> Self {
+        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: source::lend(host) }
     }
 }
 
@@ -69,7 +69,7 @@ struct Backup {
     allow_stale: bool,
 }
 
-pub(super) fn start(
+pub(crate) fn start(
     logins: Logins,
     shared: Backups,
     request: &Request<SnapshotRequest>,

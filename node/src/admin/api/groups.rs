@@ -56,12 +56,12 @@ impl GroupsRequest {
     }
 }
 
-pub(super) fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, Status> {
+pub(crate) fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, Status> {
     let record = topology.members.iter().find(|record| record.name == name);
     record.map(MemberRecord::node).ok_or_else(|| Status::invalid_argument(format!("there is no member {name}")))
 }
 
-pub(super) async fn serve(
+pub(crate) async fn serve(
     etcd: &EtcdApi,
     console: &Console,
     request: Request<GroupsRequest>,
@@ -81,7 +81,7 @@ pub(super) async fn serve(
 }
 
 /// Every member reports on the whole cluster, also on the groups that it does not host.
-pub(super) struct Metrics(pub(super) Console);
+pub(crate) struct Metrics(pub(super) Console);
 
 #[tonic::async_trait]
 impl Collector for Metrics {

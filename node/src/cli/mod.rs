@@ -13,8 +13,6 @@ mod credentials;
 mod dev;
 #[cfg(feature = "all-stores")]
 mod group;
-#[cfg(feature = "all-stores")]
-mod group_recovery;
 #[cfg(feature = "mq")]
 mod listing;
 #[cfg(feature = "kv")]

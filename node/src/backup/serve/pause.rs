@@ -26,8 +26,8 @@ use triune_transport::GroupId;
 use triune_txn::global::DecisionOp;
 
 use super::POLL_INTERVAL;
-use super::loan::Step;
 use super::parts::Parts;
+use super::source::Step;
 use super::views::{HOLD_MS, call, current, data_groups, hold, hold_all};
 
 /// Returns views of the `global` groups and of all data groups, with every write that was acknowledged before the call.

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::groups::Groups;
 use crate::pages::{self, Site};
 use crate::recorder::Recorder;
-use crate::status_poll::Survey;
+use crate::status_poll::StatusPoll;
 
 /// One member's console. A clone shares it.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ impl Console {
     pub fn add(host: &mut Host, listeners: &Listeners, cache: CacheService, sources: Sources) -> Self {
         let (recorder, queue) = (Recorder::new(host, listeners), Arc::new(Inspector::add(host)));
         Self(Site {
-            survey: Arc::new(Survey::add(host, recorder)),
+            status_poll: Arc::new(StatusPoll::add(host, recorder)),
             logins: listeners.logins().clone(),
             queue,
             cache,
@@ -36,7 +36,7 @@ impl Console {
 
     /// Asks all members, and waits up to a second for them. The result may be a second old. The caller checks the rights.
     pub async fn cluster(&self) -> Arc<Cluster> {
-        self.0.survey.cluster().await
+        self.0.status_poll.cluster().await
     }
 
     /// Returns where the groups are. This member answers alone, so it needs no leader. The caller checks the rights.
@@ -44,7 +44,7 @@ impl Console {
     /// # Errors
     /// If the member has not joined a cluster, is stopping, or does not answer within two seconds.
     pub async fn groups(&self) -> Result<Groups, Refusal> {
-        self.0.survey.recorder.groups().await
+        self.0.status_poll.recorder.groups().await
     }
 
     /// Returns the pages, for [`triune_listener::http::serve`]. They ask for a login while authentication is enabled.

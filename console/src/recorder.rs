@@ -12,6 +12,7 @@ use triune_listener::metrics::Collectors;
 use triune_member::api::{self, Call, GroupStatus, Refusal, Reply, Status};
 use triune_member::host::{Host, Metrics, Totals};
 use triune_member::placement::FIRST_DATA_GROUP;
+use triune_member::system::MembershipReply;
 use triune_member::{Bridge, Topology};
 use triune_mq::store::{MqStore, Query, QueueReply};
 
@@ -98,12 +99,20 @@ impl Recorder {
     }
 
     pub(crate) async fn groups(&self) -> Result<Groups, Refusal> {
-        let calls = join(self.bridge.ask(Call::Placement), self.bridge.ask(Call::read::<MqStore>(Query::Shard, false)));
-        let (status, shard) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
-        let (Reply::Placement(status), Some(QueueReply::Shard(shard))) = (status?, shard?.answer()) else {
+        // The topology has the members too, but may lag. A client that follows a removal must not see an older table.
+        let calls = join3(
+            self.bridge.ask(Call::Placement),
+            self.bridge.ask(Call::MemberList { linearizable: false }),
+            self.bridge.ask(Call::read::<MqStore>(Query::Shard, false)),
+        );
+        let (status, members, queue) = tokio::time::timeout(GROUPS_TIMEOUT, calls).await.or(Err(Refusal::TimedOut))?;
+        let (Reply::Placement(status), Some(MembershipReply::MemberList(mut members)), Some(QueueReply::Shard(queue))) =
+            (status?, members?.answer(), queue?.answer())
+        else {
             unreachable!("each call has one kind of reply")
         };
-        Ok(Groups::new(&status, &self.bridge.topology().borrow().members, shard.map_or(0, |it| it.data_count)))
+        members.sort_by_key(|member| member.ordinal);
+        Ok(Groups::new(&status, &members, queue.map_or(0, |it| it.data_count)))
     }
 
     /// Without data groups, the member's own status covers all groups.

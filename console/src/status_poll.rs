@@ -18,7 +18,7 @@ use crate::recorder::Recorder;
 use crate::report::Report;
 
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct StatusPoll {
     pub(crate) recorder: Arc<Recorder>,
     relay: Arc<Relay>,
     /// The lock lets concurrent visitors share one survey.
@@ -32,7 +32,7 @@ struct Last {
     reports: BTreeMap<String, Report>,
 }
 
-impl Survey {
+impl StatusPoll {
     /// Makes the member record, and answer the surveys of others.
     pub(crate) fn add(host: &mut Host, recorder: Recorder) -> Self {
         let (recorder, relay) = (Arc::new(recorder), Relay::add(host, SERVICE));
@@ -47,11 +47,9 @@ impl Survey {
         if let Some((_, cluster)) = last.cluster.as_ref().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Arc::clone(cluster);
         }
-        // A new cluster has a leader a moment before it has a member table.
-        let mut watched = self.recorder.bridge.topology();
-        let is_settled = |topology: &Topology| topology.leader.is_none() || !topology.members.is_empty();
-        let _shown_as_it_is = timeout(ANSWER_TIMEOUT, watched.wait_for(is_settled)).await.is_ok();
-        let (own_name, mut topology) = (&self.recorder.name, watched.borrow().clone());
+        let own_name = &self.recorder.name;
+        let mut topology = self.recorder.bridge.topology().borrow().clone();
+        // A member that has not joined a cluster yet still shows itself.
         if topology.members.iter().all(|member| member.name != *own_name) {
             let mut own = MemberRecord::default();
             (own.name, own.version) = (own_name.clone(), env!("CARGO_PKG_VERSION").into());

@@ -1,4 +1,4 @@
-//! The other end of a port, for the commands and load generators that speak gRPC to it.
+//! The client's end of a port, for the commands and the load generator: a TCP connection, with TLS if they have a CA.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use triune_transport::tcp::Stream;
 
-/// Opens connections for HTTP/2 to one endpoint.
+/// Opens connections to one endpoint, by default for HTTP/2.
 #[derive(Clone, Debug)]
 pub struct Dialer {
     /// `host:port`.
@@ -32,17 +32,33 @@ impl Dialer {
         Ok(Self { addr: addr.trim_end_matches('/').to_owned(), tls })
     }
 
+    /// Makes the TLS handshake ask for HTTP/1.
+    #[must_use]
+    pub fn for_http1(mut self) -> Self {
+        if let Some(config) = &mut self.tls {
+            Arc::make_mut(config).alpn_protocols = vec![b"http/1.1".into()];
+        }
+        self
+    }
+
     /// Returns `https` or `http`.
     pub fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// Connects.
+    /// Connects to the endpoint.
     ///
     /// # Errors
     /// Of kind `InvalidData` if the TLS handshake fails.
     pub async fn dial(&self) -> io::Result<Stream> {
-        let socket = TcpStream::connect(&self.addr).await?;
+        self.handshake(TcpStream::connect(&self.addr).await?).await
+    }
+
+    /// Like [`Self::dial`], on a connection to any port of the same server. The certificate must name the endpoint's host.
+    ///
+    /// # Errors
+    /// Of kind `InvalidData` if the TLS handshake fails.
+    pub async fn handshake(&self, socket: TcpStream) -> io::Result<Stream> {
         socket.set_nodelay(true)?;
         let Some(config) = self.tls.clone() else { return Ok(socket.into()) };
         Stream::connect_tls(socket, config, &self.addr).await.map_err(handshake_failed)

@@ -1,46 +1,39 @@
-//! The requests that concern more than one store.
+//! Wires up what needs all three stores: the one commit, read-through, SQL sources, backups, the console and the admin
+//! API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use tonic::body::Body;
-use tonic::codegen::http;
 use tonic::{Request, Status};
 use triune_cache::service::CacheService;
 use triune_console::Console;
-use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses, decode, unary};
+use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
 use triune_kv::mvcc::{Revision, TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use triune_listener::Listeners;
 use triune_member::api::{Call, Header, Refusal};
 use triune_member::host::Host;
 
-use crate::admin::api::{cluster_name, group_recovery, groups, slots, status, upgrade};
-use crate::backup::serve as backup;
+use crate::admin::api::AdminApi;
+use crate::admin::metrics::placement::PlacementMetrics;
+use crate::backup::serve::{self, Backups};
 use crate::commit::Commits;
-use crate::config::Resolved;
+use crate::config::{Listener, Resolved};
 use crate::read_through::{BoundKeys, SourceChanges};
 use crate::sources;
 
-/// What the cache and the queue add to the etcd port.
-#[derive(Debug)]
-struct AllStores {
-    commits: Arc<Commits>,
-    backups: backup::Backups,
-    console: Console,
+/// What the ports gain from a member that has all stores.
+pub(crate) struct AllStores {
+    pub(crate) etcd_extension: Arc<dyn Extension>,
+    /// Also has the console.
+    pub(crate) admin: AdminApi,
 }
 
-/// Connects the cache to the other stores, and returns what the etcd port and the admin port gain from them.
-pub(crate) fn connect(
-    host: &mut Host,
-    listeners: &Listeners,
-    config: &Resolved,
-    cache: CacheService,
-) -> (Arc<dyn Extension>, Console) {
+pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved, cache: CacheService) -> AllStores {
     host.add_store::<triune_txn::global::Cursors>(());
     if !config.cache.bind.is_empty() {
         host.bridge().observe(Arc::new(SourceChanges(cache.clone())));
     }
+
     let commits = Arc::new(Commits {
         bridge: Arc::clone(host.bridge()),
         bound_keys: BoundKeys { bindings: config.cache.bind.clone(), cache: cache.clone() },
@@ -51,14 +44,29 @@ pub(crate) fn connect(
         sources::start(host, listeners, &commits);
     }
     cache.set_commits(Arc::clone(&commits) as _);
+
     let console = Console::add(host, listeners, cache, commits.sources.clone());
-    listeners.collectors().add(Arc::new(groups::Metrics(console.clone())));
-    let backups = backup::Backups::add(host);
-    (Arc::new(AllStores { commits, backups, console: console.clone() }), console)
+    listeners.collectors().add(Arc::new(PlacementMetrics(console.clone())));
+    let admin = AdminApi {
+        logins: listeners.logins().clone(),
+        console,
+        sources: commits.sources.clone(),
+        addr: config.port(Listener::Admin).map(|port| port.addr),
+        is_local_only: config.is_admin_api_local(),
+    };
+    let backups = Backups::add(host);
+    AllStores { etcd_extension: Arc::new(EtcdExtension { commits, backups }), admin }
+}
+
+/// Serves the requests of the etcd port that also concern the cache or the queue.
+#[derive(Debug)]
+struct EtcdExtension {
+    commits: Arc<Commits>,
+    backups: Backups,
 }
 
 #[tonic::async_trait]
-impl Extension for AllStores {
+impl Extension for EtcdExtension {
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status> {
         self.commits.run_txn(etcd, options, txn).await
     }
@@ -76,30 +84,6 @@ impl Extension for AllStores {
         etcd: &EtcdApi,
         request: &Request<SnapshotRequest>,
     ) -> Result<Responses<SnapshotResponse>, Status> {
-        backup::start(etcd.logins().clone(), self.backups.clone(), request)
-    }
-
-    fn methods(&self) -> &[&str] {
-        &[
-            slots::PATH,
-            sources::PATH,
-            status::PATH,
-            upgrade::PATH,
-            cluster_name::PATH,
-            groups::PATH,
-            group_recovery::PATH,
-        ]
-    }
-
-    async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
-        match path {
-            sources::PATH => sources::serve(etcd, &self.commits.sources, decode(request)?).await.and_then(unary),
-            status::PATH => unary(status::serve(&self.console).await),
-            upgrade::PATH => upgrade::serve(etcd, decode(request)?).await.and_then(unary),
-            cluster_name::PATH => cluster_name::serve(etcd, decode(request)?).await.and_then(unary),
-            groups::PATH => groups::serve(etcd, &self.console, decode(request)?).await.and_then(unary),
-            group_recovery::PATH => group_recovery::serve(etcd, decode(request)?).await.and_then(unary),
-            _ => slots::serve(etcd, decode(request)?).await.and_then(unary),
-        }
+        serve::start(etcd.logins().clone(), self.backups.clone(), request)
     }
 }

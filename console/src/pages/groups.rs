@@ -12,7 +12,7 @@ pub(super) async fn groups(visit: Visit) -> Response {
 
 async fn content(visit: &Visit) -> Result<Markup, Failure> {
     visit.require_monitor()?;
-    let groups = visit.site.survey.recorder.groups().await;
+    let groups = visit.site.status_poll.recorder.groups().await;
     let groups = groups.map_err(|refusal| Failure::unavailable(format!("Cannot list the groups: {refusal}.")))?;
     Ok(html! {
         p.dim { (groups.summary().replace('`', "")) }

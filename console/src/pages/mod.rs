@@ -22,12 +22,12 @@ use triune_txn::source::Sources;
 
 use self::visit::{Page, Visit, blocking};
 use crate::overview::overview_html;
-use crate::status_poll::Survey;
+use crate::status_poll::StatusPoll;
 
 /// What the pages read from.
 #[derive(Clone, Debug)]
 pub(crate) struct Site {
-    pub(crate) survey: Arc<Survey>,
+    pub(crate) status_poll: Arc<StatusPoll>,
     pub(crate) logins: Logins,
     pub(crate) queue: Arc<Inspector>,
     pub(crate) cache: CacheService,
@@ -60,7 +60,7 @@ pub(crate) fn routes(site: Site) -> Router {
 async fn overview(visit: Visit) -> Response {
     let content = async {
         visit.require_monitor()?;
-        let cluster = visit.site.survey.cluster().await;
+        let cluster = visit.site.status_poll.cluster().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };
     visit.respond(Page::live("./", "Cluster"), content.await)

@@ -1,19 +1,17 @@
 //! One request for a page: who sent it, what it asks for, and the frame around the answer.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::uri::Authority;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse as _, Response};
 use maud::{DOCTYPE, Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use triune_listener::Client;
 use triune_listener::http::{self, Visitor};
-use triune_listener::{Client, User};
 use triune_member::Bridge;
 
 use super::Site;
@@ -50,7 +48,7 @@ impl FromRequestParts<Site> for Visit {
         let had_current_users = site.logins.is_ready();
         let visitor = Visitor::from_request_parts(request, site).await?;
         let client = Arc::clone(http::client(&request.extensions).expect("the listener adds the client"));
-        if visitor.account.is_none() && may_be_rebound(request, &client) {
+        if visitor.may_be_rebound(request) {
             return Err((StatusCode::FORBIDDEN, "without users, open the console as localhost or by IP address\n")
                 .into_response());
         }
@@ -59,16 +57,6 @@ impl FromRequestParts<Site> for Visit {
         let parameters = pairs.map(|(name, value)| (name.to_owned(), decode(value))).collect();
         Ok(Self { site: site.clone(), visitor, client, parameters, had_current_users })
     }
-}
-
-/// A page of another site can reach a loopback port by pointing its own name there (DNS rebinding). It has no password
-/// and no certificate, and sends its own name as the host.
-fn may_be_rebound(request: &Parts, client: &Client) -> bool {
-    let host = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let is_local = |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    client.local.ip().to_canonical().is_loopback()
-        && client.user == User::Anonymous
-        && !host.is_some_and(|host| is_local(host.host()))
 }
 
 impl Visit {
@@ -154,7 +142,7 @@ impl Visit {
                         nav { @for (href, name) in TABS { a href=(href) aria-current=[(href == tab).then_some("page")] { (name) } } }
                         span.dim {
                             @if let Some(account) = &self.visitor.account { (account.user.name) " at " }
-                            (self.site.survey.recorder.name)
+                            (self.site.status_poll.recorder.name)
                         }
                         @if is_live { label { input id="live" type="checkbox" checked; " Live" } }
                     }

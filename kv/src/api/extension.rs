@@ -3,8 +3,6 @@
 use std::fmt;
 
 use bytes::Bytes;
-use tonic::body::Body;
-use tonic::codegen::http;
 use tonic::{Request, Status};
 use triune_member::api::{Call, Header, Refusal};
 
@@ -37,12 +35,6 @@ pub trait Extension: fmt::Debug + Send + Sync {
         etcd: &EtcdApi,
         request: &Request<SnapshotRequest>,
     ) -> Result<Responses<SnapshotResponse>, Status>;
-
-    /// The paths of further unary gRPC methods. Only users with the role `root` may call them.
-    fn methods(&self) -> &[&str];
-
-    /// Serves one of [`Self::methods`]. See [`decode`](super::decode) and [`unary`](super::unary).
-    async fn call(&self, etcd: &EtcdApi, path: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status>;
 }
 
 /// Whether the key addresses another store.

@@ -92,7 +92,7 @@ impl Incoming {
 ///
 /// # Errors
 /// If it is malformed.
-pub fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {
+pub(super) fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Result<Request<M>, Status> {
     let message = M::decode(std::mem::take(request.get_mut())).map_err(|error| Status::internal(error.to_string()))?;
     Ok(request.map(|_| message))
 }
@@ -101,7 +101,7 @@ pub fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Result<Reque
 ///
 /// # Errors
 /// If it is too large.
-pub fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
+pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
     let (metadata, message, mut extensions) = answer.into_parts();
     // The handler of a large answer has encoded it already. See `large`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;

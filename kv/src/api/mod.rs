@@ -56,7 +56,6 @@ use crate::pb::etcdserverpb as pb;
 use crate::store::{KvStore, Limits};
 pub use errors::{status, status_of};
 pub use extension::{Extension, key_of, spans_stores};
-pub use framing::{decode, unary};
 pub use port::listen;
 use router::Router;
 pub use streams::{Responder, Responses, spawn as spawn_stream};
@@ -218,11 +217,6 @@ impl EtcdApi {
     pub async fn ask_store<A: Message>(&self, options: &CallOptions, call: Call) -> Result<(Header, A), tonic::Status> {
         let (header, reply) = self.ask(options, call).await?;
         Ok((header, reply.answer().ok_or_else(mismatch)?))
-    }
-
-    /// Whether the extension serves the gRPC method `path`.
-    fn extends(&self, path: &str) -> bool {
-        self.extension.as_ref().is_some_and(|extension| extension.methods().contains(&path))
     }
 
     fn open_watch(&self, needs_leader: bool) -> Result<WatchStream, Refusal> {

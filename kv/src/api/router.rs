@@ -150,10 +150,7 @@ async fn dispatch(
         "/v3electionpb.Election/Resign" => etcd.resign(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Check" => etcd.check(decode(request)?).await.and_then(unary),
         "/grpc.health.v1.Health/Watch" => Health::watch(etcd, decode(request)?).await.map(streaming),
-        _ => match etcd.extension.as_ref().filter(|_| etcd.extends(path)) {
-            Some(extension) => extension.call(etcd, path, request).await,
-            None => Err(Status::unimplemented(format!("unknown method {path}"))),
-        },
+        _ => Err(Status::unimplemented(format!("unknown method {path}"))),
     }
 }
 

@@ -1,12 +1,14 @@
 //! Protects the pages that show names or counts. Health checks stay open, because probes cannot log in.
 //!
-//! While authentication is enabled, `GET` needs the role `monitor` or `root`, and any other method the role `root`.
+//! A handler takes one of two extractors: [`Authorized`] checks a role, and [`Visitor`] leaves the check to the handler.
 //! A client may use HTTP basic authentication, a token of the etcd port, or a client certificate.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{FromRef, FromRequestParts};
 use axum::http::request::Parts;
+use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
@@ -14,27 +16,66 @@ use base64::prelude::BASE64_STANDARD;
 use triune_member::api::AuthError;
 use triune_member::users::{Account, Principal};
 
-use super::audience::{Audience, remote_ip};
-use crate::client::Client;
+use super::audience::{Audience, client, remote_ip};
+use crate::client::User;
 use crate::login::Logins;
 
-/// A handler that takes this runs only for a client with the right. The router's state must yield [`Logins`].
+/// An extractor that admits the role `root`, and for `GET` also the role `monitor`. While authentication is off, it admits
+/// everyone. The router's state must yield [`Logins`].
 #[derive(Debug)]
 pub struct Authorized;
 
-/// A handler that takes this runs for any user, and checks the rights itself. The router's state must yield [`Logins`].
+/// An extractor that admits any user; the handler checks the rights. The router's state must yield [`Logins`].
 #[derive(Clone, Debug, Default)]
 pub struct Visitor {
-    /// For calls that the member checks.
+    /// The identity for calls whose rights the member checks.
     pub principal: Principal,
-    /// `None` while authentication is off.
+    /// The user with its roles, or `None` while authentication is off.
     pub account: Option<Arc<Account>>,
 }
 
 impl Visitor {
-    /// Whether it may see the names and counts of the whole cluster.
+    /// Finds out who sent the request. Use it in place of the extractor to give a failure another format.
+    ///
+    /// # Errors
+    /// If authentication is on, and the request has no valid login.
+    pub async fn identify(logins: &Logins, request: &Parts) -> Result<Self, AuthError> {
+        if !logins.accounts().is_enabled() {
+            return Ok(Self::default());
+        }
+        let principal = match basic_credentials(request).as_deref().and_then(|text| text.split_once(':')) {
+            Some((name, password)) => {
+                let from = remote_ip(&request.extensions);
+                let principal = logins.login(from, name.as_bytes(), password.as_bytes()).await?;
+                if let Some(client) = client(&request.extensions) {
+                    client.place.log_in();
+                }
+                principal
+            }
+            None => Audience::Users.admit(logins, &request.headers, &request.extensions).await?.unwrap_or_default(),
+        };
+
+        // The login may have waited for a newer table, in which authentication is off.
+        let accounts = logins.accounts();
+        let account = if accounts.is_enabled() { Some(Arc::clone(accounts.resolve(&principal)?)) } else { None };
+        Ok(Self { principal, account })
+    }
+
+    /// Whether the visitor may see the names and counts of the whole cluster.
     pub fn may_monitor(&self) -> bool {
         self.account.as_ref().is_none_or(|account| account.is_root() || account.has_role("monitor"))
+    }
+
+    /// Whether the request may come from another site's page, which has pointed its own name at a loopback port (DNS
+    /// rebinding). Such a page has no password and no certificate, and sends its own name as the host.
+    pub fn may_be_rebound(&self, request: &Parts) -> bool {
+        let Some(client) = client(&request.extensions) else { return false };
+        let is_anonymous = self.account.is_none() && client.user == User::Anonymous;
+        let is_on_loopback = client.local.ip().to_canonical().is_loopback();
+
+        let host = request.headers.get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let needs_no_dns = |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+        is_anonymous && is_on_loopback && !host.is_some_and(|host| needs_no_dns(host.host()))
     }
 }
 
@@ -45,7 +86,8 @@ where
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
-        identify(&Logins::from_ref(state), request).await.map_err(|error| reject(error, "log in as one of the users\n"))
+        let logins = Logins::from_ref(state);
+        Self::identify(&logins, request).await.map_err(|error| reject(error, "log in as one of the users\n"))
     }
 }
 
@@ -56,28 +98,12 @@ where
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, state: &S) -> Result<Self, Response> {
-        let visitor = identify(&Logins::from_ref(state), request).await.map_err(|error| reject(error, ADVICE))?;
+        let logins = Logins::from_ref(state);
+        let visitor = Visitor::identify(&logins, request).await.map_err(|error| reject(error, ADVICE))?;
         let is_root = visitor.account.as_ref().is_none_or(|account| account.is_root());
         let is_allowed = is_root || (request.method == Method::GET && visitor.may_monitor());
-        is_allowed.then_some(Self).ok_or_else(|| reject(AuthError::PermissionDenied, ADVICE))
+        if is_allowed { Ok(Self) } else { Err(reject(AuthError::PermissionDenied, ADVICE)) }
     }
-}
-
-async fn identify(logins: &Logins, request: &Parts) -> Result<Visitor, AuthError> {
-    if !logins.accounts().is_enabled() {
-        return Ok(Visitor::default());
-    }
-    let principal = match basic_credentials(request).as_deref().and_then(|text| text.split_once(':')) {
-        Some((name, password)) => {
-            let principal = logins.login(remote_ip(&request.extensions), name.as_bytes(), password.as_bytes()).await?;
-            request.extensions.get::<Arc<Client>>().inspect(|client| client.place.log_in());
-            principal
-        }
-        None => Audience::Users.admit(logins, &request.headers, &request.extensions).await?.unwrap_or_default(),
-    };
-    let accounts = logins.accounts();
-    let account = accounts.is_enabled().then(|| accounts.resolve(&principal).cloned()).transpose()?;
-    Ok(Visitor { principal, account })
 }
 
 fn reject(error: AuthError, advice: &'static str) -> Response {
@@ -88,6 +114,7 @@ fn reject(error: AuthError, advice: &'static str) -> Response {
     }
 }
 
+/// Returns `name:password` from the header of HTTP basic authentication.
 fn basic_credentials(request: &Parts) -> Option<String> {
     let encoded = request.headers.get(header::AUTHORIZATION)?.as_bytes().strip_prefix(b"Basic ")?;
     String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()

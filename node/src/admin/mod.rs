@@ -1,4 +1,6 @@
-//! The admin port, and the metrics of all stores.
+//! What the admin port serves, apart from the console: the admin API, the health checks and the metrics.
+//!
+//! `run::assembly` merges these routes with the console's, and binds the port.
 
 #[cfg(feature = "all-stores")]
 pub(crate) mod api;

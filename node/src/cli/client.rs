@@ -39,7 +39,8 @@ impl Interceptor for Token {
 /// The servers that a command connects to.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Target {
-    /// Comma-separated etcd addresses (host:port) of one or more members
+    /// Comma-separated etcd addresses (host:port) of one or more members. Commands that use only the admin API also
+    /// accept admin addresses
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
@@ -60,7 +61,12 @@ impl Target {
         &self.endpoints
     }
 
-    /// In seconds.
+    #[cfg(feature = "all-stores")]
+    pub(super) const fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// Returns how long to wait for each response, in seconds.
     pub(super) const fn timeout(&self) -> u64 {
         self.timeout
     }
@@ -90,7 +96,6 @@ impl Target {
     }
 
     /// Connects to the first endpoint that answers, and returns it too.
-    #[cfg(feature = "all-stores")]
     pub(super) async fn connect_any(&self) -> anyhow::Result<(&str, Channel)> {
         let mut failure = anyhow::anyhow!("--endpoints is empty");
         for endpoint in &self.endpoints {
@@ -104,23 +109,6 @@ impl Target {
 
     pub(super) fn with_endpoints(&self, endpoints: Vec<String>) -> Self {
         Self { endpoints, ..self.clone() }
-    }
-
-    #[cfg(feature = "all-stores")]
-    pub(super) fn with_more_endpoints(&self, more: impl Iterator<Item = String>) -> Self {
-        self.with_endpoints(self.endpoints.iter().cloned().chain(more).collect())
-    }
-
-    /// It connects at its first call.
-    #[cfg(feature = "all-stores")]
-    pub(super) const fn session(&self) -> Session<'_> {
-        Session { target: self, connection: None }
-    }
-
-    /// Like [`Self::session`], with a connection to begin with.
-    #[cfg(feature = "all-stores")]
-    pub(super) fn session_on<'a>(&'a self, endpoint: &'a str, channel: Channel) -> Session<'a> {
-        Session { target: self, connection: Some((endpoint, channel)) }
     }
 
     async fn log_in(&self, channel: Channel) -> anyhow::Result<Token> {
@@ -137,39 +125,7 @@ impl Target {
     }
 }
 
-/// Calls the methods that Triune adds to the etcd port.
-#[cfg(feature = "all-stores")]
-pub(super) struct Session<'a> {
-    target: &'a Target,
-    /// Kept as long as it works, because each login writes to the log.
-    connection: Option<(&'a str, Channel)>,
-}
-
-#[cfg(feature = "all-stores")]
-impl Session<'_> {
-    pub(super) async fn call<Q, A>(&mut self, path: &str, request: Q) -> anyhow::Result<A>
-    where
-        Q: prost::Message + 'static,
-        A: prost::Message + Default + 'static,
-    {
-        let (endpoint, channel) = match self.connection.take() {
-            Some(kept) => kept,
-            None => self.target.connect_any().await?,
-        };
-        let mut client = tonic::client::Grpc::new(channel.clone());
-        client.ready().await?;
-        let response = client.unary(Request::new(request), path.parse()?, tonic_prost::ProstCodec::default()).await;
-        let response = response.map_err(|status| match status.code() {
-            tonic::Code::Unimplemented => {
-                anyhow::anyhow!("{endpoint} is too old for this command, or is not Triune with all three stores")
-            }
-            _ => refused(endpoint, &status),
-        })?;
-        self.connection = Some((endpoint, channel));
-        Ok(response.into_inner())
-    }
-}
-
+/// Makes gRPC's channel connect through a [`Dialer`], which has the TLS settings.
 struct Connector(Dialer);
 
 impl Service<Uri> for Connector {

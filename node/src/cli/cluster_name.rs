@@ -5,9 +5,10 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::Args;
 
+use super::admin::AdminClient;
 use super::client::Target;
 use super::output::print_line;
-use crate::admin::api::cluster_name::{NameRequest, PATH};
+use crate::admin::api::types::{Name, path};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -17,10 +18,12 @@ pub(super) struct Options {
     target: Target,
 }
 
-pub(super) async fn run(Options { name: set, target }: Options) -> anyhow::Result<ExitCode> {
-    let is_read = set.is_none();
-    let name: String = target.session().call(PATH, NameRequest { set }).await?;
-    if is_read {
+pub(super) async fn run(Options { name, target }: Options) -> anyhow::Result<ExitCode> {
+    let mut admin = AdminClient::new(&target);
+    if let Some(name) = name {
+        admin.post::<Name>(path::CLUSTER_NAME, &Name { name }).await?;
+    } else {
+        let Name { name } = admin.get(path::CLUSTER_NAME).await?;
         ensure!(!name.is_empty(), "the cluster has no name; set one with `triune cluster-name NAME`");
         print_line(&name);
     }

@@ -3,6 +3,8 @@
 //! `start` and `dev` run members. `member` and `bench etcd` work with any etcd-compatible server.
 
 #[cfg(feature = "all-stores")]
+mod admin;
+#[cfg(feature = "all-stores")]
 mod backup;
 #[cfg(feature = "kv")]
 mod client;

@@ -1,4 +1,6 @@
-//! `triune slots`: shows and changes the slot map. The cluster moves the keys, so the command may be interrupted.
+//! `triune slots`: shows and changes the slot map, which assigns each of the cache's 16,384 slots to a group.
+//!
+//! The cluster moves the keys, and the command only follows that. So it may be interrupted.
 
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
@@ -6,15 +8,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use triune_cache::partition::Span;
 use triune_cache::{SLOTS, slot};
-use triune_transport::GroupId;
 
+use super::admin::AdminClient;
 use super::client::Target;
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::admin::api::slots::{PATH, SlotsRequest, SlotsResponse};
+use crate::admin::api::types::{Empty, MoveSlots, SlotMove, Slots, path};
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Subcommand)]
@@ -54,64 +54,59 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let (assign, rebalance, Options { no_wait, format, target }) = match action {
-        Action::List { format, target } => (None, false, Options { no_wait: true, format, target }),
-        Action::Move { slots, to, options } => (Some(Span::new(slots, GroupId(to))), false, options),
-        Action::Rebalance(options) => (None, true, options),
-    };
-    let mut session = target.session();
-    let mut response: SlotsResponse = session.call(PATH, SlotsRequest { assign, rebalance }).await?;
-    if (rebalance || assign.is_some()) && response.ownership.goal.sole_group().is_none() {
-        eprintln!("{SPREAD_NOTICE}");
-    }
-    if !no_wait {
-        let total = slots_left(&response);
-        let bar = progress::bar("moving", Unit::Count("slots"), Some(total));
-        while let Some((_, next)) = remaining(&response).first() {
-            bar.set_position(total.saturating_sub(slots_left(&response)));
-            bar.set_message(describe(next));
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let polled = session.call(PATH, SlotsRequest::default()).await;
-            response = polled.context("the move continues; follow it with `triune slots list`")?;
+    let (slots, format) = match action {
+        Action::List { format, target } => (AdminClient::new(&target).get(path::SLOTS).await?, format),
+        Action::Move { slots, to, options } => {
+            let request = MoveSlots { first: *slots.start(), last: *slots.end(), to };
+            (change(path::SLOTS_MOVE, &request, &options).await?, options.format)
         }
-    }
-    print_line(&render(&response, format));
+        Action::Rebalance(options) => (change(path::SLOTS_REBALANCE, &Empty {}, &options).await?, options.format),
+    };
+    print_line(&if format.json { serde_json::to_string(&slots)? } else { describe(&slots) });
     Ok(ExitCode::SUCCESS)
 }
 
-fn render(response: &SlotsResponse, format: Format) -> String {
-    let mut slots = Listing::new(["SLOTS", "COUNT", "GROUP", "OWNER"]);
-    for span in response.ownership.layout.map.spans() {
-        let owner = response.owners.get(span.group().0 as usize).filter(|name| !name.is_empty());
-        let owner = owner.map(String::as_str).or((!format.json).then_some("no leader"));
-        slots.push([range(span).into(), span.slots().len().into(), span.group().0.into(), owner.into()]);
+/// Changes the slot map's goal, and waits until all keys have moved unless the options say otherwise.
+async fn change(path: &str, request: &impl serde::Serialize, options: &Options) -> anyhow::Result<Slots> {
+    let mut admin = AdminClient::new(&options.target);
+    let mut slots: Slots = admin.post(path, request).await?;
+    if slots.is_spread {
+        eprintln!("{SPREAD_NOTICE}");
     }
-    let moves = remaining(response).into_iter();
-    if format.json {
-        let moves =
-            moves.map(|(state, span)| json!({ "state": state, "slots": range(&span), "group": span.group().0 }));
-        return json!({ "ranges": slots.to_json(), "moves": Value::from_iter(moves) }).to_string();
+    if options.no_wait {
+        return Ok(slots);
     }
-    moves.fold(slots.to_table().to_string(), |text, (state, span)| format!("{text}\n{state}: {}", describe(&span)))
+
+    let total = slots_left(&slots);
+    let bar = progress::bar("moving", Unit::Count("slots"), Some(total));
+    while let Some(next) = slots.moves.first() {
+        bar.set_position(total.saturating_sub(slots_left(&slots)));
+        bar.set_message(describe_move(next));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        slots = admin.get(path::SLOTS).await.context("the move continues; follow it with `triune slots list`")?;
+    }
+    Ok(slots)
 }
 
-/// Returns the move in progress and those after it, each with its state.
-fn remaining(SlotsResponse { ownership, .. }: &SlotsResponse) -> Vec<(&'static str, Span)> {
-    let moving = ownership.layout.moving;
-    let waiting = ownership.layout.map.moves_to(&ownership.goal).filter(|span| Some(*span) != moving);
-    moving.map(|span| ("moving", span)).into_iter().chain(waiting.map(|span| ("waiting", span))).collect()
+fn slots_left(slots: &Slots) -> u64 {
+    slots.moves.iter().map(|pending| pending.count).sum()
 }
 
-fn slots_left(response: &SlotsResponse) -> u64 {
-    remaining(response).iter().map(|(_, span)| span.slots().len() as u64).sum()
+fn describe(slots: &Slots) -> String {
+    let mut listing = Listing::new(["SLOTS", "COUNT", "GROUP", "OWNER"]);
+    for range in &slots.ranges {
+        let owner = range.owner.as_deref().unwrap_or("no leader");
+        listing.push([range.slots.as_str().into(), range.count.into(), range.group.into(), owner.into()]);
+    }
+    let mut text = listing.to_table().to_string();
+    for pending in &slots.moves {
+        text += &format!("\n{}: {}", pending.state, describe_move(pending));
+    }
+    text
 }
 
-fn describe(span: &Span) -> String {
-    format!("{} to group {}", range(span), span.group().0)
-}
-
-fn range(span: &Span) -> String {
-    format!("{}-{}", span.slots().start(), span.slots().end())
+fn describe_move(pending: &SlotMove) -> String {
+    format!("{} to group {}", pending.slots, pending.group)
 }
 
 fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {

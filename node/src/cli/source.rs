@@ -3,14 +3,14 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
-use triune_txn::source::Report;
+
+use super::admin::AdminClient;
 
 use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::sources::{PATH, SourcesRequest, SourcesResponse};
+use crate::admin::api::types::{Name, SourceStatus, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -63,49 +63,50 @@ impl Dialect {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let (resume, forget, Options { format, target }) = match action {
-        Action::Sql { dialect } => {
-            print_line(dialect.migration().trim_end());
-            return Ok(ExitCode::SUCCESS);
+    match action {
+        Action::Sql { dialect } => print_line(dialect.migration().trim_end()),
+        Action::List(options) => {
+            let sources: Vec<SourceStatus> = AdminClient::new(&options.target).get(path::SOURCES).await?;
+            print(&sources, options.format)?;
         }
-        Action::List(options) => (None, None, options),
-        Action::Resume { name, options } => (Some(name), None, options),
-        Action::Forget { name, options } => (None, Some(name), options),
-    };
-    let SourcesResponse { reports } = target.session().call(PATH, SourcesRequest { resume, forget }).await?;
-    if format.json {
-        print_line(&Value::from_iter(reports.iter().map(to_json)).to_string());
-        return Ok(ExitCode::SUCCESS);
-    }
-    let mut table = Table::new(&["NAME", "STATE", "APPLIED", "BACKLOG", "OLDEST", "REJECTED"]);
-    reports.iter().for_each(|report| table.push(row(report)));
-    print_line(&table.to_string());
-    for report in &reports {
-        if let (state, Some(reason)) = report.state() {
-            print_line(&format!("\n{} is {state}: {reason}", report.name));
-        }
+        Action::Resume { name, options } => change(path::SOURCES_RESUME, name, &options).await?,
+        Action::Forget { name, options } => change(path::SOURCES_FORGET, name, &options).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-fn to_json(report: &Report) -> Value {
-    let (state, reason) = report.state();
-    json!({
-        "name": report.name,
-        "state": state,
-        "reason": reason,
-        "applied": report.cursor.as_ref().map_or(0, |cursor| cursor.applied),
-        "backlog": report.backlog.map(|backlog| backlog.transactions),
-        "oldest_ms": report.backlog.map(|backlog| backlog.oldest_ms),
-        "rejected": report.backlog.map(|backlog| backlog.rejected),
-    })
+/// Changes one source, and prints all of them.
+async fn change(path: &str, name: String, options: &Options) -> anyhow::Result<()> {
+    let sources: Vec<SourceStatus> = AdminClient::new(&options.target).post(path, &Name { name }).await?;
+    print(&sources, options.format)
 }
 
-fn row(report: &Report) -> Vec<String> {
-    let applied = report.cursor.as_ref().map_or(0, |cursor| cursor.applied);
-    let backlog = report.backlog.map_or(["-"; 3].map(str::to_owned), |backlog| {
-        let oldest = format!("{:.1}s", backlog.oldest_ms as f64 / 1_000.0);
-        [backlog.transactions.to_string(), oldest, backlog.rejected.to_string()]
-    });
-    [report.name.clone(), report.state().0.to_owned(), applied.to_string()].into_iter().chain(backlog).collect()
+fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
+    if format.json {
+        print_line(&serde_json::to_string(sources)?);
+        return Ok(());
+    }
+    let mut table = Table::new(&["NAME", "STATE", "APPLIED", "BACKLOG", "OLDEST", "REJECTED"]);
+    for source in sources {
+        table.push(row(source));
+    }
+    print_line(&table.to_string());
+    for SourceStatus { name, state, reason, .. } in sources {
+        if let Some(reason) = reason {
+            print_line(&format!("\n{name} is {state}: {reason}"));
+        }
+    }
+    Ok(())
+}
+
+fn row(source: &SourceStatus) -> Vec<String> {
+    let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
+    vec![
+        source.name.clone(),
+        source.state.clone(),
+        source.applied.to_string(),
+        or_dash(source.backlog.map(|count| count.to_string())),
+        or_dash(source.oldest_ms.map(|ms| format!("{:.1}s", ms as f64 / 1_000.0))),
+        or_dash(source.rejected.map(|count| count.to_string())),
+    ]
 }

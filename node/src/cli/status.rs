@@ -1,17 +1,17 @@
-//! `triune status`: the whole cluster, as one member finds it.
+//! `triune status`: the whole cluster, as one member finds it. That member asks all others, so the command needs no leader.
 
 use std::io::{ErrorKind, IsTerminal as _, Write as _, stdout};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::Args;
 use triune_console::{Cluster, Member, Role};
 
-use super::client::{Session, Target};
+use super::admin::AdminClient;
+use super::client::Target;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::status::{PATH, StatusResponse};
+use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
 #[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable.")]
@@ -26,38 +26,40 @@ pub(super) struct Options {
     target: Target,
 }
 
-pub(super) async fn run(Options { watch, json, target }: Options) -> anyhow::Result<ExitCode> {
-    let show = |cluster: &Cluster| if json { serde_json::to_string(cluster) } else { Ok(text(cluster)) };
-    let mut session = target.session();
-    if !watch {
-        let cluster = ask(&mut session).await?;
-        print_line(&show(&cluster)?);
-        let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|it| it.role != Role::Unreachable);
-        return Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+pub(super) async fn run(options: Options) -> anyhow::Result<ExitCode> {
+    let mut admin = AdminClient::new(&options.target);
+    if options.watch {
+        return watch(&mut admin, &options).await;
     }
-    let clear = if stdout().is_terminal() && !json { "\x1b[H\x1b[2J" } else { "" };
+    let cluster: Cluster = admin.get(path::STATUS).await?;
+    print_line(&render(&cluster, &options)?);
+    let is_whole = cluster.leader.is_some() && cluster.members.iter().all(|member| member.role != Role::Unreachable);
+    Ok(if is_whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints the status until stdout is closed. A failed request is only reported, because the member may come back.
+async fn watch(admin: &mut AdminClient, options: &Options) -> anyhow::Result<ExitCode> {
+    let clear_screen = if stdout().is_terminal() && !options.json { "\x1b[H\x1b[2J" } else { "" };
     loop {
-        match ask(&mut session).await {
-            Ok(cluster) => match writeln!(stdout(), "{clear}{}", show(&cluster)?) {
+        match admin.get(path::STATUS).await {
+            Ok(cluster) => match writeln!(stdout(), "{clear_screen}{}", render(&cluster, options)?) {
                 Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(ExitCode::SUCCESS),
                 written => written?,
             },
-            Err(error) => eprintln!("{clear}triune: {error:#}"),
+            Err(error) => eprintln!("{clear_screen}triune: {error:#}"),
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
     }
 }
 
-async fn ask(session: &mut Session<'_>) -> anyhow::Result<Cluster> {
-    let StatusResponse { json } = session.call(PATH, ()).await?;
-    serde_json::from_str(&json).context("cannot read the status")
-}
-
-fn text(cluster: &Cluster) -> String {
+fn render(cluster: &Cluster, options: &Options) -> serde_json::Result<String> {
+    if options.json {
+        return serde_json::to_string(cluster);
+    }
     let table = Table::of(Member::COLUMNS, cluster.members.iter().map(Member::cells));
-    let problems = cluster
-        .problems
-        .iter()
-        .map(|it| format!("\n\n{} (reported by {})\n  {}", it.text, it.members.join(", "), it.advice));
-    format!("{}\n\n{table}{}", cluster.summary(), String::from_iter(problems))
+    let mut text = format!("{}\n\n{table}", cluster.summary());
+    for problem in &cluster.problems {
+        text += &format!("\n\n{} (reported by {})\n  {}", problem.text, problem.members.join(", "), problem.advice);
+    }
+    Ok(text)
 }

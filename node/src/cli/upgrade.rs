@@ -3,13 +3,13 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use triune_member::system::MemberRecord;
+
+use super::admin::AdminClient;
 
 use super::client::Target;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::upgrade::{PATH, UpgradeRequest, UpgradeResponse};
+use crate::admin::api::types::{Empty, MemberRelease, Upgrade, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -29,34 +29,27 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let finish = matches!(action, Action::Finish(_));
-    let (Action::Status(options) | Action::Finish(options)) = action;
-    let response = options.target.session().call(PATH, UpgradeRequest { finish }).await?;
-    print_line(&if options.json { to_json(&response).to_string() } else { describe(&response) });
+    let (Action::Status(options) | Action::Finish(options)) = &action;
+    let mut admin = AdminClient::new(&options.target);
+    let upgrade: Upgrade = match action {
+        Action::Status(_) => admin.get(path::UPGRADE).await?,
+        Action::Finish(_) => admin.post(path::UPGRADE_FINISH, &Empty {}).await?,
+    };
+    print_line(&if options.json { serde_json::to_string(&upgrade)? } else { describe(&upgrade) });
     Ok(ExitCode::SUCCESS)
 }
 
-fn version_max(member: &MemberRecord) -> u32 {
-    member.version_max().0.into()
-}
-
-impl UpgradeResponse {
-    fn newest(&self) -> u32 {
-        self.members.iter().map(version_max).fold(self.cluster_version, u32::max)
-    }
-
-    fn behind(&self) -> Vec<&str> {
-        self.members.iter().filter(|it| version_max(it) < self.newest()).map(|it| it.name.as_str()).collect()
-    }
-}
-
-fn describe(response: &UpgradeResponse) -> String {
+/// Returns a table of the members, and what the operator should do next.
+fn describe(upgrade: &Upgrade) -> String {
     let mut table = Table::new(&["NAME", "RELEASE", "UNDERSTANDS"]);
-    for member in &response.members {
-        let note = if response.unreachable.contains(&member.name) { " (unreachable)" } else { "" };
-        table.push(vec![member.name.clone(), member.version.clone(), format!("up to {}{note}", version_max(member))]);
+    for MemberRelease { name, release, cluster_version_max } in &upgrade.members {
+        let note = if upgrade.unreachable.contains(name) { " (unreachable)" } else { "" };
+        table.push(vec![name.clone(), release.clone(), format!("up to {cluster_version_max}{note}")]);
     }
-    let (version, newest, behind) = (response.cluster_version, response.newest(), response.behind().join(", "));
+
+    let version = upgrade.cluster_version;
+    let newest = upgrade.newest_version();
+    let behind = upgrade.behind.join(", ");
     let next = if !behind.is_empty() {
         format!("Version {newest} needs a newer release on {behind}.")
     } else if version < newest {
@@ -65,11 +58,4 @@ fn describe(response: &UpgradeResponse) -> String {
         "No member understands a newer one.".to_owned()
     };
     format!("{table}\n\nThe cluster version is {version}. {next}")
-}
-
-fn to_json(response: &UpgradeResponse) -> Value {
-    let member =
-        |it: &MemberRecord| json!({ "name": it.name, "release": it.version, "cluster_version_max": version_max(it) });
-    let members: Vec<_> = response.members.iter().map(member).collect();
-    json!({ "cluster_version": response.cluster_version, "members": members, "behind": response.behind(), "unreachable": response.unreachable })
 }

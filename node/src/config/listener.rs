@@ -125,13 +125,13 @@ impl Listener {
                 "admin.addr",
                 "admin-addr",
                 "127.0.0.1:8379",
-                "Address to listen on for the console, metrics and health checks",
+                "Address to listen on for the admin API, the console, metrics and health checks",
             ),
         };
         Key { help, ..local(path, flag, default).named("HOST:PORT").per_member() }
     }
 
-    /// Nobody is sent to the admin port.
+    /// The admin port has no such setting: commands combine the host of their endpoint with its port number.
     pub(super) fn advertise_key(self) -> Option<Key> {
         let (path, flag, help) = match self {
             Self::Peer => {

@@ -83,18 +83,22 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     #[cfg_attr(not(feature = "all-stores"), expect(unused_variables, reason = "only other stores need it"))]
     let cache = add_cache(host, listeners, config).await?;
     #[cfg(feature = "all-stores")]
-    let (extension, console) = all_stores::connect(host, listeners, config, cache);
-    #[cfg(feature = "all-stores")]
-    let etcd = etcd.with_extension(extension);
+    let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
+
     #[cfg(feature = "kv")]
     if let Some(port) = config.port(Listener::Etcd) {
-        triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, exporter.routes()).await?;
+        let pages = exporter.routes();
+        #[cfg(feature = "all-stores")]
+        let pages = pages.merge(admin.etcd_port_routes());
+        #[cfg(feature = "all-stores")]
+        let etcd = etcd.with_extension(etcd_extension);
+        triune_kv::api::listen(host, listeners, (port.addr, &port.advertise), &etcd, pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
         let routes = pages::routes(listeners.logins().clone()).merge(exporter.routes());
         #[cfg(feature = "all-stores")]
-        let routes = routes.merge(console.routes());
+        let routes = routes.merge(admin.routes()).merge(admin.console.routes());
         host.serve(http::serve(acceptor, routes, host.closing()));
     }
     Ok(())

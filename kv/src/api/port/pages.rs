@@ -54,7 +54,7 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        if METHODS.iter().any(|(method, _)| *method == path) || self.grpc.0.extends(path) {
+        if METHODS.iter().any(|(method, _)| *method == path) {
             self.grpc.call(request.map(Body::new))
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))

@@ -1,102 +1,100 @@
-//! The method behind `triune group`, and the metrics of placement. The method is not part of etcd's API, and only root
-//! may call it.
+//! The admin API's handlers for placement: where the groups are, and how they move.
+//!
+//! A change only writes a goal to the placement table, and the cluster does the work. Clients poll the list to follow it.
 
-use tonic::{Request, Response, Status};
-use triune_console::{Console, Group};
-use triune_kv::api::{CallOptions, EtcdApi, status_of};
-use triune_listener::metrics::{Collector, Page};
+use std::time::Duration;
+
+use axum::http::{StatusCode, Uri};
+use tokio::time::timeout;
+use triune_console::Groups;
 use triune_member::Topology;
-use triune_member::api::{self, Call, Header};
+use triune_member::api::Call;
 use triune_member::placement::Pace;
-use triune_member::system::MemberRecord;
 use triune_transport::{GroupId, NodeId};
 
-pub(crate) const PATH: &str = "/triune.Cluster/Groups";
+use super::access::{Body, Root};
+use super::error::{Answer, ApiError, Json};
+use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetPace};
 
-/// An empty request changes nothing, and needs no leader. The response is [`triune_console::Groups`] as JSON.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct GroupsRequest {
-    /// Adds data groups until there are this many.
-    #[prost(uint32, optional, tag = "1")]
-    pub(crate) data_groups: Option<u32>,
-    /// The response reflects all earlier changes. Any change implies it.
-    #[prost(bool, tag = "2")]
-    pub(crate) is_linearizable: bool,
-    #[prost(uint64, optional, tag = "3")]
-    pub(crate) bytes_per_s: Option<u64>,
-    #[prost(bool, optional, tag = "4")]
-    pub(crate) is_paused: Option<bool>,
-    /// Moves this group to the members named in `to`.
-    #[prost(uint32, optional, tag = "5")]
-    pub(crate) move_group: Option<u32>,
-    #[prost(string, repeated, tag = "6")]
-    pub(crate) to: Vec<String>,
-    /// Cancels the removal of the member with this ID.
-    #[prost(uint64, optional, tag = "7")]
-    pub(crate) keep_member: Option<u64>,
+/// Answers from this member's own state, so that it works without a leader, unless the query asks for more.
+pub(super) async fn list(root: Root, uri: Uri) -> Answer<Groups> {
+    match uri.query() {
+        None | Some("linearizable=false") => {}
+        Some("linearizable=true") => root.catch_up().await?,
+        Some(_) => return Err(ApiError::bad_request("the only parameter is linearizable=true")),
+    }
+    local_groups(&root).await
 }
 
-impl GroupsRequest {
-    pub(crate) fn linearizable() -> Self {
-        Self { is_linearizable: true, ..Self::default() }
-    }
+pub(super) async fn grow(root: Root, Body(request): Body<GrowGroups>) -> Answer<Groups> {
+    root.catch_up().await?;
+    change_placement(&root, Call::AddDataGroups { total: request.data_groups }).await
+}
 
-    fn into_calls(self, topology: &Topology) -> Result<Vec<Call>, Status> {
-        let Self { data_groups, bytes_per_s, is_paused, move_group, to, keep_member, .. } = self;
-        let target = to.iter().map(|name| disk_of(topology, name)).collect::<Result<_, _>>()?;
-        let old = topology.placement.pace;
-        let pace = Pace { bytes_per_s: bytes_per_s.or(old.bytes_per_s), is_paused: is_paused.unwrap_or(old.is_paused) };
-        let calls = [
-            data_groups.map(|total| Call::AddDataGroups { total }),
-            (pace != old).then_some(Call::SetPace(pace)),
-            move_group.map(|group| Call::MoveGroup { group: GroupId(group), target }),
-            keep_member.map(|member| Call::MemberKeep { member }),
-        ];
-        Ok(calls.into_iter().flatten().collect())
+pub(super) async fn set_pace(root: Root, Body(request): Body<SetPace>) -> Answer<Groups> {
+    root.catch_up().await?;
+    let old = root.topology().placement.pace;
+    let new = Pace {
+        bytes_per_s: request.bytes_per_s.or(old.bytes_per_s),
+        is_paused: request.is_paused.unwrap_or(old.is_paused),
+    };
+    if new == old {
+        return local_groups(&root).await;
+    }
+    change_placement(&root, Call::SetPace(new)).await
+}
+
+pub(super) async fn begin_move(root: Root, Body(request): Body<MoveGroup>) -> Answer<Groups> {
+    root.catch_up().await?;
+    let topology = root.topology();
+    let target = request.to.iter().map(|name| disk_of(&topology, name)).collect::<Result<_, _>>()?;
+    change_placement(&root, Call::MoveGroup { group: GroupId(request.group), target }).await
+}
+
+pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> Answer<Recovered> {
+    if !request.force {
+        return Err(ApiError::bad_request("a recovery can lose records; confirm it with \"force\": true"));
+    }
+    root.catch_up().await?;
+    let group = GroupId(request.group);
+    let before = root.topology();
+    let former_voters = voters_of(&before, group);
+    let from = request.from.map(|name| disk_of(&before, &name)).transpose()?;
+    root.change(Call::RecoverGroup { group, from, allow_empty: request.allow_empty }).await?;
+
+    // The reply can overtake the new placement table.
+    let mut topology = root.bridge().topology();
+    let changed = timeout(TABLE_TIMEOUT, topology.wait_for(|now| voters_of(now, group) != former_voters)).await;
+    let Ok(Ok(after)) = changed else { return Err(ApiError::unavailable("see `triune group list`").after_change()) };
+    let survivor = names_of(&after, &voters_of(&after, group)).into_iter().next().unwrap_or_default();
+    Ok(Json(Recovered { survivor, former_voters: names_of(&after, &former_voters) }))
+}
+
+/// Makes the call, and answers with the groups after it.
+pub(super) async fn change_placement(root: &Root, call: Call) -> Answer<Groups> {
+    tracing::info!(?call, "changing the placement");
+    root.change(call).await?;
+    local_groups(root).await.map_err(ApiError::after_change)
+}
+
+async fn local_groups(root: &Root) -> Answer<Groups> {
+    root.api.console.groups().await.map(Json).map_err(ApiError::of_read)
+}
+
+fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, ApiError> {
+    match topology.members.iter().find(|member| member.name == name) {
+        Some(member) => Ok(member.node()),
+        None => Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {name}"))),
     }
 }
 
-pub(crate) fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, Status> {
-    let record = topology.members.iter().find(|record| record.name == name);
-    record.map(MemberRecord::node).ok_or_else(|| Status::invalid_argument(format!("there is no member {name}")))
+fn voters_of(topology: &Topology, group: GroupId) -> Vec<NodeId> {
+    topology.placement.rows.get(&group).map(|row| row.voters().collect()).unwrap_or_default()
 }
 
-pub(crate) async fn serve(
-    etcd: &EtcdApi,
-    console: &Console,
-    request: Request<GroupsRequest>,
-) -> Result<Response<String>, Status> {
-    let (options, request) = (CallOptions::of(&request), request.into_inner());
-    if request != GroupsRequest::default() {
-        // The member plans by its own table, which must be current.
-        etcd.ask(&options, Call::Health).await?;
-    }
-    let calls = request.into_calls(&etcd.logins().bridge().topology().borrow())?;
-    for call in calls {
-        tracing::info!(?call, "changing the placement");
-        etcd.ask(&options, call).await?;
-    }
-    let groups = console.groups().await.map_err(|refusal| status_of(&refusal))?;
-    Ok(Response::new(serde_json::to_string(&groups).expect("it has only texts and numbers")))
+fn names_of(topology: &Topology, disks: &[NodeId]) -> Vec<String> {
+    let members = topology.members.iter().filter(|member| disks.contains(&member.node()));
+    members.map(|member| member.name.clone()).collect()
 }
 
-/// Every member reports on the whole cluster, also on the groups that it does not host.
-pub(crate) struct Metrics(pub(super) Console);
-
-#[tonic::async_trait]
-impl Collector for Metrics {
-    async fn collect(&self, page: &mut Page, member: Option<(&Header, &api::Status)>) {
-        if member.is_none() {
-            return;
-        }
-        let Ok(groups) = self.0.groups().await else { return };
-        let count = |which: fn(&Group) -> bool| groups.groups.iter().filter(|group| which(group)).count() as u64;
-        let leaderless = count(|group| group.is_data && group.leader.is_none());
-        page.gauge("triune_data_groups", "Data groups of the cluster", count(|group| group.is_data));
-        page.gauge("triune_data_groups_leaderless", "Data groups of the cluster without a known leader", leaderless);
-        page.gauge("triune_groups_degraded", "Groups with a voter whose disk is lost", count(|it| it.has_lost_disk));
-        page.gauge("triune_moves", "Groups that move or are to move", groups.moves().count() as u64);
-        page.gauge("triune_moves_blocked", "Moves that wait for more than their turn", count(|it| it.is_blocked));
-        page.gauge("triune_moves_left_bytes", "What the moves have yet to copy", groups.bytes_left());
-    }
-}
+const TABLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,8 +1,110 @@
-//! The methods behind the operator's commands.
+//! The admin API: HTTP and JSON under `/api` on the admin port. `triune status`, `group`, `slots`, `upgrade`,
+//! `cluster-name` and `source` are its clients. `docs/operating/admin-api.md` describes each request.
+//!
+//! ```text
+//! request ─ access: path, browser, role root ─ body, at most 16 KiB ─ handler ─ calls to the member ─ JSON
+//! ```
+//! 1. `GET` never changes anything, and every change is a `POST`.
+//! 2. Every request needs the role `root`, except `GET /api`, which says where the API is.
+//! 3. Every failure is an [`ErrorBody`](types::ErrorBody). If anything may have changed, it says that the outcome is
+//!    unknown.
 
-pub(crate) mod cluster_name;
-pub(crate) mod group_recovery;
-pub(crate) mod groups;
-pub(crate) mod slots;
-pub(crate) mod status;
-pub(crate) mod upgrade;
+mod access;
+mod cluster;
+mod error;
+mod groups;
+mod members;
+mod slots;
+mod sources;
+pub(crate) mod types;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Extension, State};
+use axum::http::StatusCode;
+use axum::routing::{any, get, post};
+use triune_console::Console;
+use triune_listener::Client;
+use triune_listener::login::Logins;
+use triune_txn::source::Sources;
+
+use self::error::{ApiError, Json};
+use self::types::{Location, path};
+
+/// One member's admin API. A clone shares it.
+#[derive(Clone, Debug)]
+pub(crate) struct AdminApi {
+    pub(crate) logins: Logins,
+    pub(crate) console: Console,
+    pub(crate) sources: Sources,
+    /// The address of the admin port, or `None` if `--listeners` leaves it out.
+    pub(crate) addr: Option<SocketAddr>,
+    /// Whether to refuse clients on other machines. See `Resolved::is_admin_api_local`.
+    pub(crate) is_local_only: bool,
+}
+
+impl AdminApi {
+    /// Returns the routes of the admin port.
+    pub(crate) fn routes(&self) -> Router {
+        Router::new()
+            .route(path::LOCATION, get(locate_on_admin_port))
+            .route(path::STATUS, get(cluster::status))
+            .route(path::CLUSTER_NAME, get(cluster::name).post(cluster::set_name))
+            .route(path::UPGRADE, get(cluster::upgrade))
+            .route(path::UPGRADE_FINISH, post(cluster::finish_upgrade))
+            .route(path::GROUPS, get(groups::list))
+            .route(path::GROUPS_GROW, post(groups::grow))
+            .route(path::GROUPS_PACE, post(groups::set_pace))
+            .route(path::GROUPS_MOVE, post(groups::begin_move))
+            .route(path::GROUPS_RECOVER, post(groups::recover))
+            .route(path::MEMBERS_REMOVE, post(members::remove))
+            .route(path::MEMBERS_KEEP, post(members::keep))
+            .route(path::SLOTS, get(slots::list))
+            .route(path::SLOTS_MOVE, post(slots::begin_move))
+            .route(path::SLOTS_REBALANCE, post(slots::rebalance))
+            .route(path::SOURCES, get(sources::list))
+            .route(path::SOURCES_RESUME, post(sources::resume))
+            .route(path::SOURCES_FORGET, post(sources::forget))
+            .route("/api/{*rest}", any(unknown_path))
+            .method_not_allowed_fallback(wrong_method)
+            .with_state(self.clone())
+    }
+
+    /// Returns the only route of the etcd port. It says where the admin port is, so that one address serves all commands.
+    pub(crate) fn etcd_port_routes(&self) -> Router {
+        Router::new().route(path::LOCATION, get(locate_on_etcd_port)).with_state(self.clone())
+    }
+
+    /// `local` is the address that the client has connected to.
+    fn location(&self, local: SocketAddr, is_admin_port: bool) -> Location {
+        let topology = self.logins.bridge().topology();
+        let topology = topology.borrow();
+        // Behind NAT the client knows this machine by another address, so an IP is sent only if it is a different one.
+        let other_ip = self.addr.map(|addr| addr.ip()).filter(|ip| !ip.is_unspecified() && *ip != local.ip());
+        Location {
+            cluster_id: format!("{:016x}", topology.cluster_id),
+            has_data_groups: topology.placement.is_used(),
+            is_admin_port,
+            admin_port: self.addr.map(|addr| addr.port()),
+            admin_ip: other_ip,
+        }
+    }
+}
+
+async fn locate_on_admin_port(State(api): State<AdminApi>, client: Extension<Arc<Client>>) -> Json<Location> {
+    Json(api.location(client.local, true))
+}
+
+async fn locate_on_etcd_port(State(api): State<AdminApi>, client: Extension<Arc<Client>>) -> Json<Location> {
+    Json(api.location(client.local, false))
+}
+
+async fn unknown_path() -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "the admin API has no such path; check it, and this member's release")
+}
+
+async fn wrong_method() -> ApiError {
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method for this path; reads use GET, and changes POST")
+}

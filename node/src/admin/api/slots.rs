@@ -1,63 +1,80 @@
-//! The method behind `triune slots`. It is not part of etcd's API, and only root may call it.
+//! The admin API's handlers for the cache's slot map, which assigns each slot to a group.
+//!
+//! A change only sets the map's goal. The cluster then moves one range of slots after another, and clients poll the list.
 
-use tonic::{Request, Response, Status};
 use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_kv::api::{CallOptions, EtcdApi, mismatch};
 use triune_member::api::{Call, Reply};
+use triune_transport::GroupId;
 
-pub(crate) const PATH: &str = "/triune.Cache/Slots";
+use super::access::{Body, Root};
+use super::error::{Answer, ApiError, Json};
+use super::types::{Empty, MoveSlots, SlotMove, SlotRange, Slots};
 
-/// An empty request changes nothing.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct SlotsRequest {
-    #[prost(message, optional, tag = "1")]
-    pub(crate) assign: Option<Span>,
-    #[prost(bool, tag = "2")]
-    pub(crate) rebalance: bool,
+pub(super) async fn list(root: Root) -> Answer<Slots> {
+    let owners = owners(&root).await?;
+    describe(&root, &owners).await
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct SlotsResponse {
-    /// That of group 0.
-    #[prost(message, required, tag = "1")]
-    pub(crate) ownership: Ownership,
-    /// The name of each group's leader, or an empty string.
-    #[prost(string, repeated, tag = "2")]
-    pub(crate) owners: Vec<String>,
+pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> Answer<Slots> {
+    let owners = owners(&root).await?;
+    let span = Span::new(request.first..=request.last, GroupId(request.to));
+    if !span.is_valid() || request.to as usize >= owners.len() {
+        let last_group = owners.len().saturating_sub(1);
+        let message = format!("slots are numbered from 0 to 16383, and their groups from 0 to {last_group}");
+        return Err(ApiError::bad_request(message));
+    }
+    change_goal(&root, Step::Assign(span), &owners).await
 }
 
-pub(crate) async fn serve(etcd: &EtcdApi, request: Request<SlotsRequest>) -> Result<Response<SlotsResponse>, Status> {
-    let (options, SlotsRequest { assign, rebalance }) = (CallOptions::of(&request), *request.get_ref());
+pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> Answer<Slots> {
+    let owners = owners(&root).await?;
+    change_goal(&root, Step::Rebalance(owners.len() as u32), &owners).await
+}
+
+async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> Answer<Slots> {
+    tracing::info!(?step, "changing the slot map");
+    root.change(Call::write(Op::Step(step))).await?;
+    describe(root, owners).await.map_err(ApiError::after_change)
+}
+
+/// Returns one entry for each group that can have slots: the name of its leader, if it has one.
+async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
     // After this read the member has started all its groups.
-    ownership(etcd, &options).await?;
-    let owners = owner_names(etcd, &options).await?;
-    let groups = owners.len() as u32;
-    if assign.is_some_and(|span| !span.is_valid() || span.group().0 >= groups) {
-        let text = format!("slots are numbered from 0 to 16383, and their groups from 0 to {}", groups - 1);
-        return Err(Status::invalid_argument(text));
-    }
-    for step in [rebalance.then_some(Step::Rebalance(groups)), assign.map(Step::Assign)].into_iter().flatten() {
-        tracing::info!(?step, "changing the slot map");
-        etcd.ask(&options, Call::write(Op::Step(step))).await?;
-    }
-    Ok(Response::new(SlotsResponse { ownership: ownership(etcd, &options).await?, owners }))
+    root.catch_up().await?;
+    let Reply::Groups(groups) = root.read(Call::Groups).await? else { return Err(ApiError::unexpected_reply()) };
+    let members = root.topology().members;
+    // Disk 0 stands both for no leader and for a member that has not started.
+    let name_of = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|it| it.name.clone());
+    let with_slots = groups.iter().take_while(|status| (status.group as usize) < GROUPS_MAX);
+    Ok(with_slots.map(|status| name_of(status.leader_disk)).collect())
 }
 
-async fn ownership(etcd: &EtcdApi, options: &CallOptions) -> Result<Ownership, Status> {
-    match etcd.ask_store(options, Call::read::<CacheStore>(Query::Ownership, true)).await? {
-        (_, CacheReply::Ownership(ownership)) => Ok(*ownership),
-        _ => Err(mismatch()),
+async fn describe(root: &Root, owners: &[Option<String>]) -> Answer<Slots> {
+    let reply = root.read(Call::read::<CacheStore>(Query::Ownership, true)).await?;
+    let Some(CacheReply::Ownership(ownership)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
+    let mut ranges = Vec::new();
+    for span in ownership.layout.map.spans() {
+        let group = span.group().0;
+        let owner = owners.get(group as usize).cloned().flatten();
+        ranges.push(SlotRange { slots: range_text(span), count: span.slots().len() as u64, group, owner });
     }
+    Ok(Json(Slots { ranges, moves: remaining_moves(&ownership), is_spread: ownership.goal.sole_group().is_none() }))
 }
 
-async fn owner_names(etcd: &EtcdApi, options: &CallOptions) -> Result<Vec<String>, Status> {
-    let (_, Reply::Groups(groups)) = etcd.ask(options, Call::Groups).await? else { return Err(mismatch()) };
-    let members = etcd.logins().bridge().topology().borrow().members.clone();
-    let name = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|member| member.name.clone());
-    Ok(groups
-        .iter()
-        .take_while(|it| (it.group as usize) < GROUPS_MAX)
-        .map(|group| name(group.leader_disk).unwrap_or_default())
-        .collect())
+fn remaining_moves(ownership: &Ownership) -> Vec<SlotMove> {
+    let describe = |state: &str, span: Span| SlotMove {
+        state: state.to_owned(),
+        slots: range_text(&span),
+        count: span.slots().len() as u64,
+        group: span.group().0,
+    };
+    let in_progress = ownership.layout.moving;
+    let waiting = ownership.layout.map.moves_to(&ownership.goal).filter(|span| Some(*span) != in_progress);
+    let moving = in_progress.map(|span| describe("moving", span));
+    moving.into_iter().chain(waiting.map(|span| describe("waiting", span))).collect()
+}
+
+fn range_text(span: &Span) -> String {
+    format!("{}-{}", span.slots().start(), span.slots().end())
 }

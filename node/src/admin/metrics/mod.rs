@@ -6,6 +6,8 @@
 
 mod limits;
 mod peers;
+#[cfg(feature = "all-stores")]
+pub(crate) mod placement;
 mod process;
 
 use std::sync::Arc;

@@ -1,16 +1,18 @@
 //! `triune group add`: chooses a number of data groups, says what they will change, and adds them.
+//!
+//! A *data group* stores partitions on three members only, so the queue can grow with the members. Groups cannot be removed.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use triune_console::{Groups, Share};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
 
-use super::follow::{POLL_INTERVAL, ask, follow};
-use crate::admin::api::groups::GroupsRequest;
-use crate::cli::client::{Session, Target};
+use super::follow::follow;
+use crate::admin::api::types::{GrowGroups, path};
+use crate::cli::admin::AdminClient;
+use crate::cli::client::Target;
 use crate::cli::output::print_line;
 
 #[derive(Debug, Args)]
@@ -28,53 +30,49 @@ pub(in crate::cli) struct Options {
     target: Target,
 }
 
-/// Returns its last line.
+/// Prints the plan, carries it out, and returns the closing line.
 pub(super) async fn run(Options { count, members, dry_run, target }: Options) -> anyhow::Result<String> {
-    let mut session = target.session();
-    let groups = await_announcements(&mut session).await?;
+    let mut admin = AdminClient::new(&target);
+    let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
+
     let before = groups.data().count() as u32;
     let members = members.unwrap_or(MEMBERS_DEFAULT.max(groups.members.len() as u32));
     let enough = (members * REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX);
     let total = count.map_or(enough.max(before), |count| count.saturating_add(before));
     ensure!(total <= DATA_GROUPS_MAX, "a cluster has at most {DATA_GROUPS_MAX} data groups, and this one has {before}");
-    print_line(&match total - before {
-        0 => format!("The cluster has enough data groups for {members} members."),
-        _ => plan(&groups, total),
-    });
-    zone_warning(&groups.members).inspect(|warning| eprintln!("warning: {warning}"));
+
+    if total == before {
+        print_line(&format!("The cluster has enough data groups for {members} members."));
+    } else {
+        print_line(&plan(&groups, total));
+    }
+    if let Some(warning) = zone_warning(&groups.members) {
+        eprintln!("warning: {warning}");
+    }
     if dry_run {
         return Ok("Nothing was changed.".to_owned());
     }
-    grow(&mut session, groups, total).await?;
+    grow(&mut admin, groups, total).await?;
     Ok(format!("New topics use {total} data groups."))
 }
 
 /// Adds data groups until there are `total`, and returns when new topics use them.
-pub(in crate::cli) async fn grow(session: &mut Session<'_>, mut groups: Groups, total: u32) -> anyhow::Result<Groups> {
+pub(in crate::cli) async fn grow(admin: &mut AdminClient, mut groups: Groups, total: u32) -> anyhow::Result<Groups> {
     if groups.data().count() < total as usize {
-        let request = GroupsRequest { data_groups: Some(total), ..GroupsRequest::default() };
-        groups = ask(session, request).await.context("cannot add the groups")?;
+        let request = GrowGroups { data_groups: total };
+        groups = admin.post(path::GROUPS_GROW, &request).await.context("cannot add the groups")?;
     }
-    follow(session, "starting", groups, |groups| groups.data_groups_in_use >= total).await
+    follow(admin, "starting", groups, |groups| groups.data_groups_in_use >= total).await
 }
 
-/// A new cluster answers just before it knows its members and their zones. An added member may never start.
-pub(in crate::cli) async fn await_announcements(session: &mut Session<'_>) -> anyhow::Result<Groups> {
-    let deadline = Instant::now() + ANNOUNCEMENT_WAIT_MAX;
-    loop {
-        let groups = ask(session, GroupsRequest::linearizable()).await?;
-        let are_known = !groups.members.is_empty() && groups.members.iter().all(|member| member.is_started);
-        if are_known || Instant::now() >= deadline {
-            return Ok(groups);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
+/// Explains what having `total` data groups will change.
 fn plan(groups: &Groups, total: u32) -> String {
-    let (before, total) = (groups.data().count(), total as usize);
+    let before = groups.data().count();
+    let total = total as usize;
     let members = groups.members.iter().filter(|it| it.is_started && !it.is_leaving).count().max(1);
-    let (voters, all) = (DATA_VOTERS.min(members), groups.groups.len() - before + total);
+    let voters = DATA_VOTERS.min(members);
+    let all = groups.groups.len() - before + total;
+
     let mut lines = vec![
         format!("The cluster goes from {before} to {total} data groups. This cannot be undone."),
         format!(
@@ -103,7 +101,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     lines.join("\n  - ")
 }
 
-/// The planner counts a member without a zone as a zone of its own.
+/// Warns unless the members are spread over enough zones. The planner counts a member without a zone as a zone of its own.
 fn zone_warning(members: &[Share]) -> Option<String> {
     let staying = members.iter().filter(|it| it.is_started && !it.is_leaving);
     let zones = BTreeSet::from_iter(staying.clone().filter_map(|it| it.zone.as_deref()));
@@ -120,11 +118,10 @@ fn zone_warning(members: &[Share]) -> Option<String> {
     })
 }
 
-/// With fewer, one group more or less makes a large difference between two disks.
+/// The replicas that each member should hold. With fewer, one group more or less makes a large difference between two disks.
 const REPLICAS_PER_MEMBER: u32 = 8;
 /// Partitions never change their group, so even the first topics need enough groups for later members.
 const MEMBERS_DEFAULT: u32 = 9;
-const ANNOUNCEMENT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
 mod tests {

@@ -1,41 +1,41 @@
-//! Asks a member about the groups, and follows their moves with a progress bar.
+//! Follows the moves of groups with a progress bar, by polling the admin API. `triune group` and `triune member` use it.
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use indicatif::ProgressBar;
 use triune_console::{Groups, size};
 
-use crate::admin::api::groups::{GroupsRequest, PATH};
-use crate::cli::client::Session;
+use crate::admin::api::types::path;
+use crate::cli::admin::AdminClient;
 use crate::progress::{self, Unit};
 
-pub(in crate::cli) async fn ask(session: &mut Session<'_>, request: GroupsRequest) -> anyhow::Result<Groups> {
-    serde_json::from_str(&session.call::<_, String>(PATH, request).await?).context("cannot read the list of groups")
+/// Returns the first state from `groups` on that `is_done`.
+pub(in crate::cli) async fn follow(
+    admin: &mut AdminClient,
+    label: &'static str,
+    groups: Groups,
+    is_done: impl Fn(&Groups) -> bool,
+) -> anyhow::Result<Groups> {
+    follow_with(async || admin.get(path::GROUPS_LINEARIZABLE).await, label, groups, is_done).await
 }
 
-/// Returns the first state from `groups` on that `is_done`. Moves can take hours, so it outlasts elections and restarts.
-pub(in crate::cli) async fn follow(
-    session: &mut Session<'_>,
+/// Like [`follow`], with another way to `poll`. Moves can take hours, so both outlast elections and restarts.
+pub(in crate::cli) async fn follow_with(
+    mut poll: impl AsyncFnMut() -> anyhow::Result<Groups>,
     label: &'static str,
     mut groups: Groups,
     is_done: impl Fn(&Groups) -> bool,
 ) -> anyhow::Result<Groups> {
-    let bar = progress::bar(label, Unit::Count("moves"), Some(0));
-    let (mut answered_at, mut obstacle) = (Instant::now(), None);
+    let mut display = MoveDisplay { bar: progress::bar(label, Unit::Count("moves"), Some(0)), obstacle: None };
+    let mut answered_at = Instant::now();
     while !is_done(&groups) {
-        let left = groups.moves().count() as u64;
-        let total = bar.length().unwrap_or(0).max(left);
-        bar.set_length(total);
-        bar.set_position(total - left);
-        let before = std::mem::replace(&mut obstacle, groups.obstacle());
-        bar.set_message(obstacle.clone().unwrap_or_else(|| format!("{} left", size(groups.bytes_left()))));
-        // The log of a script needs the reason too.
-        if let Some(reason) = obstacle.as_ref().filter(|_| obstacle != before && !progress::is_visible()) {
-            eprintln!("{reason}");
-        }
+        display.update(&groups);
         tokio::time::sleep(POLL_INTERVAL).await;
-        match ask(session, GroupsRequest::linearizable()).await {
-            Ok(now) => (groups, answered_at) = (now, Instant::now()),
+        match poll().await {
+            Ok(newer) => {
+                groups = newer;
+                answered_at = Instant::now();
+            }
             Err(_) if answered_at.elapsed() < SILENCE_MAX => {}
             Err(error) => return Err(error.context("the cluster goes on; follow it with `triune group list`")),
         }
@@ -43,5 +43,33 @@ pub(in crate::cli) async fn follow(
     Ok(groups)
 }
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+struct MoveDisplay {
+    bar: ProgressBar,
+    /// Why a move was blocked at the last update.
+    obstacle: Option<String>,
+}
+
+impl MoveDisplay {
+    fn update(&mut self, groups: &Groups) {
+        // The cluster plans further moves as it goes, so the total is the most that were seen at once.
+        let left = groups.moves().count() as u64;
+        let total = self.bar.length().unwrap_or(0).max(left);
+        self.bar.set_length(total);
+        self.bar.set_position(total - left);
+
+        let obstacle = groups.obstacle();
+        self.bar.set_message(obstacle.clone().unwrap_or_else(|| format!("{} left", size(groups.bytes_left()))));
+        // The log of a script has no bar, but needs the reason too.
+        if let Some(reason) = &obstacle
+            && obstacle != self.obstacle
+            && !progress::is_visible()
+        {
+            eprintln!("{reason}");
+        }
+        self.obstacle = obstacle;
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long polls may fail before the command gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(60);

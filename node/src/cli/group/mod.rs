@@ -11,12 +11,13 @@ use clap::Subcommand;
 use triune_console::{Group, Groups, Share};
 use triune_member::settings::positive_size;
 
-use self::follow::{ask, follow};
+use self::follow::follow;
+use super::admin::AdminClient;
 use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::groups::GroupsRequest;
+use crate::admin::api::types::{MoveGroup, SetPace, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -64,39 +65,52 @@ pub(super) enum Action {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    print_line(&match action {
+    let text = match action {
         Action::List { wait, format, target } => {
-            let mut session = target.session();
-            let mut groups = ask(&mut session, GroupsRequest { is_linearizable: wait, ..<_>::default() }).await?;
-            if wait {
-                for Share { id, name, .. } in groups.members.iter().filter(|it| !it.is_started) {
-                    eprintln!("waiting for {} to start", if name.is_empty() { id } else { name });
-                }
-                let is_done = |groups: &Groups| groups.is_balanced && groups.members.iter().all(|it| it.is_started);
-                groups = follow(&mut session, "balancing", groups, is_done).await?;
-            }
+            let mut admin = AdminClient::new(&target);
+            let groups = if wait { wait_until_balanced(&mut admin).await? } else { admin.get(path::GROUPS).await? };
             if format.json { serde_json::to_string(&groups)? } else { describe(&groups) }
         }
         Action::Add(options) => add::run(options).await?,
         Action::Pace { rate, pause, resume, target } => {
             let is_paused = (pause || resume).then_some(pause);
-            let request = GroupsRequest { bytes_per_s: rate, is_paused, ..GroupsRequest::default() };
-            ask(&mut target.session(), request).await?.summary()
+            pace(&target, SetPace { bytes_per_s: rate, is_paused }).await?.summary()
         }
         Action::Move { group, to, no_wait, target } => move_group(&target, group, to, no_wait).await?,
         Action::Recover(options) => recover::run(options).await?,
-    });
+    };
+    print_line(&text);
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the groups once all members have started and nothing is to move.
+async fn wait_until_balanced(admin: &mut AdminClient) -> anyhow::Result<Groups> {
+    let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
+    for Share { id, name, .. } in groups.members.iter().filter(|member| !member.is_started) {
+        eprintln!("waiting for {} to start", if name.is_empty() { id } else { name });
+    }
+    let is_done = |groups: &Groups| groups.is_balanced && groups.members.iter().all(|member| member.is_started);
+    follow(admin, "balancing", groups, is_done).await
+}
+
+async fn pace(target: &Target, request: SetPace) -> anyhow::Result<Groups> {
+    let mut admin = AdminClient::new(target);
+    // Only showing the pace needs no leader.
+    if request.bytes_per_s.is_none() && request.is_paused.is_none() {
+        return admin.get(path::GROUPS).await;
+    }
+    admin.post(path::GROUPS_PACE, &request).await
+}
+
+/// Returns the group's row of the list.
 async fn move_group(target: &Target, number: u32, to: Vec<String>, no_wait: bool) -> anyhow::Result<String> {
-    let mut session = target.session();
-    let groups = ask(&mut session, GroupsRequest { move_group: Some(number), to, ..GroupsRequest::default() }).await?;
+    let mut admin = AdminClient::new(target);
+    let groups: Groups = admin.post(path::GROUPS_MOVE, &MoveGroup { group: number, to }).await?;
     if !groups.is_paused {
         eprintln!("warning: the cluster may undo this move to balance its members; see `triune group pace --pause`");
     }
     let is_done = |groups: &Groups| no_wait || groups.groups.iter().all(|it| it.group != number || it.target.is_none());
-    let groups = follow(&mut session, "moving", groups, is_done).await?;
+    let groups = follow(&mut admin, "moving", groups, is_done).await?;
     Ok(Table::of(Group::COLUMNS, groups.groups.iter().filter(|it| it.group == number).map(Group::cells)).to_string())
 }
 

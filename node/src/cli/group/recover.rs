@@ -1,8 +1,11 @@
 //! `triune group recover`: continues a data group whose majority is permanently lost.
+//!
+//! The cluster makes one member, the *survivor*, the group's only voter. The command reports what was lost with that.
 
 use clap::Args;
 
-use crate::admin::api::group_recovery::{PATH, RecoverRequest, RecoverResponse};
+use crate::admin::api::types::{RecoverGroup, Recovered, path};
+use crate::cli::admin::AdminClient;
 use crate::cli::client::Target;
 
 #[derive(Debug, Args)]
@@ -22,19 +25,20 @@ pub(in crate::cli) struct Options {
     target: Target,
 }
 
+/// Returns the report to print.
 pub(super) async fn run(Options { group, force, allow_empty, from, target }: Options) -> anyhow::Result<String> {
-    debug_assert!(force, "clap requires it");
-    let RecoverResponse { heir, mut voters } =
-        target.session().call(PATH, RecoverRequest { group, allow_empty, from }).await?;
-    let mut text = if voters.contains(&heir) {
-        format!("group {group} continues from its replica on {heir}; records that had not reached it are lost")
+    let request = RecoverGroup { group, force, allow_empty, from };
+    let Recovered { survivor, former_voters } = AdminClient::new(&target).post(path::GROUPS_RECOVER, &request).await?;
+
+    let mut text = if former_voters.contains(&survivor) {
+        format!("group {group} continues from its replica on {survivor}; records that had not reached it are lost")
     } else {
-        format!("group {group} continues on {heir}; its partitions are empty, unless it was being copied there")
+        format!("group {group} continues on {survivor}; its partitions are empty, unless it was being copied there")
     };
     text += "\nopen Kafka transactions are aborted, and the group gets further voters by itself";
-    voters.retain(|name| *name != heir);
-    if !voters.is_empty() {
-        text += &format!("\nnext: remove or replace the lost members: {}", voters.join(", "));
+    let lost = Vec::from_iter(former_voters.into_iter().filter(|name| *name != survivor));
+    if !lost.is_empty() {
+        text += &format!("\nnext: remove or replace the lost members: {}", lost.join(", "));
     }
     Ok(text)
 }

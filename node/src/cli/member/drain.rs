@@ -1,65 +1,74 @@
-//! What the `member` commands do in a cluster with data groups, where a removal first moves the member's groups away.
-
-use std::time::Duration;
+//! What the `member` commands do in a cluster with data groups. There, a removal first *drains* the member: its groups
+//! move to others, which can take hours. etcd's API cannot show that, so these steps use the admin API.
+//!
+//! ```text
+//! POST /api/members/remove ─ accepted: the member is leaving ─ poll ─┬─ it is no longer listed: removed
+//!                                                                    └─ it is listed, but not leaving: cancelled
+//! ```
 
 use anyhow::{Context as _, bail, ensure};
 use triune_console::{Groups, Share};
-use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
+use triune_kv::pb::etcdserverpb::Member;
 
-use super::{Server, id_text, label};
-use crate::admin::api::groups::GroupsRequest;
+use super::{MemberList, Server, id_text, label, list_without};
+use crate::admin::api::types::{Removal, SelectMember, path};
+use crate::cli::admin::{AdminClient, locate};
 use crate::cli::client::Target;
-use crate::cli::group::add::{await_announcements, grow};
-use crate::cli::group::follow::{ask, follow};
+use crate::cli::group::add::grow;
+use crate::cli::group::follow::follow_with;
 
-/// The state of a cluster that has data groups.
-pub(super) struct Placed(Groups);
+/// A cluster that has data groups.
+pub(super) struct Placed {
+    admin: AdminClient,
+    /// The latest state that the cluster has reported.
+    groups: Groups,
+}
 
 impl Placed {
-    /// Also returns `None` for another server than Triune, and for a user without the role `root`.
-    pub(super) async fn find(server: &Server, target: &Target) -> Option<Self> {
-        let mut session = target.session_on(&server.endpoint, server.channel.clone());
-        let groups = match ask(&mut session, GroupsRequest::linearizable()).await {
+    /// Returns `None` if the cluster has no data groups, or is not Triune. Only a cluster with data groups needs its
+    /// admin port for this.
+    pub(super) async fn find(server: &Server, target: &Target) -> anyhow::Result<Option<Self>> {
+        // The server speaks gRPC. If it does not speak HTTP/1 as well, it is not Triune.
+        let location = locate(target, &server.endpoint).await.unwrap_or(None);
+        if !location.is_some_and(|location| location.has_data_groups) {
+            return Ok(None);
+        }
+        let mut admin = AdminClient::new(target);
+        let groups = match admin.get(path::GROUPS_LINEARIZABLE).await {
             Ok(groups) => groups,
-            // An election must not make the cluster look as if it had none.
-            Err(_) => ask(&mut session, GroupsRequest::default()).await.ok()?,
+            // During an election, the member's own view is good enough.
+            Err(_) => admin.get(path::GROUPS).await?,
         };
-        let has_data_groups = groups.data().next().is_some();
-        has_data_groups.then_some(Self(groups))
+        Ok(Some(Self { admin, groups }))
     }
 
     /// Adds data groups until there are `total`. Returns whether there were fewer.
     ///
     /// It adds none if members are to leave: the groups would stay for good, even if the removal were then refused.
-    pub(super) async fn grow(
-        server: &Server,
-        target: &Target,
-        total: u32,
-        leaving: &[&Member],
-    ) -> anyhow::Result<bool> {
-        let mut session = target.session_on(&server.endpoint, server.channel.clone());
-        let groups = await_announcements(&mut session).await?;
+    pub(super) async fn grow(target: &Target, total: u32, leaving: &[&Member]) -> anyhow::Result<bool> {
+        let mut admin = AdminClient::new(target);
+        let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
         let had_fewer = groups.data().count() < total as usize;
         ensure!(
             !had_fewer || leaving.is_empty(),
             "this would add data groups and remove members; nothing was changed. Remove the members first"
         );
-        grow(&mut session, groups, total).await.map(|_| had_fewer)
+        grow(&mut admin, groups, total).await?;
+        Ok(had_fewer)
     }
 
     pub(super) fn is_leaving(&self, member: &Member) -> bool {
-        share_of(&self.0, member).is_some_and(|share| share.is_leaving)
+        share_of(&self.groups, member).is_some_and(|share| share.is_leaving)
     }
 
     pub(super) fn has_zones(&self) -> bool {
-        self.0.members.iter().any(|share| share.zone.is_some())
+        self.groups.members.iter().any(|share| share.zone.is_some())
     }
 
     /// Cancels the member's removal.
-    pub(super) async fn keep(&self, server: &Server, target: &Target, member: &Member) -> anyhow::Result<()> {
-        let request = GroupsRequest { keep_member: Some(member.id), ..GroupsRequest::default() };
-        let groups = ask(&mut target.session_on(&server.endpoint, server.channel.clone()), request).await?;
-        ensure!(share_of(&groups, member).is_some(), "{} is already removed", label(member));
+    pub(super) async fn keep(&mut self, member: &Member) -> anyhow::Result<()> {
+        self.groups = self.admin.post(path::MEMBERS_KEEP, &select(member)).await?;
+        ensure!(share_of(&self.groups, member).is_some(), "{} is already removed", label(member));
         Ok(())
     }
 
@@ -70,79 +79,78 @@ impl Placed {
         server: &Server,
         target: &Target,
         leaving: &[&Member],
-    ) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
-        let (_, members) = server.members().await?;
-        // The endpoint may be a member that leaves.
-        let staying = members.into_iter().filter(|member| leaving.iter().all(|it| it.id != member.id));
-        let target = target.with_more_endpoints(staying.flat_map(|member| member.client_ur_ls));
-        let new = Vec::from_iter(leaving.iter().filter(|member| !self.is_leaving(member)));
-        for (begun, member) in new.iter().enumerate() {
-            match begin(server, &target, member).await {
-                Ok(groups) => self.0 = groups,
-                Err(error) => {
-                    // Half of the removals could leave all groups of a zone on one member.
-                    for member in new.iter().take(begun) {
-                        if let Err(error) = self.keep(server, &target, member).await {
-                            eprintln!("warning: cannot cancel the removal of {}: {error:#}", label(member));
-                        }
-                    }
-                    return Err(error);
-                }
-            }
+    ) -> anyhow::Result<MemberList> {
+        let before = server.members().await?;
+        if leaving.is_empty() {
+            return Ok(before);
         }
-        for member in leaving.iter().filter(|member| self.is_leaving(member)) {
-            let name = label(member);
+        // An endpoint may be a member that leaves, so the members that stay are asked too.
+        let staying = before.members.iter().filter(|member| leaving.iter().all(|it| it.id != member.id));
+        let urls = staying.flat_map(|member| member.client_ur_ls.iter());
+        let target = target.with_endpoints(target.endpoints().iter().chain(urls).cloned().collect());
+        self.admin = AdminClient::new(&target);
+
+        self.begin_all(leaving).await?;
+        for name in leaving.iter().filter(|member| self.is_leaving(member)).map(|member| label(member)) {
             eprintln!(
                 "{name} is being drained, also if you interrupt this command. To keep it, run `triune member remove \
                  {name} --cancel`."
             );
         }
+
+        let poll = async || match self.admin.get(path::GROUPS_LINEARIZABLE).await {
+            Ok(groups) => Ok(groups),
+            // The only admin port within reach may have been that of a removed member. The etcd ports then show the end.
+            Err(_) if list_without(&target, &before, leaving).await.is_some() => Ok(Groups::default()),
+            Err(error) => Err(error),
+        };
         let has_ended = |groups: &Groups| leaving.iter().filter_map(|it| share_of(groups, it)).all(|it| !it.is_leaving);
-        let groups = follow(&mut target.session(), "draining", self.0, has_ended).await?;
+        let groups = follow_with(poll, "draining", self.groups, has_ended).await?;
         if let Some(kept) = leaving.iter().find(|member| share_of(&groups, member).is_some()) {
             bail!("{} stays: its removal was cancelled, or too few voters would be running without it", label(kept));
         }
-        // A removed member accepts connections until it has stopped, but no longer answers. Those that stay are last.
-        let mut members = server.members().await;
-        for endpoint in target.endpoints().iter().rev() {
-            if members.is_err()
-                && let Ok(channel) = target.connect(endpoint).await
-            {
-                members = Server { endpoint: endpoint.clone(), channel }.members().await;
+        let after = super::wait_until_removed(&target, &before, leaving).await;
+        after.context("all changes are made, but the members cannot be listed")
+    }
+
+    /// Begins all removals or none. Half of them could leave all groups of a zone on one member.
+    async fn begin_all(&mut self, leaving: &[&Member]) -> anyhow::Result<()> {
+        let mut begun: Vec<&Member> = Vec::new();
+        for member in leaving {
+            if self.is_leaving(member) {
+                continue;
             }
+            if let Err(error) = self.begin(member).await {
+                for member in begun {
+                    if let Err(error) = self.keep(member).await {
+                        eprintln!("warning: cannot cancel the removal of {}: {error:#}", label(member));
+                    }
+                }
+                return Err(error);
+            }
+            begun.push(member);
         }
-        members.context("all changes are made, but the members cannot be listed")
+        Ok(())
+    }
+
+    /// Returns as soon as the cluster has accepted the removal, and notes that in `groups`.
+    async fn begin(&mut self, member: &Member) -> anyhow::Result<()> {
+        let removal: Removal = self.admin.post(path::MEMBERS_REMOVE, &select(member)).await?;
+        if removal.is_removed {
+            self.groups.members.retain(|share| share.id != removal.id);
+        } else if let Some(share) = self.groups.members.iter_mut().find(|share| share.id == removal.id) {
+            share.is_leaving = true;
+        } else {
+            self.groups.members.push(Share { id: removal.id, is_leaving: true, ..Share::default() });
+        }
+        Ok(())
     }
 }
 
-/// The call is answered only at the end of the removal. This returns as soon as the cluster has accepted it.
-async fn begin(server: &Server, target: &Target, member: &Member) -> anyhow::Result<Groups> {
-    let has_begun = |groups: &Groups| share_of(groups, member).is_none_or(|share| share.is_leaving);
-    let look = async |session: &mut _| ask(session, GroupsRequest::linearizable()).await.ok().filter(has_begun);
-    let (mut client, mut session) = (server.client(), target.session_on(&server.endpoint, server.channel.clone()));
-    let accepted = async {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some(groups) = look(&mut session).await {
-                return groups;
-            }
-        }
-    };
-    let answer = tokio::select! {
-        groups = accepted => return Ok(groups),
-        answer = client.member_remove(MemberRemoveRequest { id: member.id }) => answer,
-    };
-    match (look(&mut target.session()).await, answer) {
-        (Some(groups), _) => Ok(groups),
-        (None, Err(status)) => Err(server.refused(&status)),
-        (None, Ok(_)) => {
-            ask(&mut target.session(), GroupsRequest::linearizable()).await.context("the member is removed")
-        }
-    }
+fn select(member: &Member) -> SelectMember {
+    SelectMember { member: format!("0x{}", id_text(member.id)) }
 }
 
 fn share_of<'a>(groups: &'a Groups, member: &Member) -> Option<&'a Share> {
     groups.members.iter().find(|share| share.id == id_text(member.id))
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,11 +1,14 @@
-//! `triune member`: lists and changes the members of a running cluster through the etcd API. The cluster decides
-//! whether a change is safe.
+//! `triune member`: lists and changes the members of a running cluster. The cluster decides whether a change is safe.
+//!
+//! The commands use etcd's API, so they work with any etcd-compatible server. Only in a cluster with data groups does a
+//! removal take more than one call: `drain.rs` then uses the admin API.
 
 #[cfg_attr(not(feature = "all-stores"), path = "no_drain.rs")]
 mod drain;
 mod set;
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
@@ -102,12 +105,16 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
 }
 
 async fn list(common: CommonOptions) -> anyhow::Result<()> {
-    let server = common.target.first().await?;
-    let (header, members) = server.members().await?;
+    let server = Server::connect(&common.target).await?;
+    let MemberList { header, members } = server.members().await?;
     let mut all_progress = all_progress(&members, &common.target).await;
-    if let Some(placed) = Placed::find(&server, &common.target).await {
-        members.iter().zip(&mut all_progress).for_each(|(member, it)| it.is_leaving = placed.is_leaving(member));
+    // Any user may list the members, but only root can see through the admin API which of them are leaving.
+    if let Ok(Some(placed)) = Placed::find(&server, &common.target).await {
+        for (member, progress) in members.iter().zip(&mut all_progress) {
+            progress.is_leaving = placed.is_leaving(member);
+        }
     }
+
     if common.json {
         let members: Vec<Value> =
             members.iter().zip(&all_progress).map(|(member, progress)| member_json(member, Some(progress))).collect();
@@ -131,15 +138,17 @@ async fn list(common: CommonOptions) -> anyhow::Result<()> {
 
 async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
     let NewMember { name, peer_addr, .. } = &new;
-    let server = common.target.first().await?;
-    let (_, before) = server.members().await?;
+    let server = Server::connect(&common.target).await?;
+    let before = server.members().await?.members;
     if before.iter().any(|member| member.name == *name) {
         bail!(
             "the cluster already has a member named {name}; choose another name. If {name} lost its disk, start it \
              with its usual command and an empty --data-dir"
         );
     }
+    // This only selects the advice below, so a failure must not prevent the addition.
     let placed = Placed::find(&server, &common.target).await;
+
     let request = add_request(name, peer_url(peer_addr, before.first()), learner)?;
     let response = server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
     let settings: Vec<_> =
@@ -152,13 +161,14 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         let member = member_json(&member, None);
         return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
     }
+
     let next = match placed {
-        Some(_) => "it gets its share of the groups once it runs",
-        None if learner => "it becomes a voter after `triune member promote`",
-        None => "it becomes a voter once it has caught up",
+        Ok(Some(_)) | Err(_) => "it gets its share of the groups once it runs",
+        Ok(None) if learner => "it becomes a voter after `triune member promote`",
+        Ok(None) => "it becomes a voter once it has caught up",
     };
     print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
-    if new.mq_rack.is_none() && placed.is_some_and(|placed| placed.has_zones()) {
+    if new.mq_rack.is_none() && matches!(placed, Ok(Some(placed)) if placed.has_zones()) {
         print_line("Other members have a zone. Add --mq-rack ZONE to this command.");
     }
     if uses_tls {
@@ -171,105 +181,104 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
 }
 
 async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
-    let server = common.target.first().await?;
+    let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    let message = format!(
-        "member {} {}removed; its process exits, and its data directory can be deleted",
-        id_text(member.id),
-        named(&member)
-    );
-    if let Some(placed) = Placed::find(&server, &common.target).await {
-        let (header, members) = placed.remove(&server, &common.target, &[&member]).await?;
-        return common.report(Some(header), &members, &message);
-    }
-    let bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
-    let (header, members) = server.remove(&common.target, member.id).await?;
-    drop(bar);
-    common.report(Some(header), &members, &message)
+    let after = match Placed::find(&server, &common.target).await? {
+        Some(placed) => placed.remove(&server, &common.target, &[&member]).await?,
+        None => {
+            let _bar = progress::bar("draining", Unit::None, None).with_message(member.name.escape_debug().to_string());
+            server.remove(&common.target, &member).await?
+        }
+    };
+    let message = format!("{} removed; its process exits, and its data directory can be deleted", title(&member));
+    common.report(&after, &message)
 }
 
 async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
-    let server = common.target.first().await?;
+    let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    let placed = Placed::find(&server, &common.target).await.filter(|placed| placed.is_leaving(&member));
-    let placed = placed.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
-    placed.keep(&server, &common.target, &member).await?;
-    let (header, members) = server.members().await?;
-    common.report(Some(header), &members, &format!("member {} {}stays", id_text(member.id), named(&member)))
+    let placed = Placed::find(&server, &common.target).await?.filter(|placed| placed.is_leaving(&member));
+    let mut placed = placed.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
+    placed.keep(&member).await?;
+    common.report(&server.members().await?, &format!("{} stays", title(&member)))
 }
 
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
-    let server = common.target.first().await?;
+    let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
-    ensure!(
-        Placed::find(&server, &common.target).await.is_none(),
-        "a cluster with data groups chooses its voters itself"
-    );
+    let has_data_groups = !matches!(Placed::find(&server, &common.target).await, Ok(None));
+    ensure!(!has_data_groups, "a cluster with data groups chooses its voters itself");
+
     let request = MemberPromoteRequest { id: member.id };
     let answer = server.client().member_promote(request).await.map_err(|status| server.refused(&status))?.into_inner();
-    common.report(
-        answer.header,
-        &answer.members,
-        &format!("member {} {}is now a voter", id_text(member.id), named(&member)),
-    )
+    common.report(&MemberList::new(answer.header, answer.members), &format!("{} is now a voter", title(&member)))
 }
 
 async fn update(Update { change: Change { member, common }, peer_addr }: Update) -> anyhow::Result<()> {
-    let server = common.target.first().await?;
+    let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![peer_url(&peer_addr, Some(&member))] };
     let answer = server.client().member_update(request).await.map_err(|status| server.refused(&status))?.into_inner();
-    let message = format!("member {} {}now has the peer address {peer_addr}", id_text(member.id), named(&member));
-    common.report(answer.header, &answer.members, &message)
+    let message = format!("{} now has the peer address {peer_addr}", title(&member));
+    common.report(&MemberList::new(answer.header, answer.members), &message)
 }
 
+/// etcd's request has no field for the name, so it travels as metadata.
 fn add_request(name: &str, peer_url: String, is_learner: bool) -> anyhow::Result<tonic::Request<MemberAddRequest>> {
     let mut request = tonic::Request::new(MemberAddRequest { peer_ur_ls: vec![peer_url], is_learner });
     request.metadata_mut().insert(NAME_HEADER, name.parse()?);
     Ok(request)
 }
 
-/// Uses the scheme of an existing member.
+/// Makes a URL of a peer address, with the scheme of an existing member.
 fn peer_url(addr: &HostPort, existing: Option<&Member>) -> String {
     let parts = existing.and_then(|member| member.peer_ur_ls.first()?.split_once("://"));
     format!("{}://{addr}", parts.map_or("http", |(scheme, _)| scheme))
 }
 
 impl CommonOptions {
-    fn report(&self, header: Option<ResponseHeader>, members: &[Member], message: &str) -> anyhow::Result<()> {
+    /// Prints the result of a change: the message, or with `--json` the members after it.
+    fn report(&self, after: &MemberList, message: &str) -> anyhow::Result<()> {
         if !self.json {
             print_line(message);
             return Ok(());
         }
-        let members: Vec<Value> = members.iter().map(|member| member_json(member, None)).collect();
-        print_json(header.unwrap_or_default(), &json!({ "members": members }))
+        let members: Vec<Value> = after.members.iter().map(|member| member_json(member, None)).collect();
+        print_json(after.header, &json!({ "members": members }))
     }
 }
 
-/// The first endpoint that can be reached.
+/// The members, as one of them has listed them.
+struct MemberList {
+    /// Has the IDs of the cluster and of the member that answered.
+    header: ResponseHeader,
+    members: Vec<Member>,
+}
+
+impl MemberList {
+    fn new(header: Option<ResponseHeader>, members: Vec<Member>) -> Self {
+        Self { header: header.unwrap_or_default(), members }
+    }
+}
+
+/// A connection to one member's etcd port.
 struct Server {
     endpoint: String,
     channel: Channel,
 }
 
-impl Target {
-    async fn first(&self) -> anyhow::Result<Server> {
-        let mut last = anyhow::anyhow!("no endpoint given");
-        for endpoint in self.endpoints() {
-            match self.connect(endpoint).await {
-                Ok(channel) => return Ok(Server { endpoint: endpoint.clone(), channel }),
-                Err(error) => last = error,
-            }
-        }
-        Err(last)
-    }
-}
-
 impl Server {
+    /// Connects to the first endpoint that can be reached.
+    async fn connect(target: &Target) -> anyhow::Result<Self> {
+        let (endpoint, channel) = target.connect_any().await?;
+        Ok(Self { endpoint: endpoint.to_owned(), channel })
+    }
+
     fn client(&self) -> ClusterClient<Channel> {
         ClusterClient::new(self.channel.clone())
     }
 
+    /// Adds advice to the failure of a change.
     fn refused(&self, status: &tonic::Status) -> anyhow::Error {
         let advice = match status.code() {
             Code::Unavailable if status.message().contains("unhealthy") => {
@@ -283,20 +292,19 @@ impl Server {
         anyhow::anyhow!("{:#}{advice}", refused(&self.endpoint, status))
     }
 
-    async fn members(&self) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
+    async fn members(&self) -> anyhow::Result<MemberList> {
         let answer = self.member_list().await?.into_inner();
-        Ok((answer.header.unwrap_or_default(), answer.members))
+        Ok(MemberList::new(answer.header, answer.members))
     }
 
     /// Lists the members, and unlike etcd also names those that have not started.
     async fn named_members(&self) -> anyhow::Result<Vec<Member>> {
         let (metadata, MemberListResponse { mut members, .. }, _) = self.member_list().await?.into_parts();
-        for (id, name) in metadata.get_all(NAME_HEADER).iter().filter_map(|value| value.to_str().ok()?.split_once('='))
-        {
-            members
-                .iter_mut()
-                .filter(|member| id.parse() == Ok(member.id))
-                .for_each(|member| member.name = name.into());
+        let names = metadata.get_all(NAME_HEADER).iter().filter_map(|value| value.to_str().ok()?.split_once('='));
+        for (id, name) in names {
+            if let Some(member) = members.iter_mut().find(|member| id.parse() == Ok(member.id)) {
+                member.name = name.into();
+            }
         }
         Ok(members)
     }
@@ -304,28 +312,32 @@ impl Server {
     async fn member_list(&self) -> anyhow::Result<tonic::Response<MemberListResponse>> {
         let request = MemberListRequest { linearizable: true };
         self.client().member_list(request).await.map_err(|status| match status.code() {
+            // A read has changed nothing, so the advice for an unknown outcome would mislead.
             Code::Unavailable | Code::DeadlineExceeded => refused(&self.endpoint, &status),
             _ => self.refused(&status),
         })
     }
 
-    /// Returns the members that remain.
-    async fn remove(&self, target: &Target, id: u64) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
-        let (own, before) = self.members().await?;
-        let status = match self.client().member_remove(MemberRemoveRequest { id }).await.map(|it| it.into_inner()) {
-            Ok(answer) => return Ok((answer.header.unwrap_or_default(), answer.members)),
+    /// Removes a member of a cluster without data groups, and returns the members that remain.
+    async fn remove(&self, target: &Target, member: &Member) -> anyhow::Result<MemberList> {
+        let before = self.members().await?;
+        let status = match self.client().member_remove(MemberRemoveRequest { id: member.id }).await {
+            Ok(answer) => {
+                let answer = answer.into_inner();
+                return Ok(MemberList::new(answer.header, answer.members));
+            }
             Err(status) => status,
         };
-        // A member can learn of its own removal from a peer, and stop, before it has applied the entry and answered.
-        if own.member_id == id {
-            for other in before.into_iter().filter(|member| member.id != id) {
-                if let Ok(other) = target.with_endpoints(other.client_ur_ls).first().await
-                    && let Ok((header, members)) = other.members().await
-                    && header.cluster_id == own.cluster_id
-                    && members.iter().all(|member| member.id != id)
-                {
-                    return Ok((header, members));
-                }
+
+        // A member can learn of its own removal from a peer, and stop before it has answered. The others then know.
+        let is_own_removal = before.header.member_id == member.id;
+        let is_refusal = status.message().contains("unhealthy")
+            || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::PermissionDenied);
+        if is_own_removal && !is_refusal {
+            let others = before.members.iter().filter(|other| other.id != member.id);
+            let others = target.with_endpoints(others.flat_map(|other| other.client_ur_ls.clone()).collect());
+            if let Some(after) = wait_until_removed(&others, &before, &[member]).await {
+                return Ok(after);
             }
         }
         Err(self.refused(&status))
@@ -337,7 +349,34 @@ impl Server {
     }
 }
 
-/// Names take precedence, because a name can look like an ID.
+/// Polls [`list_without`], because the removal of a leader is followed by an election. Returns `None` after a timeout.
+async fn wait_until_removed(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
+    let patience = Duration::from_secs(target.timeout()).max(ELECTION_WAIT);
+    let began = Instant::now();
+    while began.elapsed() < patience {
+        if let Some(after) = list_without(target, before, removed).await {
+            return Some(after);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    None
+}
+
+/// Returns the first list of an endpoint that is of the same cluster as `before`, and has none of `removed`.
+async fn list_without(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
+    // A removed member accepts connections until it has stopped, but no longer answers. The members that stay are last.
+    for endpoint in target.endpoints().iter().rev() {
+        let Ok(channel) = target.connect(endpoint).await else { continue };
+        let Ok(list) = (Server { endpoint: endpoint.clone(), channel }).members().await else { continue };
+        let lacks_all = list.members.iter().all(|member| removed.iter().all(|gone| gone.id != member.id));
+        if list.header.cluster_id == before.header.cluster_id && lacks_all {
+            return Some(list);
+        }
+    }
+    None
+}
+
+/// Finds a member by name or ID. Names take precedence, because a name can look like an ID.
 fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
     let by_name = members.iter().find(|member| member.name == wanted);
     let id = u64::from_str_radix(wanted.strip_prefix("0x").unwrap_or(wanted), 16).ok();
@@ -354,13 +393,13 @@ fn pick<'a>(members: &'a [Member], wanted: &str) -> anyhow::Result<&'a Member> {
 /// The status that a member reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Progress {
-    /// `None` if the member is unreachable.
+    /// Whether the member is the leader, or `None` if it is unreachable.
     leads: Option<bool>,
-    /// It knows a leader, and is not a learner that replaces a lost disk.
+    /// Whether the member knows a leader, and is not a learner that replaces a lost disk.
     votes: bool,
     /// How many entries it has yet to apply to reach the most advanced member.
     lag: Option<u64>,
-    /// Its groups are moving away.
+    /// Whether the member's groups are moving away for its removal.
     is_leaving: bool,
 }
 
@@ -450,10 +489,13 @@ fn id_text(id: u64) -> String {
     format!("{id:016x}")
 }
 
-fn named(member: &Member) -> String {
-    if member.name.is_empty() { String::new() } else { format!("({}) ", member.name) }
+/// Returns `member ID (NAME)`, to begin a sentence.
+fn title(member: &Member) -> String {
+    let id = id_text(member.id);
+    if member.name.is_empty() { format!("member {id}") } else { format!("member {id} ({})", member.name) }
 }
 
+/// Returns the name, or the ID of a member without one.
 fn label(member: &Member) -> String {
     if member.name.is_empty() { id_text(member.id) } else { member.name.clone() }
 }
@@ -468,6 +510,8 @@ fn or_dash(text: String) -> String {
 
 /// A member that is down must not keep the list waiting.
 const STATUS_TIMEOUT_S: u64 = 2;
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {

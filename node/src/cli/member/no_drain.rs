@@ -1,17 +1,18 @@
-//! Stands in for `drain.rs` in a binary that lacks a store. Such a binary knows nothing of data groups.
+//! Stands in for `drain.rs` in a binary that lacks a store. Such a binary has no admin API and knows nothing of data
+//! groups, so `find` never yields a value, and the methods cannot be reached.
 
-use triune_kv::pb::etcdserverpb::{Member, ResponseHeader};
+use triune_kv::pb::etcdserverpb::Member;
 
-use super::{Server, Target};
+use super::{MemberList, Server, Target};
 
 pub(super) enum Placed {}
 
 impl Placed {
-    pub(super) async fn find(_: &Server, _: &Target) -> Option<Self> {
-        None
+    pub(super) async fn find(_: &Server, _: &Target) -> anyhow::Result<Option<Self>> {
+        Ok(None)
     }
 
-    pub(super) async fn grow(_: &Server, _: &Target, _: u32, _: &[&Member]) -> anyhow::Result<bool> {
+    pub(super) async fn grow(_: &Target, _: u32, _: &[&Member]) -> anyhow::Result<bool> {
         anyhow::bail!("--data-groups needs a binary with all three stores")
     }
 
@@ -23,16 +24,11 @@ impl Placed {
         match *self {}
     }
 
-    pub(super) async fn keep(&self, _: &Server, _: &Target, _: &Member) -> anyhow::Result<()> {
+    pub(super) async fn keep(&mut self, _: &Member) -> anyhow::Result<()> {
         match *self {}
     }
 
-    pub(super) async fn remove(
-        self,
-        _: &Server,
-        _: &Target,
-        _: &[&Member],
-    ) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
+    pub(super) async fn remove(self, _: &Server, _: &Target, _: &[&Member]) -> anyhow::Result<MemberList> {
         match self {}
     }
 }

@@ -3,9 +3,9 @@
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
-use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest, ResponseHeader};
+use triune_kv::pb::etcdserverpb::{Member, MemberRemoveRequest};
 
-use super::{CommonOptions, Placed, Server, add_request, addresses, all_progress, label, peer_url};
+use super::{CommonOptions, MemberList, Placed, Server, add_request, addresses, all_progress, label, peer_url};
 use crate::cli::client::Target;
 use crate::config::{InitialMember, check_distinct, parse_members};
 
@@ -27,7 +27,9 @@ pub(in crate::cli) struct Options {
 pub(super) async fn run(Options { members, require_healthy, data_groups, common }: Options) -> anyhow::Result<()> {
     let wanted = parse_members(&members).map_err(|expected| anyhow!("{members}: expected {expected}"))?;
     check_distinct(&wanted).map_err(|problem| anyhow!("{members} {problem}"))?;
-    let server = common.target.first().await?;
+
+    // Every check that can be made in advance comes before the first change.
+    let server = Server::connect(&common.target).await?;
     let members = server.named_members().await?;
     check_addresses(&members, &wanted)?;
     let (missing, surplus) = compare(&members, &wanted)?;
@@ -35,23 +37,27 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         let kept = members.iter().filter(|member| !member.is_learner && !surplus.contains(member));
         check_voters(&Vec::from_iter(kept.cloned()), require_healthy, &common.target).await?;
     }
+
     let mut changes = Vec::new();
     if let Some(total) = data_groups
-        && Placed::grow(&server, &common.target, total, &surplus).await?
+        && Placed::grow(&common.target, total, &surplus).await?
     {
         changes.push(format!("new topics use {total} data groups"));
     }
-    let placed = Placed::find(&server, &common.target).await;
-    if let Some(placed) = &placed {
+    let mut placed = Placed::find(&server, &common.target).await?;
+    if let Some(placed) = &mut placed {
         let kept = Vec::from_iter(members.iter().filter(|member| !surplus.contains(member)).cloned());
         if require_healthy {
             check_hosts(&kept, &common.target).await?;
         }
-        for member in kept.iter().filter(|member| placed.is_leaving(member)) {
-            placed.keep(&server, &common.target, member).await?;
-            changes.push(format!("member {} stays; its removal is cancelled", label(member)));
+        for member in &kept {
+            if placed.is_leaving(member) {
+                placed.keep(member).await?;
+                changes.push(format!("member {} stays; its removal is cancelled", label(member)));
+            }
         }
     }
+
     let next = if placed.is_some() {
         "gets its share of the groups once it runs"
     } else {
@@ -62,18 +68,19 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         server.client().member_add(request).await.map_err(|status| server.refused(&status))?;
         changes.push(format!("member {name} added; it {next}"));
     }
+
     changes.extend(surplus.iter().map(|member| format!("member {} removed", label(member))));
-    let (header, members) = match placed {
+    let after = match placed {
         Some(placed) => placed.remove(&server, &common.target, &surplus).await?,
         None => remove_all(&server, &common.target, surplus).await?,
     };
     if changes.is_empty() {
         changes.push("the cluster already has these members".to_owned());
     }
-    common.report(Some(header), &members, &changes.join("\n"))
+    common.report(&after, &changes.join("\n"))
 }
 
-/// Names like m1 recur, so only the addresses reveal the list of another cluster.
+/// Fails if a listed member has another peer address. Names like m1 recur, so only the addresses reveal the list of another cluster.
 fn check_addresses(members: &[Member], wanted: &[InitialMember]) -> anyhow::Result<()> {
     for InitialMember { name, peer } in wanted {
         let Some(member) = members.iter().find(|member| member.name == *name) else { continue };
@@ -109,7 +116,8 @@ fn compare<'a>(
     Ok((missing, surplus))
 }
 
-/// The cluster checks one removal at a time, so it would refuse only halfway through.
+/// Fails unless a majority of the `kept` voters runs, or all of them with `needs_all`. The cluster checks one removal at
+/// a time, so it would refuse only halfway through.
 async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target).await);
     let down = Vec::from_iter(progress.filter(|(_, progress)| !progress.votes).map(|(member, _)| label(member)));
@@ -122,7 +130,8 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
     Ok(())
 }
 
-/// With data groups, the learners of group 0 vote too. Those without client URLs have never run.
+/// Fails if one of the `kept` members has run before and is unreachable now. This includes the learners of group 0,
+/// because they vote in data groups. A member without client URLs has never run.
 async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target).await);
     let down = progress.filter(|(member, progress)| progress.leads.is_none() && !member.client_ur_ls.is_empty());
@@ -136,21 +145,18 @@ async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
 }
 
 /// Returns the members that remain. If the server itself leaves, it goes last, because it then stops answering.
-async fn remove_all(
-    server: &Server,
-    target: &Target,
-    leaving: Vec<&Member>,
-) -> anyhow::Result<(ResponseHeader, Vec<Member>)> {
-    let (header, _) = server.members().await?;
+async fn remove_all(server: &Server, target: &Target, leaving: Vec<&Member>) -> anyhow::Result<MemberList> {
+    let header = server.members().await?.header;
     let (own, others): (Vec<_>, _) = leaving.into_iter().partition(|member| member.id == header.member_id);
     remove_others(server, others).await?;
     match own.first() {
-        Some(own) => server.remove(target, own.id).await.with_context(|| format!("cannot remove {}", label(own))),
+        Some(own) => server.remove(target, own).await.with_context(|| format!("cannot remove {}", label(own))),
         None => server.members().await,
     }
 }
 
-/// The cluster refuses to remove a running voter that it needs for a quorum, until the stopped ones are gone.
+/// Removes the members in any order that works. The cluster refuses to remove a running voter that it needs for a quorum
+/// until the stopped ones are gone, so a refused member goes to the end of the line.
 async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
     let mut refusals = 0;
     while let Some(member) = members.pop() {

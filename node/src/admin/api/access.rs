@@ -1,0 +1,138 @@
+//! Admits requests to the admin API. A handler takes a [`Root`], and a change also a [`Body`]; these extractors make
+//! all checks, so a handler cannot forget one.
+//!
+//! 1. While authentication is on, the client needs the role `root`. It logs in as for the console: with HTTP basic
+//!    authentication, a token of the etcd port, or a client certificate.
+//! 2. A web page cannot cause a change. A browser adds its stored password or certificate to any request, so the login
+//!    alone would not prevent that.
+//! 3. No byte of the body is read before the client has passed these checks.
+
+use std::time::Duration;
+
+use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+use triune_listener::Client;
+use triune_listener::http::{self, Visitor};
+use triune_member::api::{Call, Refusal, Reply};
+use triune_member::users::Principal;
+use triune_member::{Bridge, Topology};
+
+use super::AdminApi;
+use super::error::ApiError;
+
+/// A client that may use the admin API. Its calls to the member carry its name.
+pub(super) struct Root {
+    pub(super) api: AdminApi,
+    principal: Principal,
+}
+
+impl FromRequestParts<AdminApi> for Root {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(request: &mut Parts, api: &AdminApi) -> Result<Self, ApiError> {
+        let client = http::client(&request.extensions).expect("the listener adds the client");
+        if api.is_local_only && !is_on_this_machine(client) {
+            return Err(forbidden("without TLS and users, the admin API serves only clients on the member's machine"));
+        }
+        if request.method == Method::POST {
+            refuse_web_pages(&request.headers)?;
+        }
+
+        let visitor = Visitor::identify(&api.logins, request).await?;
+        if visitor.may_be_rebound(request) {
+            return Err(forbidden("without users, address the admin API as localhost or by IP address"));
+        }
+        let root = Self { api: api.clone(), principal: visitor.principal };
+        root.check_rights()?;
+        Ok(root)
+    }
+}
+
+impl Root {
+    pub(super) fn bridge(&self) -> &Bridge {
+        self.api.logins.bridge()
+    }
+
+    /// Returns a copy of this member's view of the cluster.
+    pub(super) fn topology(&self) -> Topology {
+        self.bridge().topology().borrow().clone()
+    }
+
+    /// Waits until this member has applied every earlier change. A member plans by its own tables, so each change
+    /// begins with this.
+    pub(super) async fn catch_up(&self) -> Result<(), ApiError> {
+        self.read(Call::Health).await?;
+        // The first check may have used an old user table, and a client can delay its body until after a revocation.
+        self.check_rights()
+    }
+
+    /// Makes a call that changes nothing.
+    pub(super) async fn read(&self, call: Call) -> Result<Reply, ApiError> {
+        self.call(call).await.map_err(ApiError::of_read)
+    }
+
+    /// Makes a call that changes the cluster. Report any later failure with [`ApiError::after_change`].
+    pub(super) async fn change(&self, call: Call) -> Result<Reply, ApiError> {
+        self.call(call).await.map_err(ApiError::of_change)
+    }
+
+    /// Makes any call, and leaves the meaning of a refusal to the caller.
+    pub(super) async fn call(&self, call: Call) -> Result<Reply, Refusal> {
+        self.bridge().ask(call.by(self.principal.clone())).await
+    }
+
+    fn check_rights(&self) -> Result<(), ApiError> {
+        let allows_other_than_root = |_: &_| false;
+        Ok(self.api.logins.accounts().authorize(&self.principal, allows_other_than_root)?)
+    }
+}
+
+/// The JSON body of a change. An empty body counts as `{}`.
+pub(super) struct Body<T>(pub(super) T);
+
+impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &AdminApi) -> Result<Self, ApiError> {
+        let bytes = match timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX)).await {
+            Ok(Ok(bytes)) => bytes,
+            Ok(Err(_)) => {
+                let message = format!("the body is larger than {BODY_BYTES_MAX} bytes, or is incomplete");
+                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+            }
+            Err(_) => return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
+        };
+        let json: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
+        serde_json::from_slice(json).map(Self).map_err(|error| ApiError::bad_request(format!("invalid body: {error}")))
+    }
+}
+
+fn refuse_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
+    // Browsers send this header with every POST. Even the port's own origin is refused: the console changes nothing, and
+    // a page that has pointed its name at this port (DNS rebinding) would pass a comparison with the host.
+    if headers.contains_key(header::ORIGIN) {
+        return Err(forbidden("the admin API accepts no changes from a browser"));
+    }
+    // A form cannot send this type, and a script of another site needs a permission that this port never gives.
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
+    if !media_type.eq_ignore_ascii_case("application/json") {
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "a change needs Content-Type: application/json"));
+    }
+    Ok(())
+}
+
+fn is_on_this_machine(client: &Client) -> bool {
+    client.remote.ip().to_canonical().is_loopback() || client.remote.ip() == client.local.ip()
+}
+
+fn forbidden(message: &str) -> ApiError {
+    ApiError::new(StatusCode::FORBIDDEN, message)
+}
+
+/// The largest real request names five members.
+const BODY_BYTES_MAX: usize = 16 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,0 +1,69 @@
+//! The admin API's handlers for the cluster as a whole: its status, its name and its version.
+
+use triune_console::Cluster;
+use triune_member::api::{Call, Reply};
+use triune_member::system::{MemberRecord, MembershipReply, Op, Query, SystemStore};
+
+use super::access::{Body, Root};
+use super::error::{Answer, ApiError, Json};
+use super::types::{Empty, MemberRelease, Name, Upgrade};
+
+/// Asks all members for their state. This needs no leader.
+pub(super) async fn status(root: Root) -> Json<Cluster> {
+    let cluster = root.api.console.cluster().await;
+    Json(Cluster::clone(&cluster))
+}
+
+pub(super) async fn name(root: Root) -> Answer<Name> {
+    root.catch_up().await?;
+    let Reply::Status(status) = root.read(Call::Status).await? else { return Err(ApiError::unexpected_reply()) };
+    Ok(Json(Name { name: status.cluster_name }))
+}
+
+pub(super) async fn set_name(root: Root, Body(request): Body<Name>) -> Answer<Name> {
+    root.catch_up().await?;
+    root.change(Call::write(Op::SetName(request.name.clone()))).await?;
+    Ok(Json(request))
+}
+
+pub(super) async fn finish_upgrade(root: Root, _: Body<Empty>) -> Answer<Upgrade> {
+    root.catch_up().await?;
+    root.change(Call::RaiseVersion).await?;
+    upgrade(root).await.map_err(ApiError::after_change)
+}
+
+pub(super) async fn upgrade(root: Root) -> Answer<Upgrade> {
+    let reply = root.read(Call::read::<SystemStore>(Query::Versions, true)).await?;
+    let Some(MembershipReply::Versions { cluster, mut members }) = reply.answer() else {
+        return Err(ApiError::unexpected_reply());
+    };
+    members.retain(MemberRecord::is_started);
+
+    let mut upgrade = Upgrade {
+        cluster_version: cluster.0.into(),
+        members: members.iter().map(release_of).collect(),
+        behind: Vec::new(),
+        unreachable: Vec::new(),
+    };
+    let newest = upgrade.newest_version();
+    let own = root.topology().node;
+    let transport = root.bridge().transport();
+    for member in &members {
+        if u32::from(member.version_max().0) < newest {
+            upgrade.behind.push(member.name.clone());
+        }
+        let is_connected = transport.as_ref().is_some_and(|transport| transport.is_connected(member.node()));
+        if member.node() != own && !is_connected {
+            upgrade.unreachable.push(member.name.clone());
+        }
+    }
+    Ok(Json(upgrade))
+}
+
+fn release_of(member: &MemberRecord) -> MemberRelease {
+    MemberRelease {
+        name: member.name.clone(),
+        release: member.version.clone(),
+        cluster_version_max: member.version_max().0.into(),
+    }
+}

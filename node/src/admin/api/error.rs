@@ -1,0 +1,131 @@
+//! Turns the results of the admin API's handlers into HTTP responses with JSON bodies.
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use triune_member::api::{AuthError, Refusal};
+
+use super::types::ErrorBody;
+
+/// The result of most handlers.
+pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+
+/// A response with status 200 and this body.
+pub(super) struct Json<T>(pub(super) T);
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        let headers = [
+            (header::CONTENT_TYPE, "application/json"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::CACHE_CONTROL, "no-store"),
+        ];
+        let text = serde_json::to_string(&self.0).expect("the keys of all maps are strings");
+        (headers, text + "\n").into_response()
+    }
+}
+
+/// A failed request. Status 504 means that the outcome is unknown; after any other, nothing was changed.
+#[derive(Debug)]
+pub(super) struct ApiError {
+    status: StatusCode,
+    message: String,
+}
+
+impl ApiError {
+    pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    /// The request is malformed, and can never succeed.
+    pub(super) fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// The request does not fit the present state of the cluster.
+    pub(super) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, message)
+    }
+
+    /// The member cannot answer now. A retry is safe.
+    pub(super) fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
+    }
+
+    /// The change may have taken effect, or still may.
+    pub(super) fn outcome_unknown(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::GATEWAY_TIMEOUT, message)
+    }
+
+    /// The member's reply has the wrong type for the call, which is a bug in Triune.
+    pub(super) fn unexpected_reply() -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "unexpected reply from the member")
+    }
+
+    /// Reports the refusal of a call that changes nothing.
+    pub(super) fn of_read(refusal: Refusal) -> Self {
+        if refusal.is_outcome_unknown() {
+            return Self::unavailable("the member did not answer in time; the cluster may have no leader");
+        }
+        Self::of_change(refusal)
+    }
+
+    /// Reports the refusal of a call that changes the cluster.
+    pub(super) fn of_change(refusal: Refusal) -> Self {
+        let message = refusal.to_string();
+        match refusal {
+            _ if refusal.is_outcome_unknown() => Self::outcome_unknown(message),
+            Refusal::Auth(error) => error.into(),
+            Refusal::Denied(_) => AuthError::PermissionDenied.into(),
+            Refusal::MemberNotFound | Refusal::NoSuchGroup { .. } => Self::new(StatusCode::NOT_FOUND, message),
+            Refusal::NoLeader | Refusal::NotLeader | Refusal::NeverProposed | Refusal::Busy | Refusal::Stopped => {
+                Self::unavailable(message)
+            }
+            Refusal::Unhealthy => Self::conflict(format!("{message}; start or remove the stopped members first")),
+            _ => Self::conflict(message),
+        }
+    }
+
+    /// Restates the failure of a step that follows a successful change. The client must not take it for a refusal.
+    pub(super) fn after_change(self) -> Self {
+        Self::outcome_unknown(format!("the change was made, but its result cannot be read: {}", self.message))
+    }
+}
+
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        match error {
+            AuthError::NotReady => Self::unavailable("no leader, so this member cannot check logins yet"),
+            AuthError::PermissionDenied => {
+                Self::new(StatusCode::FORBIDDEN, "permission denied; this request needs the role root")
+            }
+            _ => Self::new(StatusCode::UNAUTHORIZED, error.to_string()),
+        }
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let body = ErrorBody { error: self.message, is_outcome_unknown: self.status == StatusCode::GATEWAY_TIMEOUT };
+        let mut response = (self.status, Json(body)).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"triune\""));
+        }
+        response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_may_have_changed_the_cluster_has_an_unknown_outcome() {
+        for refusal in [Refusal::TimedOut, Refusal::Unknown, Refusal::Ended] {
+            assert_eq!(ApiError::of_change(refusal.clone()).status, StatusCode::GATEWAY_TIMEOUT);
+            assert_eq!(ApiError::of_read(refusal).status, StatusCode::SERVICE_UNAVAILABLE);
+        }
+        assert_eq!(ApiError::of_change(Refusal::NeverProposed).status, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(ApiError::of_read(Refusal::NoLeader).after_change().status, StatusCode::GATEWAY_TIMEOUT);
+    }
+}

@@ -1,0 +1,66 @@
+//! The admin API's handlers for SQL sources: their states, resuming a stopped one, and forgetting a removed one.
+
+use std::time::Duration;
+
+use triune_member::api::Call;
+use triune_txn::source::{self, Op, Report};
+
+use super::access::{Body, Root};
+use super::error::{Answer, ApiError, Json};
+use super::types::{Name, SourceStatus};
+
+pub(super) async fn list(root: Root) -> Answer<Vec<SourceStatus>> {
+    root.catch_up().await?;
+    statuses(&root).await
+}
+
+pub(super) async fn resume(root: Root, Body(Name { name }): Body<Name>) -> Answer<Vec<SourceStatus>> {
+    root.catch_up().await?;
+    if !change(&root, Op::resume(name.clone())).await? {
+        return Err(ApiError::conflict(format!("no source named {name} is stopped")));
+    }
+    tracing::warn!(source = name, "an operator has resumed the source");
+    // A wait makes the leader notice at once that the source was resumed. The status shows how it went.
+    let _ = root.api.sources.wait(&name, RESUME_WAIT).await;
+    statuses(&root).await.map_err(ApiError::after_change)
+}
+
+pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> Answer<Vec<SourceStatus>> {
+    root.catch_up().await?;
+    if reports(&root).await?.iter().any(|report| report.name == name && report.is_configured) {
+        return Err(ApiError::conflict(format!("remove --source {name} from all members first")));
+    }
+    if !change(&root, Op::forget(name.clone())).await? {
+        return Err(ApiError::conflict(format!("there is no source named {name}")));
+    }
+    statuses(&root).await.map_err(ApiError::after_change)
+}
+
+/// Returns whether the operation has changed the source's cursor.
+async fn change(root: &Root, op: Op) -> Result<bool, ApiError> {
+    let reply = root.change(Call::write(op)).await?;
+    Ok(matches!(reply.answer(), Some(source::Answer::Changed(true))))
+}
+
+async fn reports(root: &Root) -> Result<Vec<Report>, ApiError> {
+    root.api.sources.reports().await.map_err(|error| ApiError::unavailable(error.to_string()))
+}
+
+async fn statuses(root: &Root) -> Answer<Vec<SourceStatus>> {
+    Ok(Json(reports(root).await?.iter().map(status_of).collect()))
+}
+
+fn status_of(report: &Report) -> SourceStatus {
+    let (state, reason) = report.state();
+    SourceStatus {
+        name: report.name.clone(),
+        state: state.to_owned(),
+        reason: reason.map(str::to_owned),
+        applied: report.cursor.as_ref().map_or(0, |cursor| cursor.applied),
+        backlog: report.backlog.map(|backlog| backlog.transactions),
+        oldest_ms: report.backlog.map(|backlog| backlog.oldest_ms),
+        rejected: report.backlog.map(|backlog| backlog.rejected),
+    }
+}
+
+const RESUME_WAIT: Duration = Duration::from_secs(1);

@@ -1,0 +1,222 @@
+//! The paths and JSON bodies of the admin API. The handlers and the commands both use them, and a command's `--json`
+//! prints the response as it is.
+//!
+//! The responses of `status` and `groups` are [`triune_console::Cluster`] and [`triune_console::Groups`], which the
+//! console's pages and the metrics show too. A request with an unknown field is refused, so a misspelt option is never
+//! ignored. A response may gain fields.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// The paths. `docs/operating/admin-api.md` has the request and the response of each.
+pub(crate) mod path {
+    pub(crate) const LOCATION: &str = "/api";
+    pub(crate) const STATUS: &str = "/api/status";
+    pub(crate) const CLUSTER_NAME: &str = "/api/cluster-name";
+    pub(crate) const UPGRADE: &str = "/api/upgrade";
+    pub(crate) const UPGRADE_FINISH: &str = "/api/upgrade/finish";
+    pub(crate) const GROUPS: &str = "/api/groups";
+    /// [`GROUPS`], with every change that was acknowledged before the request. It needs a leader.
+    pub(crate) const GROUPS_LINEARIZABLE: &str = "/api/groups?linearizable=true";
+    pub(crate) const GROUPS_GROW: &str = "/api/groups/grow";
+    pub(crate) const GROUPS_PACE: &str = "/api/groups/pace";
+    pub(crate) const GROUPS_MOVE: &str = "/api/groups/move";
+    pub(crate) const GROUPS_RECOVER: &str = "/api/groups/recover";
+    pub(crate) const MEMBERS_REMOVE: &str = "/api/members/remove";
+    pub(crate) const MEMBERS_KEEP: &str = "/api/members/keep";
+    pub(crate) const SLOTS: &str = "/api/slots";
+    pub(crate) const SLOTS_MOVE: &str = "/api/slots/move";
+    pub(crate) const SLOTS_REBALANCE: &str = "/api/slots/rebalance";
+    pub(crate) const SOURCES: &str = "/api/sources";
+    pub(crate) const SOURCES_RESUME: &str = "/api/sources/resume";
+    pub(crate) const SOURCES_FORGET: &str = "/api/sources/forget";
+}
+
+/// The body of every response whose status is 400 or above.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct ErrorBody {
+    /// What went wrong, for people.
+    pub(crate) error: String,
+    /// Whether the change may have taken effect, or still may. If false, nothing was changed.
+    pub(crate) is_outcome_unknown: bool,
+}
+
+/// Where a member's admin API is. The etcd port and the admin port both answer with it, without a login.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Location {
+    /// Lets a command check that it has found the admin port of the same cluster. All zeros until the member has joined.
+    pub(crate) cluster_id: String,
+    /// Whether removing a member takes a drain, which a command can only follow through the admin API.
+    pub(crate) has_data_groups: bool,
+    /// Whether the port that answered is the admin port.
+    pub(crate) is_admin_port: bool,
+    /// `None` if the admin port is off.
+    pub(crate) admin_port: Option<u16>,
+    /// `None` if the admin port listens on the address that the client has connected to.
+    pub(crate) admin_ip: Option<IpAddr>,
+}
+
+/// The body of a change that has no parameters.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Empty {}
+
+/// The name of the cluster or of a source. A cluster without a name has the empty one.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Name {
+    pub(crate) name: String,
+}
+
+/// How far a rolling upgrade is.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Upgrade {
+    pub(crate) cluster_version: u32,
+    /// The members that have started.
+    pub(crate) members: Vec<MemberRelease>,
+    /// The names of the members that do not understand the newest version of any member.
+    pub(crate) behind: Vec<String>,
+    /// The names of the members that the answering member is not connected to.
+    pub(crate) unreachable: Vec<String>,
+}
+
+/// The binary that a member last started with.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct MemberRelease {
+    pub(crate) name: String,
+    pub(crate) release: String,
+    /// The newest cluster version that the release understands.
+    pub(crate) cluster_version_max: u32,
+}
+
+impl Upgrade {
+    /// Returns the version that finishing the upgrade would set.
+    pub(crate) fn newest_version(&self) -> u32 {
+        self.members.iter().map(|member| member.cluster_version_max).fold(self.cluster_version, u32::max)
+    }
+}
+
+/// Adds data groups until there are `data_groups`. It is safe to repeat.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GrowGroups {
+    pub(crate) data_groups: u32,
+}
+
+/// Changes how groups move. A missing field keeps its value.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SetPace {
+    pub(crate) bytes_per_s: Option<u64>,
+    pub(crate) is_paused: Option<bool>,
+}
+
+/// Begins to move a group.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MoveGroup {
+    pub(crate) group: u32,
+    /// The names of all its voters after the move. The first should lead.
+    pub(crate) to: Vec<String>,
+}
+
+/// Continues a data group whose majority is permanently lost.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RecoverGroup {
+    pub(crate) group: u32,
+    /// Must be true. It confirms that the data of the stopped voters is lost.
+    #[serde(default)]
+    pub(crate) force: bool,
+    /// Whether to continue with empty partitions if no voter is left.
+    #[serde(default)]
+    pub(crate) allow_empty: bool,
+    /// The name of the member whose replica continues, if several are left.
+    pub(crate) from: Option<String>,
+}
+
+/// The result of [`RecoverGroup`]. Members appear by name.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Recovered {
+    /// The member on which the group continues.
+    pub(crate) survivor: String,
+    /// The voters before the recovery, as far as they are still members.
+    pub(crate) former_voters: Vec<String>,
+}
+
+/// Selects the member to remove or to keep.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SelectMember {
+    /// A name, or an ID in hexadecimal. With the prefix `0x` it is always an ID.
+    pub(crate) member: String,
+}
+
+/// A removal that the cluster has accepted.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Removal {
+    /// The member's ID, as in the list of groups.
+    pub(crate) id: String,
+    /// Whether the removal has already ended. If not, it has when the list of groups lacks the member.
+    pub(crate) is_removed: bool,
+}
+
+/// The cache's slot map.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Slots {
+    pub(crate) ranges: Vec<SlotRange>,
+    /// The move in progress, then the moves that wait.
+    pub(crate) moves: Vec<SlotMove>,
+    /// Whether more than one group has slots once all moves have ended.
+    pub(crate) is_spread: bool,
+}
+
+/// Consecutive slots of one group.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SlotRange {
+    /// Such as `0-4095`.
+    pub(crate) slots: String,
+    pub(crate) count: u64,
+    pub(crate) group: u32,
+    /// The name of the group's leader, if it has one.
+    pub(crate) owner: Option<String>,
+}
+
+/// Consecutive slots on their way to `group`.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SlotMove {
+    /// `moving` or `waiting`.
+    pub(crate) state: String,
+    /// Such as `0-4095`.
+    pub(crate) slots: String,
+    pub(crate) count: u64,
+    pub(crate) group: u32,
+}
+
+/// Begins to move the slots from `first` to `last`, both included, to the group `to`.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MoveSlots {
+    pub(crate) first: u16,
+    pub(crate) last: u16,
+    pub(crate) to: u32,
+}
+
+/// The state of one SQL source. The last three fields are `None` if its database does not answer.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SourceStatus {
+    pub(crate) name: String,
+    /// `running`, `starting`, `waiting`, `stopped` or `removed`.
+    pub(crate) state: String,
+    /// Why the source waits or has stopped.
+    pub(crate) reason: Option<String>,
+    /// The number of SQL transactions that have taken effect.
+    pub(crate) applied: u64,
+    /// The number of committed SQL transactions that wait.
+    pub(crate) backlog: Option<u64>,
+    /// The age of the oldest transaction that waits.
+    pub(crate) oldest_ms: Option<u64>,
+    /// The number of transactions in the database's table of rejections.
+    pub(crate) rejected: Option<u64>,
+}

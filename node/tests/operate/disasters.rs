@@ -126,11 +126,10 @@ impl Placed {
         let founders = members.min(5);
         let mut placed = Self { cluster: Cluster::prepare_sized(SERVER, founders), running: (0..founders).collect() };
         (0..founders).for_each(|at| placed.cluster.launch(at));
+        (0..founders).for_each(|at| placed.cluster.await_ready(at));
         placed.balance();
         let endpoint = placed.endpoint();
-        until("all have announced themselves", || {
-            triune(&[&"group", &"add", &groups.to_string(), &"--endpoints", &endpoint]).ok()
-        });
+        triune(&[&"group", &"add", &groups.to_string(), &"--timeout=30", &"--endpoints", &endpoint]).unwrap();
         (founders..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();

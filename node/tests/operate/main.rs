@@ -9,6 +9,7 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
+mod admin_api;
 mod backup;
 mod bad_bytes;
 mod bad_start;

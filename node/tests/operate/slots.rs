@@ -178,6 +178,6 @@ fn restart_and_remove(protocol: &'static str) {
     cluster.launch(second);
 
     let leaving = owner(&cluster);
-    until("the owner is removed", || run(&cluster, leaving, &format!("member remove m{leaving}")).ok());
+    crate::admin_api::once_voters_are_stable(|| run(&cluster, leaving, &format!("member remove m{leaving}"))).unwrap();
     assert_eq!(call(&cluster, (leaving + 1) % 3, "GET k"), "$4 kept");
 }

@@ -105,6 +105,8 @@ async fn client_commands_log_in_with_a_password_or_a_certificate() {
         format!("member list --timeout 60 --endpoints {etcd}"),
         format!("bench etcd --ops 5 --clients 1 --warmup-seconds 0 --endpoints {etcd}"),
         format!("produce t -b {kafka}"),
+        format!("cluster-name shop --timeout 60 --endpoints {etcd}"),
+        format!("status --timeout 60 --endpoints {}", member.cluster.admin_addrs()[0]),
     ] {
         let run = |options: &str| member.triune(&format!("{command} {options}"), "record");
         run("--cacert ca --user root --password secret").unwrap();

@@ -180,7 +180,8 @@ where
         if role == Role::Coordinator {
             boot = Some(recovered.boot);
         }
-        let (last, mut out) = (recovered.last_seq, Effects::default());
+        let last = recovered.last_seq;
+        let mut out = Effects::default();
         let machine = P::recover(role, Arc::clone(&config.machine), now, recovered, &mut out);
         let machine = machine.map_err(|source| StartError::Recover { role, source })?;
         hosts.insert(role, site::Host::new(machine, last, out));

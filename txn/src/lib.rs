@@ -5,7 +5,7 @@
 //! driver, a durable log and ready-made resources.
 //!
 //! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
-//! isolation: resources hold their own locks from prepare to outcome.
+//! isolation: each resource keeps its own locks from the prepare to the outcome.
 //!
 //! The page "What atomic commit costs" of the book compares the protocols, with measured messages and log writes.
 //!

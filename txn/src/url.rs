@@ -28,7 +28,8 @@ pub(crate) fn parse(text: &str, schemes: [&str; 2], names: &[&'static str]) -> R
 /// Pairs each host with its port.
 pub(crate) fn hosts(options: &Options, port_default: u16) -> Result<Vec<(String, u16)>, UrlError> {
     let list = |name| options.get(name).map_or("", String::as_str).split(',').collect::<Vec<_>>();
-    let (hosts, ports) = (list("host"), list("port"));
+    let hosts = list("host");
+    let ports = list("port");
     if ports.len() != 1 && ports.len() != hosts.len() {
         return Err(UrlError("give one port, or one for each host".into()));
     }
@@ -62,7 +63,8 @@ fn split_url(url: &str) -> Result<Vec<(String, String)>, UrlError> {
     let (login, addresses) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let (hosts, ports): (Vec<_>, Vec<_>) = addresses.split(',').map(split_address).unzip();
-    let (hosts, ports) = (hosts.join(","), ports.join(","));
+    let hosts = hosts.join(",");
+    let ports = ports.join(",");
     let mut pairs =
         vec![("user", user), ("password", password), ("host", &hosts), ("port", &ports), ("dbname", database)];
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -79,22 +81,24 @@ fn split_address(address: &str) -> (&str, &str) {
     }
 }
 
+/// Replaces each `%XX` by its byte.
 fn decode(text: &str) -> Result<String, UrlError> {
     let mut pieces = text.split('%');
     let mut bytes = pieces.next().unwrap_or_default().as_bytes().to_vec();
     for piece in pieces {
         let digits = piece.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        bytes.push(
-            digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()).ok_or_else(|| UrlError(ESCAPE.into()))?,
-        );
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        bytes.push(byte.ok_or_else(|| UrlError(ESCAPE.into()))?);
         bytes.extend(piece.bytes().skip(2));
     }
     String::from_utf8(bytes).map_err(|_| UrlError("a value is not UTF-8".into()))
 }
 
+/// Splits `name=value name='quoted value'`. A backslash escapes the next character.
 fn split_pairs(text: &str, scheme: &str) -> Result<Vec<(String, String)>, UrlError> {
     let syntax = || UrlError(format!("expected {scheme}user@host:port/database, or pairs such as host=db user=triune"));
-    let (mut pairs, mut rest) = (Vec::new(), text.trim_start());
+    let mut pairs = Vec::new();
+    let mut rest = text.trim_start();
     while pairs.is_empty() || !rest.is_empty() {
         let (name, after) = rest.split_once('=').filter(|(name, _)| !name.contains("://")).ok_or_else(syntax)?;
         let is_quoted = after.trim_start().starts_with('\'');
@@ -105,7 +109,11 @@ fn split_pairs(text: &str, scheme: &str) -> Result<Vec<(String, String)>, UrlErr
         let mut value = String::new();
         loop {
             match chars.next() {
-                Some('\\') => value.extend(chars.next()),
+                Some('\\') => {
+                    if let Some(escaped) = chars.next() {
+                        value.push(escaped);
+                    }
+                }
                 Some('\'') if is_quoted => break,
                 Some(c) if is_quoted || !c.is_whitespace() => value.push(c),
                 None if is_quoted => return Err(UrlError("a quote is not closed".into())),

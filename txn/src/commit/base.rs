@@ -100,7 +100,8 @@ impl Base {
             REFUSED => Self::Refused { txn: f.txn()? },
             DECIDE => Self::Decide { txn: f.txn()?, mark: f.mark()?, outcome: f.outcome()? },
             COLLECT => {
-                let (mark, txns) = (f.mark()?, f.txns()?);
+                let mark = f.mark()?;
+                let txns = f.txns()?;
                 if txns.len() != f.commits.len() {
                     return Err(WireError::Malformed { field: "outcomes" });
                 }

@@ -253,7 +253,8 @@ mod tests {
 
     #[test]
     fn fields_come_back_as_they_went() {
-        let (txn, nodes) = (TxnId::new(NodeId(7), 2, 9), vec![NodeId(1), NodeId(2)]);
+        let txn = TxnId::new(NodeId(7), 2, 9);
+        let nodes = vec![NodeId(1), NodeId(2)];
         let fields = Fields::about(0, txn).with_mark(txn.mark()).with_participants(&nodes).with_outcome(Outcome::Abort);
         let fields = Fields::read(fields.with_txns([txn, txn].into_iter()).to_bytes()).unwrap();
         assert_eq!((fields.txn(), fields.mark()), (Ok(txn), Ok(txn.mark())));

@@ -94,7 +94,9 @@ impl<'a> Digest<'a> {
 
     /// Adds a set, independently of the order of its elements.
     pub fn unordered<T>(&mut self, set: impl IntoIterator<Item = T>, mut one: impl FnMut(&mut Self, T)) {
-        let (mut count, mut low, mut high) = (0, 0_u64, 0_u64);
+        let mut count = 0;
+        let mut low = 0_u64;
+        let mut high = 0_u64;
         for element in set {
             let mut alone = Self { names: self.names, ..Self::default() };
             one(&mut alone, element);

@@ -50,7 +50,8 @@ impl Journal {
 
     /// Replaces the log with `records`, without forcing the write.
     pub fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
-        (self.records, self.is_full) = (0, false);
+        self.records = 0;
+        self.is_full = false;
         self.write(records, Urgency::Lazy, true, out)
     }
 

@@ -339,7 +339,8 @@ fn encode_redo(keys: &[Bytes], writes: &Writes) -> Redo {
 
 fn decode_redo(redo: Redo) -> Result<(Vec<Bytes>, Writes), WireError> {
     let KvWork { ops } = KvWork::decode(redo)?;
-    let (keys, mut writes) = (ops.iter().map(|op| op.key().clone()).collect(), Writes::new());
+    let keys = ops.iter().map(|op| op.key().clone()).collect();
+    let mut writes = Writes::new();
     for op in ops {
         match op {
             KvOp::Put { key, value } => drop(writes.insert(key, Some(value))),

@@ -141,7 +141,9 @@ where
         mut completions: UnboundedReceiver<ResourceAnswer>,
     ) -> DriverExit {
         let transport = Arc::clone(&self.transport);
-        let (mut frames, mut asked, mut done) = (Vec::new(), Vec::new(), Vec::new());
+        let mut frames = Vec::new();
+        let mut asked = Vec::new();
+        let mut done = Vec::new();
         loop {
             if let Err(error) = self.turn() {
                 return self.on_log_failed(error);

@@ -47,7 +47,8 @@ impl WalLog {
 
     fn read(&self, stream: StreamId, first: Index, last: Index, records: &mut Vec<Bytes>) -> Result<(), LogError> {
         let Some(wal) = &self.wal else { return Err(poisoned()) };
-        let (reader, mut next) = (wal.reader(), first);
+        let reader = wal.reader();
+        let mut next = first;
         while next <= last {
             let entries = reader.read(stream, next..=last, READ_BYTES);
             let entries = entries.map_err(|error| LogError::Damaged { what: error.to_string() })?;
@@ -83,7 +84,8 @@ impl DecisionLog for WalLog {
             };
             return Err(LogError::Damaged { what });
         }
-        let (mut records, mut upto) = (Vec::new(), found.base.index);
+        let mut records = Vec::new();
+        let mut upto = found.base.index;
         if let Some(state) = &found.state {
             let checkpoint = decode_checkpoint(state.clone(), &mut records).filter(|end| *end <= found.last.index);
             let replaces_upto =

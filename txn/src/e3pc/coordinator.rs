@@ -104,7 +104,8 @@ impl Coordinator {
 
     /// Returns the status of each transaction.
     pub fn view(&self) -> View {
-        let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
+        let txns = self.ledger.views();
+        let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
@@ -205,7 +206,8 @@ impl Coordinator {
     }
 
     fn on_voted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
-        let (me, count) = (self.me(), self.ledger.participants(txn).len());
+        let me = self.me();
+        let count = self.ledger.participants(txn).len();
         let resend = self.ledger.config.resend;
         #[cfg(feature = "mutants")]
         let is_twice_mutant = self.ledger.config.has(crate::commit::Mutant::VoteCountedTwice);
@@ -255,7 +257,8 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        let (collection, attempts_max) = (self.ledger.collection(), self.ledger.config.vote_attempts);
+        let collection = self.ledger.collection();
+        let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
                 self.ledger.on_collection_timeout(now, out);
@@ -274,12 +277,14 @@ impl Coordinator {
 
     /// Sends or resends the work to participants that have not voted.
     fn prepare(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (mark, resend) = (self.ledger.mark(), self.ledger.config.resend);
+        let mark = self.ledger.mark();
+        let resend = self.ledger.config.resend;
         let participants = self.ledger.participants(txn).to_vec();
         let Some(OpenTxn { site, voting: Some(voting) }) = self.ledger.txn_state(txn) else { return };
         voting.attempts += 1;
         for Branch { node, body } in voting.branches.iter().filter(|branch| !voting.voted.contains(&branch.node)) {
-            let (participants, body) = (participants.clone(), body.clone());
+            let participants = participants.clone();
+            let body = body.clone();
             let msg = Base::Prepare { txn, mark, participants, body };
             out.send(txn, Address::participant(*node), msg.into(), site.after);
         }

@@ -113,7 +113,8 @@ impl Wire for Msg {
 
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let f = Fields::read(bytes)?;
-        let (attempt, state) = (Attempt(f.attempt), State::decode(&f)?);
+        let attempt = Attempt(f.attempt);
+        let state = State::decode(&f)?;
         Ok(match f.kind {
             VOTED => Self::Voted { txn: f.txn()? },
             ELECT => Self::Elect { txn: f.txn()?, mark: f.mark()?, attempt },

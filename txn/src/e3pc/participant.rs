@@ -260,7 +260,8 @@ impl Sites for Participant {
     }
 
     fn decided(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
-        let (me, mark) = (self.me(), self.mark(txn));
+        let me = self.me();
+        let mark = self.mark(txn);
         let others = self.participants(txn).into_iter().chain([Address::coordinator(txn.coordinator)]);
         for to in others.filter(|to| *to != me) {
             out.send(txn, to, Base::Decide { txn, mark, outcome }.into(), IoSeq::NONE);

@@ -53,7 +53,9 @@ pub(super) fn on_elect<S: Sites>(
         wait(sites, now, txn, 1);
     }
     let Some(site) = sites.site(txn) else { return };
-    let (state, last_attempt, after) = (site.state, site.last_attempt, site.after);
+    let state = site.state;
+    let last_attempt = site.last_attempt;
+    let after = site.after;
     out.send(txn, from, Msg::Report { txn, attempt, state, last_attempt }, after);
 }
 
@@ -123,7 +125,8 @@ pub(super) fn on_outdated<S: Sites>(sites: &mut S, txn: TxnId, attempt: Attempt,
 
 /// This site's write for `txn` is durable.
 pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-    let (me, quorum) = (sites.me(), quorum_of(sites.participants(txn).len()));
+    let me = sites.me();
+    let quorum = quorum_of(sites.participants(txn).len());
     let Some(site) = sites.site(txn) else { return };
     let next = site.on_own_durable(me, quorum);
     advance_termination(sites, now, txn, next, out);
@@ -144,7 +147,8 @@ pub(super) fn on_timeout<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &
 
 /// Sends the current attempt's message to the sites that have not answered.
 pub(super) fn send_stage<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
-    let (me, mark) = (sites.me(), sites.mark(txn));
+    let me = sites.me();
+    let mark = sites.mark(txn);
     let coordinator = Address::coordinator(txn.coordinator);
     let others = sites.participants(txn).into_iter().chain([coordinator]).filter(|to| *to != me);
     let others: Vec<Address> = others.collect();

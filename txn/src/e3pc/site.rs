@@ -98,7 +98,8 @@ impl Site {
         if is_new {
             self.lead = None;
         }
-        (self.last_elected, self.elected) = (attempt, from);
+        self.last_elected = attempt;
+        self.elected = from;
         self.heard = self.heard.max(attempt);
         is_new
     }
@@ -108,7 +109,8 @@ impl Site {
         assert!(state != State::Wait, "attempts lead to PC or PA");
         self.elect(attempt, from);
         let is_new = (self.last_attempt, self.state) != (attempt, state);
-        (self.last_attempt, self.state) = (attempt, state);
+        self.last_attempt = attempt;
+        self.state = state;
         is_new
     }
 
@@ -209,19 +211,24 @@ impl Site {
     }
 
     pub(super) fn encode(&self, record: Fields) -> Fields {
-        let (node, role) = (self.elected.node.0, self.elected.role as u32);
-        let (last_elected, last_attempt) = (self.last_elected.0, self.last_attempt.0);
+        let node = self.elected.node.0;
+        let role = self.elected.role as u32;
+        let last_elected = self.last_elected.0;
+        let last_attempt = self.last_attempt.0;
         Fields { last_elected, node, role, last_attempt, state: self.state as u32, ..record }
     }
 
     pub(super) fn decode(record: &Fields) -> Result<Self, WireError> {
         let elected = Address { node: record.node()?, role: variant(&Role::ALL, record.role, "role")? };
-        let (last_elected, last_attempt) = (Attempt(record.last_elected), Attempt(record.last_attempt));
+        let last_elected = Attempt(record.last_elected);
+        let last_attempt = Attempt(record.last_attempt);
         let state = State::decode(record)?;
         if last_attempt > last_elected || (last_attempt == NEVER) != (state == State::Wait) {
             return Err(WireError::Malformed { field: "attempt" });
         }
-        let (after, lead, heard) = (IoSeq::NONE, None, last_elected);
+        let after = IoSeq::NONE;
+        let lead = None;
+        let heard = last_elected;
         Ok(Self { last_elected, elected, last_attempt, state, after, lead, heard })
     }
 
@@ -300,7 +307,8 @@ mod tests {
 
     #[test]
     fn a_site_elects_one_site_an_attempt_and_never_an_older_one() {
-        let (first, second) = (Address::participant(NodeId(1)), Address::participant(NodeId(2)));
+        let first = Address::participant(NodeId(1));
+        let second = Address::participant(NodeId(2));
         let mut site = Site::new(Address::coordinator(NodeId(9)));
         assert!(site.elect(Attempt(3), first));
         assert!(!site.elect(Attempt(3), first), "again is not new");

@@ -4,16 +4,18 @@
 //!             ┌───────────── one group has everything ─────────────┐
 //! ready ─▶ locating ─▶ preparing ─── all have voted ──────────▶ deciding ─▶ committing ─▶ done
 //!   ▲                      │ refused, or no answer                 │ refused
-//!   └────── a setback ─ aborting ◀─────────────────────────────────┘
+//!   └─── RetryReason ─ aborting ◀─────────────────────────────────┘
 //! ```
 //! It writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round leave together, and
 //! the next step takes all their answers.
 //!
-//! The first attempt prepares in all groups at once, and waits for no held key. If it meets one, it aborts, and the
-//! later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups above
-//! those in which it holds keys, and no cycle can form.
+//! The first attempt prepares in all groups at once, and does not wait for a locked key. If it meets one, it aborts,
+//! and the later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups
+//! above those in which it has locks, and no cycle can form.
 //!
 //! If a single step needs keys of several groups, *copying* follows locating: see [`Shares::run_on_copies`].
+//!
+//! A *share* is the piece of a store's part that belongs to one group. `shell.rs` makes the calls and reads the clocks.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -30,24 +32,30 @@ use super::{Branch, Committed, Error, Options, Transaction};
 /// Commits one [`Transaction`]. [`Transaction::commit`] runs it against a member, and a simulator can do the same.
 #[derive(Debug)]
 pub struct Coordinator {
+    /// The type of each part, which identifies its reply in [`Committed`].
     kinds: Vec<TypeId>,
+    /// The operation of each part.
     ops: Vec<Op>,
-    /// The place of the part whose keys can be in any group.
-    sharded: Option<(usize, &'static dyn Sharding)>,
+    /// The index and the splitter of the part whose keys can be in any group.
+    split_part: Option<(usize, &'static dyn Splitter)>,
     options: Options,
+    /// Yields the id of each attempt, and the other random numbers.
     ids: Rng,
+    /// Whether an attempt first looks up the groups of the keys. Otherwise it assumes that group 0 has them all.
     locates: bool,
+    /// Whether an attempt takes the groups in ascending order and waits for locked keys.
     is_ordered: bool,
+    /// Whether the client has gone.
     is_abandoned: bool,
-    /// How long the next attempt may hold keys without a decision.
-    hold_ms: u64,
+    /// How long the next attempt may lock keys without a decision.
+    lock_ms: u64,
     phase: Phase,
 }
 
 /// The time of a step.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
-    /// Since the first step.
+    /// The time since the first step.
     pub elapsed: Nanos,
     /// This member's estimate of log time. A wrong one costs an attempt, and is never unsafe.
     pub log_ms: u64,
@@ -66,20 +74,22 @@ pub enum Next {
 
 type Answer = Result<(Header, Reply), Refusal>;
 
+/// The round whose answers the next step takes.
 #[derive(Debug)]
 enum Phase {
     Ready,
     Locating,
     Copying(Box<dyn Shares>),
-    /// With the groups that were asked in this round.
+    /// Phase 1, with the groups that were asked in this round.
     Preparing(Attempt, Vec<GroupId>),
-    /// Without an attempt, the keys were not located.
+    /// The commit point. There is no attempt if the keys were not located.
     Deciding(Option<Attempt>),
     Committing(Attempt, Decided),
-    /// With the reason.
+    /// Phase 2 of a failed attempt, with the reason of the failure.
     Aborting(Refusal),
 }
 
+/// One try at committing the transaction, under an id of its own.
 #[derive(Debug)]
 struct Attempt {
     shares: Box<dyn Shares>,
@@ -89,24 +99,26 @@ struct Attempt {
     votes: BTreeMap<GroupId, Vote>,
 }
 
+/// The decision, and the replies collected so far.
 #[derive(Debug)]
 struct Decided {
     header: Header,
     branch: Branch,
-    /// Those of the parts that are not sharded.
+    /// The replies of the parts that are not split.
     replies: Vec<Reply>,
-    /// Those of the groups that have run their share.
+    /// The replies of the groups that have run their share.
     shares: BTreeMap<GroupId, Reply>,
 }
 
 impl Coordinator {
-    /// `seed` must be random: it yields the transaction's ids. Unless the cluster `has_groups` beside group 0, the
-    /// first attempt does not look where the keys are.
+    /// Creates the coordinator of `transaction`. `seed` must be random, because it yields the ids of the attempts.
+    ///
+    /// `has_groups` says whether the cluster has groups beside group 0. If not, the first attempt skips locating.
     pub fn new(transaction: Transaction, options: Options, seed: u64, has_groups: bool) -> Self {
         let Transaction { parts } = transaction;
         Self {
             kinds: parts.iter().map(|part| part.kind()).collect(),
-            sharded: parts.iter().enumerate().find_map(|(at, part)| Some((at, part.sharding()?))),
+            split_part: parts.iter().enumerate().find_map(|(at, part)| Some((at, part.splitter()?))),
             ops: parts.into_iter().map(|part| part.into_op()).collect(),
             options,
             ids: Rng::new(seed),
@@ -121,7 +133,7 @@ impl Coordinator {
     /// Takes the answers that the last [`Next`] asked for. The first step takes none.
     ///
     /// # Panics
-    /// If they are the answers to other calls.
+    /// If `answers` belong to other calls.
     pub fn step(&mut self, now: Now, mut answers: Vec<Result<(Header, Reply), Refusal>>) -> Next {
         match mem::replace(&mut self.phase, Phase::Ready) {
             Phase::Ready => self.begin(now),
@@ -135,8 +147,10 @@ impl Coordinator {
         }
     }
 
-    /// Says that the client has gone, so no further decision is proposed. Returns whether groups may hold keys. The
-    /// remaining steps then release them, which others would otherwise wait for until the deadline.
+    /// Records that the client has gone, so that no further decision is proposed.
+    ///
+    /// Returns whether groups may have locked keys. If so, go on with the steps: they release the locks, which would
+    /// otherwise block other clients until the deadline.
     pub fn abandon(&mut self) -> bool {
         self.is_abandoned = true;
         match &self.phase {
@@ -147,18 +161,19 @@ impl Coordinator {
     }
 
     fn begin(&mut self, now: Now) -> Next {
-        let Some((_, sharding)) = self.sharded.filter(|_| self.locates) else { return self.decide(now, None) };
+        let Some((_, splitter)) = self.split_part.filter(|_| self.locates) else { return self.decide(now, None) };
         self.phase = Phase::Locating;
-        Next::Calls(vec![sharding.locate()], self.time_left(now))
+        Next::Calls(vec![splitter.locate()], self.time_left(now))
     }
 
     fn on_located(&mut self, now: Now, answer: Answer) -> Next {
-        let (at, sharding) = self.sharded.expect("only a sharded part is located");
+        let (at, splitter) = self.split_part.expect("only a split part is located");
         let op = self.ops.get(at).expect("the part has an operation");
-        let shares = match answer.and_then(|(_, located)| sharding.split(op, located)) {
+        let shares = match answer.and_then(|(_, located)| splitter.split(op, located)) {
             Ok(shares) => shares,
             Err(refusal) => return self.retry(now, definite(refusal)),
         };
+
         let reads = shares.reads();
         if reads.is_empty() {
             return self.begin_attempt(now, shares);
@@ -181,28 +196,33 @@ impl Coordinator {
             [group] if self.ops.len() == 1 => group,
             _ => FIRST_GROUP,
         };
+
         // The transaction must not commit after its client has given up.
         let hold_ms = self.time_left(now).map_or(self.hold_ms, |left| left.as_millis().min(self.hold_ms));
         let prepare = Prepare { id: self.ids.draw(), deadline_ms: now.log_ms + hold_ms, waits: self.is_ordered };
         self.prepare(now, Attempt { shares, home, prepare, votes: BTreeMap::new() })
     }
 
-    /// Phase 1.
+    /// Phase 1: asks the groups that have not voted yet, or decides if all have.
     fn prepare(&mut self, now: Now, attempt: Attempt) -> Next {
         if self.is_abandoned {
             return self.abort(now, &attempt, Vec::new(), Refusal::Late);
         }
+
         let mut asked = attempt.shares.groups();
         asked.retain(|group| *group != attempt.home && !attempt.votes.contains_key(group));
         if asked.is_empty() {
             return self.decide(now, Some(attempt));
         }
+
         let Some(left_ms @ 1..) = attempt.prepare.deadline_ms.checked_sub(now.log_ms) else {
             return self.abort(now, &attempt, Vec::new(), Setback::Late.into());
         };
         if attempt.prepare.waits {
+            // Locks are taken one group at a time, in ascending order. This prevents deadlocks.
             asked.truncate(1);
         }
+
         let call = |&group: &GroupId| self.call(group, Ops::One(attempt.shares.op(group, Some(attempt.prepare))));
         let calls = asked.iter().map(call).collect();
         self.phase = Phase::Preparing(attempt, asked);
@@ -210,20 +230,26 @@ impl Coordinator {
     }
 
     fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
-        let (mut refusals, mut silent) = (Vec::new(), Vec::new());
+        let mut refusals = Vec::new();
+        // The groups that did not answer. Their prepare may have taken effect.
+        let mut silent = Vec::new();
+
         for (group, answer) in answers {
             match answer {
                 Ok((_, reply)) => {
                     attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
                 }
-                // The group has let it wait for a while. It asks again, and keeps the keys of the lower groups.
+                // The group's wait for a lock has run out. The next round asks it again, and keeps the lower locks.
                 Err(refusal) if attempt.prepare.waits && refusal.as_own() == Some(&Setback::Held) => {}
                 Err(refusal) => {
-                    silent.extend(refusal.is_outcome_unknown().then_some(group));
+                    if refusal.is_outcome_unknown() {
+                        silent.push(group);
+                    }
                     refusals.push(definite(refusal));
                 }
             }
         }
+
         // Another attempt is useless if one of the reasons is final.
         match refusals.into_iter().min_by_key(|refusal| refusal.as_own::<Setback>().is_some()) {
             Some(reason) => self.abort(now, &attempt, silent, reason),
@@ -235,11 +261,14 @@ impl Coordinator {
     fn decide(&mut self, now: Now, attempt: Option<Attempt>) -> Next {
         let mut ops = self.ops.clone();
         if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.sharded) {
-            ops.splice(at..=at, shares.groups().contains(home).then(|| shares.op(*home, None)));
+            // The home group runs only its own share of the split part, or nothing of it.
+            let home_share = shares.groups().contains(home).then(|| shares.op(*home, None));
+            ops.splice(at..=at, home_share);
             if !votes.is_empty() {
                 ops.push(DecisionOp::Decide(Decide::new(prepare.id, prepare.deadline_ms, votes)).into());
             }
         }
+
         let home = attempt.as_ref().map_or(FIRST_GROUP, |attempt| attempt.home);
         // The caller of an empty transaction still needs a header.
         let call = if ops.is_empty() { Call::Health } else { self.call(home, Ops::All(ops)) };
@@ -255,12 +284,14 @@ impl Coordinator {
             (Err(refusal), Some(attempt)) => return self.abort(now, attempt, Vec::new(), attempt.explain(refusal)),
             (Err(refusal), None) => return self.retry(now, refusal),
         };
+
         let (branch, replies) = match reply {
             Reply::Commit { succeeded, replies } => (Branch::of(succeeded), replies),
             Reply::Health => (Branch::Success, Vec::new()),
             other => unreachable!("the member answered a commit with {other:?}"),
         };
         let mut decided = Decided { header, branch, replies, shares: BTreeMap::new() };
+
         let (Some(attempt), Some((at, _))) = (attempt, self.sharded) else { return self.done(decided) };
         if attempt.shares.groups().contains(&attempt.home) {
             decided.shares.insert(attempt.home, decided.replies.remove(at));
@@ -278,6 +309,7 @@ impl Coordinator {
             self.phase = Phase::Committing(attempt, decided);
             return Next::Calls(calls, None);
         }
+
         // This member lacks a group's results if it has received that entry inside a snapshot.
         let merged = attempt.shares.merge(decided.branch, mem::take(&mut decided.shares));
         let (Some(reply), Some((at, _))) = (merged, self.sharded) else {
@@ -291,10 +323,13 @@ impl Coordinator {
         let mut failure = None;
         for (group, answer) in attempt.unfinished(&decided).into_iter().zip(answers) {
             match answer {
-                Ok((_, reply)) => _ = decided.shares.insert(group, reply),
+                Ok((_, reply)) => {
+                    decided.shares.insert(group, reply);
+                }
                 Err(refusal) => failure = Some(refusal),
             }
         }
+
         match failure {
             None => self.commit(attempt, decided),
             Some(Refusal::Stopped | Refusal::Ended) => Next::Done(Err(Error::Unknown(Refusal::Ended))),
@@ -306,10 +341,10 @@ impl Coordinator {
         }
     }
 
-    /// Phase 2 of an attempt that has no decision and will get none. `silent` groups may hold its keys too.
+    /// Phase 2 of an attempt that has no decision and will get none. The `silent` groups may have locks too.
     fn abort(&mut self, now: Now, attempt: &Attempt, silent: Vec<GroupId>, reason: Refusal) -> Next {
-        let holders = attempt.votes.keys().copied().chain(silent);
-        let calls: Vec<Call> = holders.map(|group| attempt.finish(group, None)).collect();
+        let prepared = attempt.votes.keys().copied().chain(silent);
+        let calls: Vec<Call> = prepared.map(|group| attempt.finish(group, None)).collect();
         if calls.is_empty() {
             return self.retry(now, reason);
         }
@@ -317,18 +352,19 @@ impl Coordinator {
         Next::Calls(calls, Some(ABORT_WAIT))
     }
 
-    /// Follows an attempt that has changed nothing.
-    fn retry(&mut self, now: Now, reason: Refusal) -> Next {
-        let Some(&setback) = reason.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(reason))) };
+    /// Starts another attempt after one that changed nothing, or ends the transaction if `refusal` is final.
+    fn retry(&mut self, now: Now, refusal: Refusal) -> Next {
+        let Some(&reason) = refusal.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(refusal))) };
         if self.is_abandoned || self.has_given_up(now) {
-            return Next::Done(Err(Error::Refused(match setback {
+            return Next::Done(Err(Error::Refused(match reason {
                 Setback::Late => Refusal::NeverProposed,
-                Setback::Stale => reason,
+                Setback::Stale => refusal,
                 _ => Refusal::Busy,
             })));
         }
+
         self.locates = true;
-        match setback {
+        match reason {
             // The group's leader lets the next attempt wait, so it needs no pause.
             Setback::Held => {
                 self.is_ordered = true;
@@ -348,8 +384,13 @@ impl Coordinator {
         Next::Done(Ok(Committed { header, branch, replies }))
     }
 
+    /// Returns a write that runs with the client's rights.
     fn call(&self, group: GroupId, ops: Ops) -> Call {
-        self.options.principal.clone().into_iter().fold(Call::Write { group, ops }, Call::by)
+        let call = Call::Write { group, ops };
+        match &self.options.principal {
+            Some(principal) => call.by(principal.clone()),
+            None => call,
+        }
     }
 
     fn time_left(&self, now: Now) -> Option<Nanos> {
@@ -362,11 +403,12 @@ impl Coordinator {
 }
 
 impl Attempt {
-    /// It needs no rights. A revocation must not leave the keys held.
+    /// Returns the call of phase 2. It names no user, so that a revoked right cannot leave the keys locked.
     fn finish(&self, group: GroupId, outcome: Option<Branch>) -> Call {
         Call::Write { group, ops: Ops::One(self.shares.finish(self.prepare.id, outcome)) }
     }
 
+    /// Lists the groups that have voted but not yet run their share.
     fn unfinished(&self, decided: &Decided) -> Vec<GroupId> {
         self.votes.keys().copied().filter(|group| !decided.shares.contains_key(group)).collect()
     }
@@ -379,7 +421,7 @@ impl Attempt {
     }
 }
 
-/// Before the decision, a call without an answer cannot have committed anything.
+/// Replaces "outcome unknown" by a definite refusal. Before the decision, no call can have committed anything.
 fn definite(refusal: Refusal) -> Refusal {
     match refusal {
         Refusal::TimedOut | Refusal::Unknown | Refusal::NeverProposed => Setback::Late.into(),
@@ -388,9 +430,10 @@ fn definite(refusal: Refusal) -> Refusal {
     }
 }
 
-/// How long the keys stay held if the coordinator dies in its first attempt.
+/// How long the keys stay locked if the coordinator dies in its first attempt.
 const HOLD_MS_MIN: u64 = 1_000;
 /// No attempt begins after this. It is longer than an election, and than the pause for a backup whose member dies.
 const PATIENCE: Nanos = Nanos::from_secs(10);
+/// The time limit of an abort.
 const ABORT_WAIT: Nanos = Nanos::from_secs(1);
 const RETRY_PAUSE: Nanos = Nanos::from_millis(20);

@@ -30,7 +30,7 @@ use super::{Branch, Participant, limits};
 /// The cursors' part of a transaction. Its result is the value of each step's cursor just before the step.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CursorTxn {
-    /// All must hold for the success branch. They see the cursors as they were before the transaction.
+    /// The conditions of the success branch. They see the cursors as they were before the transaction.
     #[prost(message, repeated, tag = "1")]
     pub guards: Vec<CursorGuard>,
     #[prost(message, repeated, tag = "2")]
@@ -39,10 +39,10 @@ pub struct CursorTxn {
     failure: Vec<CursorStep>,
 }
 
-/// Holds if a cursor has not passed a value.
+/// A compare that is true if a cursor has not passed a value.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CursorGuard {
-    /// From 1 to 512 bytes.
+    /// The cursor's name, of 1 to 512 bytes.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The highest value that passes.
@@ -53,29 +53,32 @@ pub struct CursorGuard {
 /// Reads a cursor, and may replace it.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CursorStep {
-    /// From 1 to 512 bytes.
+    /// The cursor's name, of 1 to 512 bytes.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new value. 0 deletes the cursor, and `None` leaves it.
     #[prost(uint64, optional, tag = "2")]
     pub value: Option<u64>,
-    /// The new value expires after this long. Without it, it stays.
+    /// How long the new value lives. With `None` it never expires.
     #[prost(uint64, optional, tag = "3")]
     pub ttl_ms: Option<u64>,
 }
 
 /// The store of cursors, in group 0. Its query is a name and a log time in ms.
 ///
-/// Rights are granted as `.triune/cursor/<name>`. A guard needs the right to write, because it is useless without.
+/// Rights are granted as `.triune/cursor/<name>`. A guard needs the right to write, because it only serves a write.
 #[derive(Debug, Default)]
 pub struct Cursors {
     cursors: BTreeMap<Arc<str>, Cursor>,
+    /// The cursors that expire, earliest first.
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// The sum of all jumps of log time. Deadlines are stored without it, so a jump moves none of them.
     jumped_ms: u64,
+    /// The sum of [`cost`] over all cursors.
     bytes: u64,
     bytes_max: u64,
     digest: u64,
+    /// The names of the rows that the next flush writes or deletes.
     changed: BTreeSet<Arc<str>>,
 }
 
@@ -102,7 +105,8 @@ impl Engine for Cursors {
     const CAN_BE_ADDED: bool = true;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self, StateError> {
-        let (mut cursors, mut damaged) = (Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() }, None);
+        let mut cursors = Self { bytes_max: limits::CURSOR_BYTES.default, ..Self::default() };
+        let mut damaged = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
                 (Ok(""), Ok(row)) => cursors.jumped_ms = row.value,
@@ -156,7 +160,8 @@ impl Engine for Cursors {
     }
 
     fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, held: bool) -> Outcome<Vec<u64>> {
-        let (steps, now_ms) = (txn.branch(held), origin.stamp_ms);
+        let steps = txn.branch(held);
+        let now_ms = origin.stamp_ms;
         for name in Vec::from_iter(self.removable(steps, now_ms).cloned()) {
             self.remove(&name);
         }
@@ -179,8 +184,11 @@ impl Engine for Cursors {
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
         for name in mem::take(&mut self.changed) {
-            let jumps = name.is_empty().then_some(Cursor { value: self.jumped_ms, deadline_ms: None });
-            let row = jumps.or_else(|| self.cursors.get(&name).copied());
+            let row = if name.is_empty() {
+                Some(Cursor { value: self.jumped_ms, deadline_ms: None })
+            } else {
+                self.cursors.get(&name).copied()
+            };
             batch.ops.push((TABLE, Bytes::copy_from_slice(name.as_bytes()), row.map(|row| row.encode_to_vec().into())));
         }
     }
@@ -205,7 +213,7 @@ impl LeaderState for Cursors {
     type Response = NoResponse;
 }
 
-/// The leader of the cursors is asked nothing.
+/// The response type of a store whose leader takes no requests.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct NoResponse {}
 
@@ -221,6 +229,7 @@ impl Cursors {
         self.cursors.get(name).filter(is_live).map_or(0, |cursor| cursor.value)
     }
 
+    /// Applies one step, and returns the value that the cursor had before.
     fn run(&mut self, step: &CursorStep, now_ms: u64) -> u64 {
         let before = self.value(&step.name, now_ms);
         if let Some(value) = step.value {
@@ -236,14 +245,18 @@ impl Cursors {
     }
 
     fn insert(&mut self, name: Arc<str>, cursor: Cursor) {
-        (self.bytes, self.digest) = (self.bytes + cost(&name), self.digest ^ cursor.hash(&name));
-        self.deadlines.extend(cursor.deadline_ms.map(|at_ms| (at_ms, Arc::clone(&name))));
+        self.bytes += cost(&name);
+        self.digest ^= cursor.hash(&name);
+        if let Some(at_ms) = cursor.deadline_ms {
+            self.deadlines.insert((at_ms, Arc::clone(&name)));
+        }
         self.cursors.insert(name, cursor);
     }
 
     fn remove(&mut self, name: &str) {
         let Some((name, cursor)) = self.cursors.remove_entry(name) else { return };
-        (self.bytes, self.digest) = (self.bytes - cost(&name), self.digest ^ cursor.hash(&name));
+        self.bytes -= cost(&name);
+        self.digest ^= cursor.hash(&name);
         if let Some(at_ms) = cursor.deadline_ms {
             self.deadlines.remove(&(at_ms, Arc::clone(&name)));
         }
@@ -257,6 +270,7 @@ impl Cursors {
         expired.map(|(_, name)| name).take(2 * steps.len() + 16)
     }
 
+    /// Converts log time to the clock of the deadlines, which leaves out the jumps.
     const fn own_time(&self, log_ms: u64) -> u64 {
         log_ms.saturating_sub(self.jumped_ms)
     }
@@ -382,7 +396,8 @@ mod tests {
                 value: below(5).checked_sub(1),
                 ttl_ms: below(20).checked_sub(5),
             };
-            let (success, failure) = (vec![step(), step()], vec![step()]);
+            let success = vec![step(), step()];
+            let failure = vec![step()];
             CursorTxn { guards: vec![CursorGuard { name: below(3).to_string(), at_most: below(3) }], success, failure }
         };
         conformance::run::<Cursors>(draw, &[0, 1, 2].map(|name| (name.to_string(), 0)));

@@ -23,7 +23,7 @@
 //!
 //! ```text
 //!                 Coordinator          group 0              each other group
-//! phase 1         ├─ prepare ─────────────────────────────▶ hold the keys, compare, check both branches
+//! phase 1         ├─ prepare ─────────────────────────────▶ lock the keys, compare, check both branches
 //! (voting)        ◀─ vote ─────────────────────────────────┘
 //! commit point    ├─ the votes ──────▶ run the own parts,
 //!                 ◀─ the branch ────── record the decision
@@ -32,16 +32,17 @@
 //! ```
 //! The [`Coordinator`] runs at the member that the client called, and keeps nothing. Its log is the store
 //! [`Decisions`]. Group 0 votes and decides in one entry, like the *last agent* of Samaras et al. ("Two-Phase Commit
-//! Optimizations in a Commercial Distributed Environment", 1995), so its own keys are never held.
+//! Optimizations in a Commercial Distributed Environment", 1995), so its own keys are never locked.
 //!
 //! 1. A transaction commits if and only if group 0 applies its decision. That needs the vote of every other group,
 //!    and a log time up to the transaction's deadline.
-//! 2. A group that has voted can run each branch that it has not vetoed. It holds its keys until it learns the outcome,
-//!    and nothing else reads or changes them. This is strict two-phase locking, so no client sees half a transaction.
+//! 2. A group that has voted can run each branch that it has not vetoed. Its *prepared locks* last until it learns the
+//!    outcome, and nothing else reads or changes those keys. This is strict two-phase locking, so no client sees half a
+//!    transaction.
 //! 3. A group aborts only if the coordinator knows that there will be no decision, or if group 0 has passed the
 //!    deadline without one. Log time never decreases, and safety rests on no other clock.
 //! 4. A decision is forgotten only after every group has applied its prepare and has released the keys.
-//! 5. A transaction waits for keys only in groups above those in which it holds some, so there is no deadlock.
+//! 5. A transaction waits for keys only in groups above those in which it has locks, so there is no deadlock.
 //! 6. If the coordinator stops, the leaders finish the transaction from their own replicas of group 0.
 //!
 //! A single step that needs keys of several groups runs at the coordinator, on copies, before phase 1. Each group's vote
@@ -95,9 +96,9 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
 /// One of the two lists of steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Branch {
-    /// It runs if all compares hold.
+    /// The steps that run if all compares are true.
     Success,
-    /// It runs otherwise.
+    /// The steps that run if a compare is false.
     Failure,
 }
 
@@ -111,7 +112,7 @@ impl Branch {
 /// Compares and steps for any number of stores.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// In the order of their first use, which is the order in which they run.
+    /// The parts in the order of their first use, which is the order in which they run.
     parts: Vec<Box<dyn AnyPart>>,
 }
 
@@ -119,10 +120,13 @@ impl Transaction {
     /// Returns a store's part, to add compares and set options. It is created at its first use.
     pub fn part<P: Participant>(&mut self) -> &mut P {
         let found = self.parts.iter().position(|part| part.kind() == TypeId::of::<P>());
-        let at = found.unwrap_or_else(|| {
-            self.parts.push(Box::new(P::default()));
-            self.parts.len() - 1
-        });
+        let at = match found {
+            Some(at) => at,
+            None => {
+                self.parts.push(Box::new(P::default()));
+                self.parts.len() - 1
+            }
+        };
         let part = self.parts.get_mut(at).and_then(|part| (&mut **part as &mut dyn Any).downcast_mut());
         part.expect("the part was found or added")
     }
@@ -175,7 +179,7 @@ impl From<Error> for Refusal {
 /// The outcome of a transaction.
 #[derive(Debug)]
 pub struct Committed {
-    /// That of the entry which decided the transaction.
+    /// The header of the entry that decided the transaction.
     pub header: Header,
     /// The branch that all stores took.
     pub branch: Branch,
@@ -190,10 +194,10 @@ impl Committed {
     }
 }
 
-/// The part of [`Participant`] that works behind a pointer.
+/// The object-safe part of [`Participant`].
 trait AnyPart: Any + fmt::Debug + Send {
     fn kind(&self) -> TypeId;
-    fn sharding(&self) -> Option<&'static dyn Sharding>;
+    fn splitter(&self) -> Option<&'static dyn Splitter>;
     fn into_op(self: Box<Self>) -> Op;
 }
 
@@ -202,7 +206,7 @@ impl<P: Participant> AnyPart for P {
         TypeId::of::<P>()
     }
 
-    fn sharding(&self) -> Option<&'static dyn Sharding> {
+    fn splitter(&self) -> Option<&'static dyn Splitter> {
         P::SHARDING
     }
 

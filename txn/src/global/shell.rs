@@ -31,16 +31,17 @@ impl Transaction {
     /// Like [`Self::commit`], for a client that has a deadline.
     ///
     /// # Errors
-    /// The same.
+    /// [`Error`] says whether the transaction may have taken effect.
     pub async fn commit_with(self, bridge: &Arc<Bridge>, options: Options) -> Result<Committed, Error> {
         let has_groups = bridge.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
         let needs_leader = options.needs_leader;
         let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
+
         let (client, result) = oneshot::channel();
         let run = run(coordinator, Arc::clone(bridge), needs_leader, client);
         if has_groups {
-            // It must outlive this future if it holds keys. Its calls remain the client's, so that a decision is not
-            // sent again after the client has hung up.
+            // The coordinator must outlive this future, to release its locks. Its calls remain the client's, so that
+            // a decision is not sent again after the client has hung up.
             tokio::spawn(Presence::current().scope(run));
         } else {
             run.await;
@@ -49,20 +50,27 @@ impl Transaction {
     }
 }
 
+/// Steps the coordinator until it is done, and sends the result to `client`.
 async fn run(
     mut coordinator: Coordinator,
     bridge: Arc<Bridge>,
     needs_leader: bool,
     mut client: oneshot::Sender<Result<Committed, Error>>,
 ) {
-    let (began, mut answers) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut answers = Vec::new();
     loop {
         let now = Now { elapsed: began.elapsed().into(), log_ms: bridge.clock.now().log_ms };
         let (calls, within, pause) = match coordinator.step(now, mem::take(&mut answers)) {
             Next::Calls(calls, within) => (calls, within, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
-            Next::Done(result) => return drop(client.send(result)),
+            Next::Done(result) => {
+                // The client may have gone.
+                let _ = client.send(result);
+                return;
+            }
         };
+
         let mut round = pin!(async {
             let started: Vec<_> = calls.into_iter().map(|call| bridge.start(call, within, needs_leader)).collect();
             for call in started {
@@ -74,7 +82,13 @@ async fn run(
         });
         tokio::select! {
             biased;
-            () = client.closed() => if coordinator.abandon() { round.await } else { return },
+            () = client.closed() => {
+            let may_have_locks = coordinator.abandon();
+            if !may_have_locks {
+            return;
+            }
+            round.await;
+            }
             () = &mut round => {}
         }
     }

@@ -1,4 +1,7 @@
-//! What a store does to take part in two-phase commit: it divides its part among the groups, votes, and holds keys.
+//! What a store does to take part in two-phase commit: it divides its part among the groups, votes, and locks keys.
+//!
+//! The coordinator uses [`Splitter`] and [`Shares`], and recovery uses [`Voter`]. The cache implements all three. A
+//! *share* is the piece of the store's part that belongs to one group.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +17,7 @@ pub trait Sharding: fmt::Debug + Sync {
     /// Returns a local read that tells where the keys are. Its answer may be out of date: see [`Setback::Moved`].
     fn locate(&self) -> Call;
 
-    /// Takes the part's operation and the answer to [`Self::locate`].
+    /// Divides `op`, the part's operation, by `located`, the answer to [`Self::locate`].
     ///
     /// # Errors
     /// If a step cannot run with its keys where they are.
@@ -27,32 +30,32 @@ pub trait Shares: fmt::Debug + Send {
     fn groups(&self) -> Vec<GroupId>;
     /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are none.
     fn reads(&self) -> Vec<Call>;
-    /// Runs those steps on the replies to [`Self::reads`], at this log time and with this random number. The shares then
+    /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
     /// carry the writes, and a group whose keys have changed meanwhile refuses with [`Setback::Stale`].
     fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64);
-    /// Returns a group's share. With `prepare`, the operation only holds the keys and votes.
+    /// Returns a group's share. With `prepare`, the operation only locks the keys and votes.
     fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
-    /// Returns `None` if `reply` does not answer a prepare.
+    /// Extracts the vote from the reply to a prepare. Returns `None` for any other reply.
     fn vote(&self, reply: Reply) -> Option<Vote>;
-    /// Like [`Voter::finish`]. Its reply has the results of the branch, even if recovery has run that already.
+    /// Returns the operation of [`Voter::finish`]. Its reply has the branch's results, even if recovery ran it first.
     fn finish(&self, id: u64, outcome: Option<Branch>) -> Op;
     /// Joins the groups' replies into the one that a single group would have given. `None` if one has no results.
     fn merge(&self, branch: Branch, replies: BTreeMap<GroupId, Reply>) -> Option<Reply>;
 }
 
-/// A store that holds keys between its vote and the outcome, as [`Decisions`](super::Decisions) sees it.
+/// A store that locks keys between its vote and the outcome, as [`Decisions`](super::Decisions) sees it.
 ///
-/// Its holds are replicated state. Nothing may read, change, evict or move a key while it is held.
+/// The locks are replicated state. Nothing may read, change, evict or move a key while it is locked.
 pub trait Voter: LeaderState {
-    /// Only the groups below this number can have holds.
+    /// Only the groups below this number can prepare a transaction.
     const GROUPS_MAX: u32;
 
     /// Lists the transactions that this replica has prepared and not finished.
-    fn holds(&self) -> impl Iterator<Item = Hold>;
+    fn prepared(&self) -> impl Iterator<Item = Hold>;
     /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.
     fn last_serial(&self) -> u64;
     /// Returns the operation that runs a branch, or aborts with `None`, and releases the keys. Nothing may refuse it.
-    /// Without such a hold it has no effect.
+    /// It has no effect unless the transaction `id` is prepared.
     fn finish(id: u64, outcome: Option<Branch>) -> Self::Op;
 }
 
@@ -63,7 +66,7 @@ pub struct Prepare {
     pub id: u64,
     /// The last log time at which group 0 can decide to commit.
     pub deadline_ms: u64,
-    /// Whether it may wait for keys that another transaction holds. Otherwise it is refused with [`Setback::Held`].
+    /// Whether the prepare may wait for keys that another transaction has locked. If not, it gets [`Setback::Held`].
     pub waits: bool,
 }
 
@@ -72,7 +75,7 @@ impl Prepare {
     pub const HOLD_MS_MAX: u64 = 16_000;
 }
 
-/// The answer of phase 1. The group holds the keys, and can run each branch that it has not vetoed.
+/// The answer of phase 1. The group has locked the keys, and can run each branch that it has not vetoed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vote {
     /// Counts the group's prepares from 1.
@@ -86,11 +89,11 @@ pub struct Vote {
 /// A transaction that a group has prepared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// As in [`Prepare`].
+    /// The attempt's [`Prepare::id`].
     pub id: u64,
-    /// As in [`Prepare`].
+    /// The attempt's [`Prepare::deadline_ms`].
     pub deadline_ms: u64,
-    /// As in [`Vote`].
+    /// The [`Vote::serial`] with which the group answered.
     pub serial: u64,
 }
 

@@ -43,7 +43,8 @@ impl MariadbOutbox {
             None => self.connector.connect().await?,
         };
         let all_rows = async {
-            let (mut results, mut rows) = (connection.exec_iter(statement, values).await?, Vec::new());
+            let mut results = connection.exec_iter(statement, values).await?;
+            let mut rows = Vec::new();
             while !results.is_empty() {
                 rows.extend(results.collect::<Row>().await?);
             }

@@ -69,7 +69,9 @@ impl Acceptor {
     pub fn recover(config: Arc<Config>, now: Nanos, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let journal = Journal::recovered(from, config.checkpoint_records);
-        let (marks, entries, counts) = (Marks::default(), BTreeMap::new(), BTreeMap::new());
+        let marks = Marks::default();
+        let entries = BTreeMap::new();
+        let counts = BTreeMap::new();
         let mut acceptor = Self { config, journal, marks, entries, counts, is_stopped: false };
         for (index, record) in from.records.iter().enumerate() {
             let read = acceptor.replay(now, record.clone());
@@ -141,7 +143,8 @@ impl Acceptor {
     /// Panics if an invariant does not hold.
     pub fn check_invariants(&self) {
         for (coordinator, count) in &self.counts {
-            let (first, last) = (TxnId::new(*coordinator, 0, 0), TxnId::new(*coordinator, u64::MAX, u64::MAX));
+            let first = TxnId::new(*coordinator, 0, 0);
+            let last = TxnId::new(*coordinator, u64::MAX, u64::MAX);
             assert_eq!(self.entries.range(first..=last).count(), *count, "entries are counted: {coordinator:?}");
         }
         assert_eq!(self.counts.values().sum::<usize>(), self.entries.len(), "nothing else is there");
@@ -182,7 +185,8 @@ impl Acceptor {
             out.event(Event::Misbehaved { from, txn, what: "voted in a transaction without being a participant" });
             return;
         }
-        let (is_faster, coordinator) = (self.config.paxos.faster, Address::coordinator(txn.coordinator));
+        let is_faster = self.config.paxos.faster;
+        let coordinator = Address::coordinator(txn.coordinator);
         #[cfg(feature = "mutants")]
         let takes_late = self.config.has(crate::commit::Mutant::VoteAfterPromise);
         #[cfg(not(feature = "mutants"))]
@@ -232,7 +236,8 @@ impl Acceptor {
         };
         let Some(entry) = self.entries.get(&txn) else { return };
         let prepared = entry.prepared.iter().copied().collect();
-        let (participants, accepted) = (entry.participants.clone(), entry.accepted);
+        let participants = entry.participants.clone();
+        let accepted = entry.accepted;
         out.send(txn, from, Msg::Phase1b { txn, ballot, participants, prepared, accepted }, after);
     }
 

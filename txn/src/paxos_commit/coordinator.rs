@@ -120,7 +120,8 @@ impl Coordinator {
 
     /// Returns the status of each transaction.
     pub fn view(&self) -> View {
-        let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
+        let txns = self.ledger.views();
+        let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
@@ -191,7 +192,8 @@ impl Coordinator {
     /// Phase 2b of ballot 0, all instances in one. With F+1 of them everything is chosen.
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let config = Arc::clone(&self.ledger.config);
-        let (majority, tell) = (config.paxos.acceptors.len() / 2 + 1, !config.paxos.faster);
+        let majority = config.paxos.acceptors.len() / 2 + 1;
+        let tell = !config.paxos.faster;
         let Some(voting) = self.ledger.txn_state(txn) else { return };
         #[cfg(feature = "mutants")]
         let is_twice = config.has(crate::commit::Mutant::VoteCountedTwice) && voting.accepted.contains(&from.node);
@@ -246,7 +248,8 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        let (collection, recovery_scan) = (self.ledger.collection(), self.ledger.recovery_scan());
+        let collection = self.ledger.collection();
+        let recovery_scan = self.ledger.recovery_scan();
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
                 self.ledger.on_collection_timeout(now, out);
@@ -277,7 +280,8 @@ impl Coordinator {
         let Some(voting) = self.ledger.txn_state(txn) else { return };
         voting.attempts += 1;
         for Branch { node, body } in &voting.branches {
-            let (participants, body) = (participants.clone(), body.clone());
+            let participants = participants.clone();
+            let body = body.clone();
             let msg = Base::Prepare { txn, mark, participants, body };
             out.send(txn, Address::participant(*node), msg.into(), voting.after);
         }
@@ -286,7 +290,8 @@ impl Coordinator {
 
     /// Asks the next leader to resolve the transaction.
     fn resolve(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
+        let mark = self.ledger.mark();
+        let config = Arc::clone(&self.ledger.config);
         let participants = self.ledger.participants(txn).to_vec();
         let Some(voting) = self.ledger.txn_state(txn) else { return };
         let turn = voting.resolving.unwrap_or(0);
@@ -303,7 +308,8 @@ impl Coordinator {
         if self.closing.is_empty() {
             return;
         }
-        let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
+        let mark = self.ledger.mark();
+        let config = Arc::clone(&self.ledger.config);
         let oldest = self.recovery_scan.iter().copied().take(self.closing_max());
         if let Some(leader) = config.paxos.leaders.get(self.turn) {
             for txn in oldest.filter(|txn| self.closing.contains(txn)) {
@@ -352,7 +358,8 @@ impl Coordinator {
     /// one, so that it is durable in time.
     fn reserve_for(&mut self, seq: u64, out: &mut Effects<Msg>) -> IoSeq {
         let size = self.block_size();
-        let (block, place) = (seq.saturating_sub(1) / size, seq.saturating_sub(1) % size);
+        let block = seq.saturating_sub(1) / size;
+        let place = seq.saturating_sub(1) % size;
         let after = self.reserve(block, out);
         if size > 1 && place >= size / 2 {
             self.reserve(block.saturating_add(1), out);

@@ -84,7 +84,9 @@ impl Leader {
     /// If the configuration is invalid.
     pub fn recover(config: Arc<Config>, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
-        let (timers, marks, runs) = (Timers::default(), Marks::default(), BTreeMap::new());
+        let timers = Timers::default();
+        let marks = Marks::default();
+        let runs = BTreeMap::new();
         Ok(Self { config, boot: from.boot, timers, marks, runs, decided: 0, rounds_used: 0, is_stopped: false })
     }
 
@@ -354,7 +356,8 @@ impl Leader {
 
     fn raise_mark(&mut self, coordinator: NodeId, mark: Mark) {
         if self.marks.raise(coordinator, mark) {
-            let (first, end) = (TxnId::new(coordinator, 0, 0), TxnId::new(coordinator, mark.incarnation, mark.seq));
+            let first = TxnId::new(coordinator, 0, 0);
+            let end = TxnId::new(coordinator, mark.incarnation, mark.seq);
             let over: Vec<TxnId> = self.runs.range(first..end).map(|(txn, _)| *txn).collect();
             over.into_iter().for_each(|txn| {
                 self.forget(txn);

@@ -182,7 +182,9 @@ impl Wire for Msg {
         if f.kind < OWN_KINDS {
             return Base::from_fields(f).map(Self::Base);
         }
-        let (txn, participants, ballot) = (f.txn()?, f.participants_if_known()?, Ballot::decode(f.ballot));
+        let txn = f.txn()?;
+        let participants = f.participants_if_known()?;
+        let ballot = Ballot::decode(f.ballot);
         Ok(match f.kind {
             PREPARED => Self::Prepared { txn, mark: f.mark()?, participants: f.participants()? },
             ACCEPTED => Self::Accepted { txn },

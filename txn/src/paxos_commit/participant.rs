@@ -159,7 +159,8 @@ impl Participant {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);
         let Some(promise) = self.cohort.promised(txn) else { return };
-        let (participants, after) = (promise.participants.clone(), promise.after);
+        let participants = promise.participants.clone();
+        let after = promise.after;
         for node in config.paxos.acceptors.iter().take(count) {
             let msg = Msg::Prepared { txn, mark, participants: participants.clone() };
             out.send(txn, Address::acceptor(*node), msg, after);
@@ -186,7 +187,9 @@ impl Participant {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);
         let Some(promise) = self.cohort.promised(txn) else { return };
-        let (asked, after, participants) = (promise.asked, promise.after, promise.participants.clone());
+        let asked = promise.asked;
+        let after = promise.after;
+        let participants = promise.participants.clone();
         promise.asked = (asked + 1) % (config.paxos.leaders.len() + 1);
         match asked.checked_sub(1).and_then(|turn| config.paxos.leaders.get(turn)) {
             Some(leader) => {

@@ -31,7 +31,7 @@ use crate::url::{self, Options, UrlError, positive};
 /// defaults to `~/.pgpass`. Files are read for each connection. The book's page on SQL sources lists all options.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Connector {
-    /// Without the hosts. The driver's own loop over them would wait forever at one that accepts and then is silent.
+    /// The settings without the hosts. The driver's own loop over them would wait forever at one that stays silent.
     config: Config,
     hosts: Vec<(String, u16)>,
     tls: Tls,
@@ -46,7 +46,8 @@ impl Connector {
     /// # Errors
     /// [`Error::Connect`], with the reason of each host.
     pub async fn connect(&self) -> Result<Session, Error> {
-        let (mut reasons, mut is_denied) = (Vec::new(), false);
+        let mut reasons = Vec::new();
+        let mut is_denied = false;
         for (host, port) in &self.hosts {
             let attempt = timeout(self.connect_timeout, self.connect_to(host, *port)).await;
             match attempt.unwrap_or(Err(Error::TimedOut(self.connect_timeout))) {
@@ -70,6 +71,7 @@ impl Connector {
             config.password(password);
         }
         let (client, mut connection) = config.connect(self.tls.load().map_err(Error::File)?).await?;
+
         let skipped_standby = Arc::new(AtomicBool::new(false));
         let skipped = Arc::clone(&skipped_standby);
         let task = tokio::spawn(async move {
@@ -257,9 +259,15 @@ fn driver_config(options: &mut Options) -> Result<Config, UrlError> {
     let mut config = Config::new();
     config.user(options.remove("user").unwrap_or_else(|| "triune".into()));
     config.application_name(options.remove("application_name").unwrap_or_else(|| "triune".into()));
-    options.remove("password").map(|password| config.password(password));
-    options.remove("dbname").map(|database| config.dbname(database));
-    options.remove("options").map(|settings| config.options(settings));
+    if let Some(password) = options.remove("password") {
+        config.password(password);
+    }
+    if let Some(database) = options.remove("dbname") {
+        config.dbname(database);
+    }
+    if let Some(settings) = options.remove("options") {
+        config.options(settings);
+    }
     config.target_session_attrs(TargetSessionAttrs::ReadWrite);
     config.channel_binding(match options.remove("channel_binding").as_deref() {
         Some("disable") => ChannelBinding::Disable,

@@ -21,7 +21,7 @@ pub struct PostgresOutbox {
 }
 
 impl PostgresOutbox {
-    /// It connects at the first call.
+    /// Creates the outbox. It connects at the first call.
     pub fn new(connector: Connector) -> Self {
         Self { connector, session: None, hint: None }
     }
@@ -39,7 +39,8 @@ impl PostgresOutbox {
         };
         let mut rows = session.query(statement, values).await.map_err(classify)?;
         self.session = Some(session);
-        Ok((rows.pop().ok_or_else(|| Error::NotInstalled("a function returned no row".into()))?, rows))
+        let last = rows.pop().ok_or_else(|| Error::NotInstalled("a function returned no row".into()))?;
+        Ok((last, rows))
     }
 }
 
@@ -51,6 +52,7 @@ impl Outbox for PostgresOutbox {
         let hint = self.hint.clone();
         let values = [(&transactions_max as _, Type::INT4), (&bytes_max as _, Type::INT4), (&hint as _, Type::TEXT)];
         let (state, calls) = self.query("SELECT * FROM triune.read($1, $2, $3)", &values).await?;
+
         let mut transactions = Vec::<Waiting>::new();
         for row in &calls {
             let id =
@@ -63,6 +65,7 @@ impl Outbox for PostgresOutbox {
                 }
             }
         }
+
         let mark = Mark { cluster: get(&state, "cluster")?, batch: count(&state, "batch")? };
         let more_until = get::<Option<i64>>(&state, "more_until")?.map(i64::cast_unsigned);
         self.hint = get(&state, "hint")?;
@@ -119,7 +122,7 @@ fn count(row: &Row, column: &str) -> Result<u64, Error> {
     get(row, column).map(i64::cast_unsigned)
 }
 
-/// A reason can quote a key. With a NUL, or a character that the database's encoding lacks, every retry would fail.
+/// Escapes all but printable ASCII. A reason can quote a key, and a character that the database lacks fails every retry.
 fn printable(reason: &str) -> String {
     reason
         .chars()

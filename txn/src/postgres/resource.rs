@@ -86,7 +86,8 @@ impl PostgresResource {
     pub fn new(connector: Connector, name: &str) -> Self {
         let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         assert!(is_plain && (1..=100).contains(&name.len()), "{name:?} is not 1 to 100 letters, digits, _ or -");
-        let (prefix, working) = (format!("triune:{name}:"), Semaphore::new(SESSIONS_MAX));
+        let prefix = format!("triune:{name}:");
+        let working = Semaphore::new(SESSIONS_MAX);
         Self { connector, prefix, working, idle: Mutex::default(), prepared: Mutex::default() }
     }
 
@@ -115,7 +116,8 @@ impl PostgresResource {
     /// Runs the body and leaves its transaction open. Returns `None` if it wrote nothing.
     async fn work(&self, session: &Session, txn: TxnId, body: &str) -> Result<Option<Evidence>, Error> {
         // The server does not notice a closed connection while a statement waits, and would keep its locks.
-        let (id, timeout_ms) = (self.id(txn), session.reply_timeout().as_millis());
+        let id = self.id(txn);
+        let timeout_ms = session.reply_timeout().as_millis();
         let begin = format!("BEGIN; SET LOCAL triune.branch = '{id}'; SET LOCAL statement_timeout = {timeout_ms}");
         session.execute(&format!("{begin}; {body}")).await?;
         // The advisory lock shows others which session works on the branch. It is shared, so it never waits.
@@ -129,7 +131,9 @@ impl PostgresResource {
         if !row.try_get::<_, bool>(3)? {
             return Err(Error::Driver("the statements ended the transaction; remove COMMIT and ROLLBACK".into()));
         }
-        let (system, timeline, is_replicated) = (row.try_get(0)?, row.try_get(1)?, row.try_get(4)?);
+        let system = row.try_get(0)?;
+        let timeline = row.try_get(1)?;
+        let is_replicated = row.try_get(4)?;
         Ok(row.try_get::<_, Option<String>>(2)?.map(|xid| Evidence { xid, system, timeline, is_replicated }))
     }
 
@@ -155,7 +159,8 @@ impl PostgresResource {
     }
 
     async fn finish(&self, txn: TxnId, outcome: Outcome) -> Result<(), ResourceError> {
-        let (session, id) = (self.take_session().await?, self.id(txn));
+        let session = self.take_session().await?;
+        let id = self.id(txn);
         let evidence = lock(&self.prepared).get(&txn).cloned();
         if evidence.is_none() {
             self.end_sessions(&session, Some(txn)).await?;

@@ -1,4 +1,7 @@
-//! Where a source stands in Triune, and whether its database agrees.
+//! A source's position in Triune, and whether its database agrees.
+//!
+//! The *cursor* is the replicated number of the last applied batch. The *mark* is the database's own copy of that
+//! number. The reader compares them in each round, and stops the source at a [`Conflict`].
 //!
 //! ```text
 //! absent ─ start ─▶ running ─ stop ─▶ stopped ─ an operator resumes ─▶ resumed ─ start, adopting the mark ─▶ running
@@ -30,7 +33,7 @@ pub struct Cursor {
     /// How many transactions were applied so far.
     #[prost(uint64, tag = "7")]
     pub applied: u64,
-    /// How many were rejected.
+    /// How many transactions were rejected so far.
     #[prost(uint64, tag = "8")]
     pub rejected: u64,
 }
@@ -57,7 +60,7 @@ impl Cursor {
     }
 }
 
-/// Why a source cannot prove where it stands. Each text says what resuming it would mean.
+/// Why a mark and a cursor do not fit together. Each text says what resuming the source would mean.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Conflict {
     #[error(

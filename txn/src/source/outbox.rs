@@ -71,11 +71,11 @@ pub struct Mark {
 /// A committed transaction in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiting {
-    /// It is the same after a failover or a restore.
+    /// The transaction's id, which stays the same after a failover or a restore.
     pub id: TxnId,
-    /// The number that it drew at its commit. A higher one can become visible before a lower one.
+    /// The number that the transaction drew at its commit. A higher one can become visible before a lower one.
     pub seq: u64,
-    /// In the order in which they were made.
+    /// The calls, in the order in which they were made.
     pub calls: Vec<Call>,
 }
 
@@ -84,7 +84,7 @@ pub struct Waiting {
 pub struct Page {
     /// The mark in that snapshot.
     pub mark: Mark,
-    /// In the order of `seq`.
+    /// The waiting transactions, in the order of `seq`.
     pub transactions: Vec<Waiting>,
     /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
     pub more_until: Option<u64>,
@@ -96,7 +96,7 @@ pub struct Backlog {
     /// The number of transactions that wait.
     #[prost(uint64, tag = "1")]
     pub transactions: u64,
-    /// The age of the oldest of them by the database's clock, or 0 if there is none.
+    /// The age of the oldest waiting transaction by the database's clock, or 0 if there is none.
     #[prost(uint64, tag = "2")]
     pub oldest_ms: u64,
     /// The number of transactions in the table of rejections.

@@ -11,6 +11,9 @@
 //! ```
 //! A round may be abandoned after any action, whether that took effect or not. The next one starts with what the
 //! database and the store say, so nothing here has to survive a crash.
+//!
+//! A *page* is what one snapshot of the outbox shows. A *view* is what the store knows about that page. To *settle* is
+//! to delete a batch's rows from the outbox and advance its mark. `task.rs` performs the actions.
 
 use super::cursor::{Conflict, Cursor};
 use super::outbox::{Call, Mark, Page, TxnId, Waiting};
@@ -40,7 +43,7 @@ pub(super) struct Reader {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) transactions_max: usize,
-    /// Of the arguments.
+    /// The most bytes of arguments.
     pub(super) bytes_max: usize,
     pub(super) calls_max: usize,
     /// The ids to keep, of all batches together.
@@ -57,18 +60,19 @@ impl Limits {
 #[derive(Debug)]
 pub(super) enum Action {
     /// Answer with [`Input::Page`].
+    /// Read a page of the outbox.
     Read { transactions_max: usize, bytes_max: usize },
-    /// Answer with [`Input::View`]. The read must be linearizable.
+    /// Query the store, linearizably, and answer with [`Input::View`].
     Look(Query),
     /// Log this alone, and answer with [`Input::Outcome`].
     Write(Op),
-    /// Commit both together, and answer with [`Input::Outcome`].
+    /// Commit the operation and the calls together, and answer with [`Input::Outcome`].
     Commit(Op, Vec<Call>),
-    /// The same, but with only the invalidations of these calls.
+    /// Commit the operation with only the invalidations of the calls, and answer with [`Input::Outcome`].
     Reject(Op, Vec<Call>),
     /// Answer with [`Input::Flushed`] when the effects of all earlier commits are readable.
     Flush,
-    /// Answer with [`Input::Settled`].
+    /// Settle in the outbox, and answer with [`Input::Settled`].
     Settle { from: Mark, to: Mark, settlement: Settlement },
     /// The round is over.
     End(End),
@@ -81,19 +85,20 @@ pub(super) enum Input {
     View(View),
     Outcome(Outcome),
     Flushed,
+    /// Whether the database still had the expected mark, and so was changed.
     Settled(bool),
 }
 
 /// What became of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It took effect, and the effects are readable.
+    /// The commit took effect, and the effects are readable.
     Applied,
     /// The guard failed, and nothing has changed.
     Overtaken,
-    /// It can never be accepted, for this reason. Nothing has changed.
+    /// The commit can never be accepted, for this reason. Nothing has changed.
     Refused(String),
-    /// It may succeed later, or its outcome is unknown. The guard makes another attempt safe.
+    /// The commit may succeed later, or its outcome is unknown. The guard makes another attempt safe.
     Failed(String),
 }
 
@@ -136,6 +141,7 @@ enum Phase {
     Rejecting {
         page: Page,
         op: Op,
+        /// Whether the rejection is logged without the invalidations.
         is_bare: bool,
     },
     Flushing {
@@ -168,7 +174,8 @@ impl Reader {
 
     /// Begins a round, and abandons any other. The waits up to the number `asked` have arrived.
     pub(super) fn begin(&mut self, asked: u64) -> Action {
-        (self.phase, self.waits.asked) = (Phase::Reading, asked);
+        self.phase = Phase::Reading;
+        self.waits.asked = asked;
         Action::Read { transactions_max: self.window, bytes_max: self.limits.bytes_max }
     }
 
@@ -191,7 +198,9 @@ impl Reader {
             }
             (Phase::Settling { to, has_more, note }, Input::Settled(true)) => {
                 self.settled = Some(to);
-                self.notes.extend(note);
+                if let Some(note) = note {
+                    self.notes.push(note);
+                }
                 Action::End(if has_more || self.waits.are_open() { End::Again } else { End::Idle })
             }
             // Another reader was faster, or the database has failed over.
@@ -221,11 +230,14 @@ impl Reader {
         let previous = self.previous.replace(View { cursor: cursor.clone(), ..View::default() });
         let is_unchanged = previous.is_some_and(|previous| previous.cursor == cursor);
         let conflict = Conflict::find(&self.owner, cursor.as_ref(), &page.mark);
-        let (batch, owner) = (cursor.as_ref().map_or(0, |cursor| cursor.batch), self.owner.clone());
+        let batch = cursor.as_ref().map_or(0, |cursor| cursor.batch);
+        let owner = self.owner.clone();
+
         let change = match (cursor, conflict) {
             (Some(Cursor { stopped: Some(reason), .. }), _) => {
                 // Only the mark matters for now.
-                (self.window, self.settled) = (1, None);
+                self.window = 1;
+                self.settled = None;
                 return Action::End(End::Stopped(reason));
             }
             // If the cause is corrected, such as a wrong URL, there is no conflict and all guarantees hold.
@@ -238,10 +250,12 @@ impl Reader {
             (_, Some(_)) if !is_unchanged => return Action::End(End::Again),
             (_, Some(conflict)) => Change::Stop(Stop { owner, reason: conflict.to_string() }),
         };
-        (self.phase, self.settled) = (Phase::Writing, None);
+        self.phase = Phase::Writing;
+        self.settled = None;
         Action::Write(self.op(batch, change))
     }
 
+    /// Settles what earlier batches left in the database, or else commits the next batch of the page.
     fn proceed(&mut self, mut page: Page, cursor: &Cursor, settlement: Settlement) -> Action {
         let to = cursor.mark();
         if page.mark != to || settlement.len() > 0 {
@@ -253,18 +267,23 @@ impl Reader {
             self.phase = Phase::Flushing { from: page.mark, to, settlement, note };
             return Action::Flush;
         }
+
         self.settled = Some(to);
         self.waits.observe(&page);
         if page.transactions.is_empty() {
             return Action::End(End::Idle);
         }
+
         let mut calls = 0;
-        let fitting = page.transactions.iter().take_while(|waiting| {
+        let mut count = 0;
+        for waiting in &page.transactions {
             calls += waiting.calls.len();
-            calls <= self.limits.calls_max
-        });
-        let count = fitting.count().max(1);
-        cut(&mut page, count);
+            if calls > self.limits.calls_max {
+                break;
+            }
+            count += 1;
+        }
+        cut(&mut page, count.max(1));
         self.commit(page)
     }
 
@@ -311,11 +330,12 @@ impl Reader {
             (Outcome::Applied, Some(Change::Advance(Advance { batch, .. }))) => {
                 let mut settlement = Settlement::default();
                 settlement.add(batch, batch.ids());
-                self.notes
-                    .extend(settlement.rejected.iter().cloned().map(|(id, reason)| Note::Rejected { id, reason }));
+                for (id, reason) in &settlement.rejected {
+                    self.notes.push(Note::Rejected { id: *id, reason: reason.clone() });
+                }
                 self.settle(&page, settlement)
             }
-            // Not even the invalidations are possible. They must not hold up all later transactions.
+            // Not even the invalidations are possible. They must not block all later transactions.
             (Outcome::Refused(_), _) if !is_bare => {
                 self.phase = Phase::Rejecting { page, op: op.clone(), is_bare: true };
                 Action::Write(op)

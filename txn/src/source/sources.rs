@@ -19,7 +19,7 @@ use super::outbox::{Backlog, Outbox};
 use super::store::{Answer, Query, SourceStore};
 use super::task::{Signals, Sink, Task, leads};
 
-/// Returns a new way to one database. It must not connect yet.
+/// Creates an [`Outbox`] for one database. It must not connect yet.
 pub type Connect = Box<dyn Fn() -> Box<dyn Outbox> + Send + Sync>;
 
 /// The sources of a cluster, as any of its members reaches them. A clone is cheap.
@@ -45,16 +45,16 @@ struct Database {
 /// The state of one source.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Report {
-    /// As in the settings.
+    /// The source's name in the settings.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Whether the leader has a database of this name.
     #[prost(bool, tag = "2")]
     pub is_configured: bool,
-    /// `None` until the database has been reached once.
+    /// The source's position. `None` until the database has been reached once.
     #[prost(message, optional, tag = "3")]
     pub cursor: Option<Cursor>,
-    /// `None` if the database does not answer.
+    /// What waits in the database. `None` if it does not answer.
     #[prost(message, optional, tag = "4")]
     pub backlog: Option<Backlog>,
     /// Why the last round failed, or why there is no backlog. The source tries again by itself.
@@ -82,7 +82,7 @@ impl Report {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The transactions are still applied later.
+    /// The time limit has passed. The transactions are still applied later.
     #[error("the source has not caught up in time, or the cluster has no leader; see `triune source list`")]
     TimedOut,
     /// The source is unknown or stopped, or the cluster does not serve. The text says what to do.
@@ -119,7 +119,9 @@ impl Sources {
             connect,
         };
         let databases = databases.into_iter().map(|(name, connect)| (name, Arc::new(database(connect)))).collect();
-        let (bridge, store, relay) = (Arc::clone(host.bridge()), host.add_store(()), Relay::add(host, SERVICE));
+        let bridge = Arc::clone(host.bridge());
+        let store = host.add_store(());
+        let relay = Relay::add(host, SERVICE);
         let sources = Self(Arc::new(Shared { bridge, store, relay: Arc::clone(&relay), databases }));
         let served = sources.clone();
         host.spawn(relay.serve(move |body| served.clone().respond(body)));
@@ -156,7 +158,8 @@ impl Sources {
     async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>) {
         let mut topology = self.0.bridge.topology();
         while topology.wait_for(leads).await.is_ok() {
-            let (outbox, store) = ((database.connect)(), self.0.store.clone());
+            let outbox = (database.connect)();
+            let store = self.0.store.clone();
             let task = Task { name: &name, signals: &database.signals, outbox, store, sink: &*sink };
             tokio::select! {
                 () = task.run(&self.0.bridge) => {}
@@ -166,7 +169,8 @@ impl Sources {
     }
 
     async fn ask_leader(&self, wait_for: Option<&str>, limit: Duration) -> Result<Vec<Report>, SourceError> {
-        let (began, mut topology) = (Instant::now(), self.0.bridge.topology());
+        let began = Instant::now();
+        let mut topology = self.0.bridge.topology();
         let ask = async {
             loop {
                 let (leader, node) = {
@@ -195,7 +199,7 @@ impl Sources {
         }
     }
 
-    /// A member that no longer leads runs no rounds, so it lets a wait time out. Its sender has turned to the new leader.
+    /// Answers a [`Request`]. A member that no longer leads lets a wait time out, and the sender asks the new leader.
     async fn respond(self, request: Bytes) -> Bytes {
         let Request { wait_for, timeout_ms } = Request::decode(request).unwrap_or_default();
         let work = async {
@@ -215,18 +219,22 @@ impl Sources {
     async fn wait_here(&self, name: &str) -> Result<(), String> {
         let unknown = || format!("the leader has no source named {name:?}; start every member with --source NAME=URL");
         let signals = &self.0.databases.get(name).ok_or_else(unknown)?.signals;
-        let (mut number, mut progress) = (0, signals.progress.subscribe());
+        let mut number = 0;
+        let mut progress = signals.progress.subscribe();
         signals.asked.send_modify(|asked| {
             *asked += 1;
             number = *asked;
         });
         loop {
-            match &*progress.borrow_and_update() {
-                progress if progress.answered >= number => return Ok(()),
-                progress => {
-                    if let Some((_, reason)) = progress.stopped.as_ref().filter(|(failed, _)| *failed >= number) {
-                        return Err(format!("the source {name} has stopped: {reason}"));
-                    }
+            {
+                let progress = progress.borrow_and_update();
+                if progress.answered >= number {
+                    return Ok(());
+                }
+                if let Some((failed_until, reason)) = &progress.stopped
+                    && *failed_until >= number
+                {
+                    return Err(format!("the source {name} has stopped: {reason}"));
                 }
             }
             progress.changed().await.expect("the sender outlives this call");
@@ -242,8 +250,8 @@ impl Sources {
             .collect();
         if let Answer::Cursors(cursors) = self.0.store.read(Query::Cursors).await.map_err(|it| it.to_string())? {
             for (name, cursor) in cursors {
-                reports.entry(name.clone()).or_insert_with(|| Report { name, ..Report::default() }).cursor =
-                    Some(cursor);
+                let report = reports.entry(name.clone()).or_insert_with(|| Report { name, ..Report::default() });
+                report.cursor = Some(cursor);
             }
         }
         Ok(reports.into_values().collect())
@@ -259,7 +267,7 @@ impl fmt::Debug for Sources {
 async fn report((name, database): (String, Arc<Database>)) -> Report {
     let query = async {
         let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
-        // It goes on after the timeout. Otherwise it would never get past a host that is silent, to the new primary.
+        // The query goes on after the timeout. Otherwise it would never get past a silent host to the new primary.
         tokio::spawn(async move { outbox.backlog().await }).await
     };
     let backlog = timeout(BACKLOG_TIMEOUT, query).await.ok().and_then(Result::ok).transpose();

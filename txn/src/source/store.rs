@@ -28,7 +28,7 @@ use super::outbox::{Mark, TxnId};
 use crate::global::{Branch, Participant};
 
 /// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
-pub const SOURCES_MAX: usize = 64;
+const SOURCES_MAX: usize = 64;
 
 /// The cursors of all sources, as a store of a member.
 #[derive(Debug, Default)]
@@ -99,7 +99,7 @@ pub(super) struct Stop {
 /// Transactions that were applied together, or one that was rejected.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Batch {
-    /// 16 big-endian bytes each.
+    /// The ids of the transactions, 16 big-endian bytes each.
     #[prost(bytes = "vec", tag = "1")]
     ids: Vec<u8>,
     #[prost(string, optional, tag = "2")]
@@ -113,11 +113,11 @@ pub enum Query {
     Cursors,
     /// Returns the [`View`] for a page of a source's database.
     View {
-        /// Of the source.
+        /// The name of the source.
         name: String,
-        /// Of the page.
+        /// The mark of the page.
         mark: Mark,
-        /// Of the page's transactions.
+        /// The ids of the page's transactions.
         ids: Vec<TxnId>,
     },
 }
@@ -127,7 +127,7 @@ pub enum Query {
 pub enum Answer {
     /// Whether an [`Op`] took effect.
     Changed(bool),
-    /// By the names of their sources.
+    /// The cursors, by the names of their sources.
     Cursors(BTreeMap<String, Cursor>),
     /// Answers [`Query::View`].
     View(Box<View>),
@@ -136,7 +136,7 @@ pub enum Answer {
 /// What a reader needs to know after it has read a page.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
-    /// `None` for a new source.
+    /// The source's cursor. `None` for a new source.
     pub cursor: Option<Cursor>,
     /// What is done, but may still be in the database. Empty unless the source runs and accepts the mark.
     pub unsettled: Settlement,
@@ -145,9 +145,9 @@ pub struct View {
 /// Transactions that must leave the outbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settlement {
-    /// They are deleted.
+    /// The transactions to delete.
     pub applied: Vec<TxnId>,
-    /// They are moved, with these reasons.
+    /// The transactions to move to the table of rejections, each with its reason.
     pub rejected: Vec<(TxnId, String)>,
 }
 
@@ -219,9 +219,11 @@ impl Source {
         if let Some(mark) = adopts {
             // A number that neither side has used, so no earlier state of the database can pass for a settled one.
             cursor.batch = cursor.batch.max(mark.batch).saturating_add(1);
-            (cursor.floor, cursor.adopted) = (cursor.batch, Some(mark));
+            cursor.floor = cursor.batch;
+            cursor.adopted = Some(mark);
         }
-        (cursor.owner, cursor.is_resumed) = (owner, false);
+        cursor.owner = owner;
+        cursor.is_resumed = false;
     }
 
     /// Returns the numbers of the batches that were added or dropped.
@@ -233,7 +235,9 @@ impl Source {
         let mut changed = vec![self.cursor.batch];
         // The last batch always stays, because it is not settled yet.
         while self.weight > kept_max && self.batches.len() > 1 {
-            changed.extend(self.drop_oldest());
+            if let Some(number) = self.drop_oldest() {
+                changed.push(number);
+            }
         }
         changed
     }
@@ -256,7 +260,8 @@ impl Source {
         self.checksum = self.checksum.wrapping_sub(batch.checksum());
         // The operator accepted the doubt about earlier batches only.
         if number > self.cursor.floor {
-            (self.cursor.floor, self.cursor.adopted) = (number, None);
+            self.cursor.floor = number;
+            self.cursor.adopted = None;
         }
         Some(number)
     }
@@ -266,15 +271,35 @@ impl Source {
         if self.cursor.is_running()
             && let Ok(settled) = self.cursor.settled_until(mark)
         {
-            let later = self.batches.range(settled.saturating_add(1)..);
-            later.for_each(|(_, batch)| unsettled.add(batch, batch.ids()));
+            for (_, batch) in self.batches.range(settled.saturating_add(1)..) {
+                unsettled.add(batch, batch.ids());
+            }
             // A failover can lose a `COMMIT PREPARED`. If it is repeated, its rows appear after they were settled.
             for id in ids {
                 let number = self.ids.get(id).filter(|number| **number <= settled);
-                number.and_then(|number| self.batches.get(number)).inspect(|batch| unsettled.add(batch, [*id]));
+                if let Some(batch) = number.and_then(|number| self.batches.get(number)) {
+                    unsettled.add(batch, [*id]);
+                }
             }
         }
         View { cursor: Some(self.cursor.clone()), unsettled }
+    }
+}
+
+impl Stored {
+    fn add_row(&mut self, table: Table, key: &[u8], row: &[u8]) -> Result<(), StateError> {
+        let corrupt = || StateError::Corrupt { key: key.to_vec() };
+        if table == CURSORS {
+            let name = str::from_utf8(key).map_err(|_| corrupt())?;
+            let cursor = Cursor::decode(row).map_err(|_| corrupt())?;
+            self.0.insert(name.to_owned(), Source { cursor, ..Source::default() });
+        } else {
+            let (name, number) = key.split_last_chunk().ok_or_else(corrupt)?;
+            let name = str::from_utf8(name).map_err(|_| corrupt())?;
+            let source = self.0.get_mut(name).ok_or_else(corrupt)?;
+            source.keep(u64::from_be_bytes(*number), Batch::decode(row).map_err(|_| corrupt())?);
+        }
+        Ok(())
     }
 }
 
@@ -291,7 +316,10 @@ impl SourceStore {
                 }
                 source.cursor.stopped = Some(reason);
             }
-            Change::Resume(()) => (source.cursor.stopped, source.cursor.is_resumed) = (None, true),
+            Change::Resume(()) => {
+                source.cursor.stopped = None;
+                source.cursor.is_resumed = true;
+            }
             Change::Forget(()) => {
                 batches.extend(source.batches.keys());
                 self.sources.remove(&name);
@@ -316,27 +344,18 @@ impl Engine for SourceStore {
     const CAN_BE_ADDED: bool = true;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
-        let (view, mut sources) = (rows.view()?, BTreeMap::<String, Source>::new());
-        let mut add = |table, key: &[u8], row: &[u8]| {
-            if table == CURSORS {
-                let source = Source { cursor: Cursor::decode(row).ok()?, ..Source::default() };
-                sources.insert(str::from_utf8(key).ok()?.to_owned(), source);
-            } else {
-                let (name, number) = key.split_last_chunk()?;
-                let source = sources.get_mut(str::from_utf8(name).ok()?)?;
-                source.keep(u64::from_be_bytes(*number), Batch::decode(row).ok()?);
-            }
-            Some(())
-        };
+        let view = rows.view()?;
+        let mut stored = Stored(BTreeMap::new());
+        // The cursors come first, because a batch is added to its source.
         for table in [CURSORS, BATCHES] {
-            let mut damaged = None;
+            let mut result = Ok(());
             view.scan(table, (Unbounded, Unbounded), false, &mut |key, row| {
-                damaged = add(table, key, row).is_none().then(|| key.to_vec());
-                damaged.is_none()
+                result = stored.add_row(table, key, row);
+                result.is_ok()
             })?;
-            damaged.map_or(Ok(()), |key| Err(StateError::Corrupt { key }))?;
+            result?;
         }
-        Ok(Stored(sources))
+        Ok(stored)
     }
 
     fn new(Stored(sources): Stored, (): &(), _: &Setup) -> Self {
@@ -398,10 +417,8 @@ impl Engine for SourceStore {
             rows.ops.push(match number {
                 None => (CURSORS, name.into(), source.map(|source| source.cursor.encode_to_vec().into())),
                 Some(number) => {
-                    let (key, batch) = (
-                        [name.as_bytes(), &number.to_be_bytes()].concat(),
-                        source.and_then(|it| it.batches.get(&number)),
-                    );
+                    let key = [name.as_bytes(), &number.to_be_bytes()].concat();
+                    let batch = source.and_then(|it| it.batches.get(&number));
                     (BATCHES, key.into(), batch.map(|batch| batch.encode_to_vec().into()))
                 }
             });

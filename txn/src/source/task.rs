@@ -50,7 +50,7 @@ pub(super) struct Progress {
     pub(super) failure: Option<String>,
 }
 
-/// One term of one source.
+/// Reads one source during one term of this member's leadership.
 pub(super) struct Task<'a> {
     pub(super) name: &'a str,
     pub(super) signals: &'a Signals,
@@ -64,9 +64,12 @@ impl Task<'_> {
     pub(super) async fn run(mut self, bridge: &Arc<Bridge>) {
         let cluster_id = bridge.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT);
-        let (mut waits, mut pause, mut last) = (self.signals.asked.subscribe(), POLL_INTERVAL, End::Idle);
+        let mut waits = self.signals.asked.subscribe();
+        let mut pause = POLL_INTERVAL;
+        let mut last = End::Idle;
         loop {
-            let (began, asked) = (Instant::now(), *waits.borrow_and_update());
+            let began = Instant::now();
+            let asked = *waits.borrow_and_update();
             let end = self.round(&mut reader, asked).await.unwrap_or_else(End::Failed);
             self.publish(&last, &end, asked);
             let interval = match &end {
@@ -119,11 +122,15 @@ impl Task<'_> {
                 Action::End(end) => return Ok(end),
             };
             action = reader.step(input);
-            reader.notes.drain(..).for_each(|note| log(self.name, &note));
+            for note in reader.notes.drain(..) {
+                log(self.name, &note);
+            }
             let answered = reader.answered();
-            self.signals
-                .progress
-                .send_if_modified(|progress| std::mem::replace(&mut progress.answered, answered) != answered);
+            self.signals.progress.send_if_modified(|progress| {
+                let is_new = progress.answered != answered;
+                progress.answered = answered;
+                is_new
+            });
         }
     }
 
@@ -144,6 +151,7 @@ impl Task<'_> {
             if let End::Stopped(reason) = end {
                 progress.stopped = Some((asked, reason.clone()));
             }
+            // Only a stop wakes the waits. Reports read the failure when they need it.
             matches!(end, End::Stopped(_))
         });
     }
@@ -174,6 +182,6 @@ fn log(source: &str, note: &Note) {
     }
 }
 
-/// From the start of one round to the next, unless more waits than one batch holds. A commit waits half of it on average.
+/// The time between the starts of two rounds, unless a backlog remains. A commit waits half of it on average.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);

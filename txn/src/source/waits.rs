@@ -26,7 +26,9 @@ impl Waits {
     pub(super) fn observe(&mut self, page: &Page) {
         let highest = page.more_until.or(page.transactions.last().map(|last| last.seq)).unwrap_or(0);
         // After a restore, the database may never reach an old target again.
-        self.pending.iter_mut().for_each(|(_, target)| *target = highest.min(*target));
+        for (_, target) in &mut self.pending {
+            *target = highest.min(*target);
+        }
         if self.asked > self.pending.back().map_or(self.answered, |(wait, _)| *wait) {
             // The waits of a dropped entry end with the new one, which is late but correct.
             self.pending.truncate(PENDING_MAX - 1);
@@ -35,7 +37,7 @@ impl Waits {
         self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
     }
 
-    /// The snapshot of the last page has nothing left below `seq`.
+    /// Ends the waits whose target is below `seq`. The snapshot of the last page must have nothing left below it.
     pub(super) fn release(&mut self, seq: u64) {
         while let Some((wait, _)) = self.pending.pop_front_if(|(_, target)| *target < seq) {
             self.answered = wait;

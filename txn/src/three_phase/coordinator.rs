@@ -104,7 +104,8 @@ impl Coordinator {
 
     /// Returns the status of each transaction.
     pub fn view(&self) -> View {
-        let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
+        let txns = self.ledger.views();
+        let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
@@ -245,7 +246,8 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        let (collection, attempts_max) = (self.ledger.collection(), self.ledger.config.vote_attempts);
+        let collection = self.ledger.collection();
+        let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
                 self.ledger.on_collection_timeout(now, out);
@@ -267,7 +269,8 @@ impl Coordinator {
 
     /// Sends the current stage's message to one or all of the participants that have not answered.
     fn send_stage(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
-        let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
+        let mark = self.ledger.mark();
+        let config = Arc::clone(&self.ledger.config);
         let participants = self.ledger.participants(txn).to_vec();
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let after = undecided.after;

@@ -245,7 +245,8 @@ impl Participant {
         let termination = &mut promise.termination;
         if termination.has_crashed {
             termination.recovered_states.insert(from, state);
-            let (state, after) = (termination.state, termination.after);
+            let state = termination.state;
+            let after = termination.after;
             if asks {
                 out.send(txn, from, Msg::Recovered { txn, state, asks: false }, after);
             }
@@ -315,9 +316,11 @@ impl Participant {
 
     /// In doubt for too long.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (inquire, attempts_max) = (self.cohort.config.inquire, self.cohort.config.vote_attempts);
+        let inquire = self.cohort.config.inquire;
+        let attempts_max = self.cohort.config.vote_attempts;
         let Some(promise) = self.cohort.promised(txn) else { return };
-        let (leader, after) = (promise.leader(), promise.termination.after);
+        let leader = promise.leader();
+        let after = promise.termination.after;
         let termination = &mut promise.termination;
         if termination.has_crashed {
             self.announce_recovery(now, txn, out);
@@ -339,7 +342,8 @@ impl Participant {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let rank = Rank(promise.termination.rank.0.saturating_add(1));
         promise.termination.follow(rank);
-        let (leader, after) = (promise.leader(), promise.termination.after);
+        let leader = promise.leader();
+        let after = promise.termination.after;
         if leader == promise.address() {
             self.lead(now, txn, out);
         } else {
@@ -393,7 +397,8 @@ impl Participant {
     fn send_stage(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         let awaited = promise.termination.awaited(promise.me, &promise.participants);
-        let (rank, after) = (promise.termination.rank, promise.termination.after);
+        let rank = promise.termination.rank;
+        let after = promise.termination.after;
         let Some(lead) = &mut promise.termination.lead else { return };
         lead.attempts += u32::from(only.is_none());
         for node in awaited.into_iter().filter(|node| only.is_none_or(|only| only == *node)) {
@@ -422,7 +427,8 @@ impl Participant {
     fn decide(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let Some(promise) = self.cohort.promised(txn) else { return };
-        let (me, others) = (promise.address(), promise.others());
+        let me = promise.address();
+        let others = promise.others();
         self.cohort.learn(now, me, txn, (outcome, Urgency::Forced), out);
         if let BranchStatus::Finished(outcome, after) = self.cohort.branch_status(txn) {
             for to in others {
@@ -435,7 +441,8 @@ impl Participant {
     fn announce_recovery(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
-        let (state, after) = (promise.termination.state, promise.termination.after);
+        let state = promise.termination.state;
+        let after = promise.termination.after;
         let silent =
             promise.others().into_iter().filter(|site| !promise.termination.recovered_states.contains_key(site));
         for to in silent {
@@ -495,7 +502,9 @@ impl BranchState for Promise {
 
     /// Used only by crash recovery.
     fn decode(record: &Fields) -> Result<Self, WireError> {
-        let (coordinator, me, participants) = (record.txn()?.coordinator, record.node()?, record.participants()?);
+        let coordinator = record.txn()?.coordinator;
+        let me = record.node()?;
+        let participants = record.participants()?;
         if !participants.contains(&me) {
             return Err(WireError::Malformed { field: "participants" });
         }

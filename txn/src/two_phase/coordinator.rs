@@ -123,7 +123,8 @@ impl Coordinator {
 
     /// Returns the status of each transaction.
     pub fn view(&self) -> View {
-        let (txns, mark) = (self.ledger.views(), Some(self.ledger.mark()));
+        let txns = self.ledger.views();
+        let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
@@ -142,8 +143,10 @@ impl Coordinator {
     }
 
     fn on_commit(&mut self, now: Nanos, request: &Request, out: &mut Effects<Msg>) {
-        let (txn, options) = (request.txn, self.ledger.config.two_phase.clone());
-        let (presumption, is_lone) = (options.presumption, request.branches.len() == 1);
+        let txn = request.txn;
+        let options = self.ledger.config.two_phase.clone();
+        let presumption = options.presumption;
+        let is_lone = request.branches.len() == 1;
         let last = request.branches.last().map(|branch| branch.node);
         match self.ledger.admit(request, out) {
             Admission::Answered => {}
@@ -157,7 +160,8 @@ impl Coordinator {
                 let agent = last.filter(|_| if is_lone { options.one_phase } else { options.last_agent });
                 let voters = request.branches.iter().map(|branch| branch.node).filter(|node| Some(*node) != agent);
                 let mut undecided = Undecided::new(presumption, voters.collect(), agent);
-                (undecided.branches, undecided.missing) = (request.branches.clone(), undecided.voters.clone());
+                undecided.branches = request.branches.clone();
+                undecided.missing = undecided.voters.clone();
                 // Without this record, a crash would leave the voters to a presumption of commit.
                 let needs_record = presumption == Presumption::Commit && !undecided.voters.is_empty();
                 self.ledger.begin(now, request, undecided);
@@ -179,11 +183,14 @@ impl Coordinator {
 
     /// Requests the missing votes, or the agent's decision.
     fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (mark, config) = (self.ledger.mark(), Arc::clone(&self.ledger.config));
+        let mark = self.ledger.mark();
+        let config = Arc::clone(&self.ledger.config);
         let peers = self.ledger.participants(txn).to_vec();
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
-        let (presumption, decides) = (undecided.presumption, undecided.delegate().is_some());
-        let (read_only, cooperative) = (config.two_phase.read_only, config.two_phase.cooperative);
+        let presumption = undecided.presumption;
+        let decides = undecided.delegate().is_some();
+        let read_only = config.two_phase.read_only;
+        let cooperative = config.two_phase.cooperative;
         let mode = Mode { presumption, read_only, cooperative, decides };
         undecided.attempts = if decides { 0 } else { undecided.attempts + 1 };
         for node in undecided.awaited() {
@@ -334,7 +341,8 @@ impl Coordinator {
     }
 
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
-        let (collection, attempts_max) = (self.ledger.collection(), self.ledger.config.vote_attempts);
+        let collection = self.ledger.collection();
+        let attempts_max = self.ledger.config.vote_attempts;
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == collection {
                 self.remind(now, out);
@@ -372,7 +380,8 @@ impl Coordinator {
 
 impl Undecided {
     fn new(presumption: Presumption, voters: BTreeSet<NodeId>, agent: Option<NodeId>) -> Self {
-        let (branches, missing) = (Vec::new(), BTreeSet::new());
+        let branches = Vec::new();
+        let missing = BTreeSet::new();
         Self { presumption, branches, voters, missing, agent, attempts: 0, after: IoSeq::NONE }
     }
 

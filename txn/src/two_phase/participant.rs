@@ -188,7 +188,8 @@ impl Participant {
         if self.dropped_out.contains(&txn) {
             return vote(txn, Vote::ReadOnly, self.reserved_after, out);
         }
-        let (coordinator, decides) = (Address::coordinator(txn.coordinator), promise.mode.decides);
+        let coordinator = Address::coordinator(txn.coordinator);
+        let decides = promise.mode.decides;
         match self.cohort.branch_status(txn) {
             // It may have voted read-only before a crash. A deciding participant never does.
             BranchStatus::Unheard if !decides && self.sealed.covers(txn) => vote(txn, Vote::No, IoSeq::NONE, out),
@@ -290,7 +291,8 @@ impl Participant {
 
     /// The outcome of a prepared branch is overdue.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (heuristic, is_settled) = (self.cohort.config.heuristic, self.cohort.heuristic(txn).is_some());
+        let heuristic = self.cohort.config.heuristic;
+        let is_settled = self.cohort.heuristic(txn).is_some();
         if let Some(promise) = self.cohort.promised(txn).filter(|_| !is_settled) {
             promise.inquiries = promise.inquiries.saturating_add(1).min(heuristic.map_or(2, |h| h.inquiries.max(2)));
             if promise.inquiries == 2 {
@@ -306,7 +308,8 @@ impl Participant {
 
     /// Asks the coordinator and the peers for the outcome.
     fn inquire(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (me, wait) = (self.cohort.config.node, self.cohort.config.inquire);
+        let me = self.cohort.config.node;
+        let wait = self.cohort.config.inquire;
         let Some(Promise { mode, peers, .. }) = self.cohort.promised(txn) else { return };
         let peers = peers.iter().filter(|node| mode.cooperative && **node != me).copied().map(Address::participant);
         for to in std::iter::once(Address::coordinator(txn.coordinator)).chain(peers) {

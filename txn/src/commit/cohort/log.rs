@@ -71,7 +71,8 @@ impl<S: BranchState> Cohort<S> {
             match &branch.stage {
                 Stage::Working(_) => {}
                 Stage::Prepared { branch_state, redo, holds, .. } => {
-                    let (branch_state, redo) = (branch_state.clone(), redo.clone());
+                    let branch_state = branch_state.clone();
+                    let redo = redo.clone();
                     records.push(Record::Prepared { txn, redo, holds: *holds, branch_state }.to_bytes());
                 }
                 Stage::Finished(Finished { outcome, completion, is_by_hand, .. }) => {
@@ -91,7 +92,8 @@ impl<S: BranchState> Cohort<S> {
                 }
             }
             if let (Some(outcome), Some(completion)) = (branch.stage.heuristic(), branch.stage.completion()) {
-                let (by, is_flushed) = (self.by_hand.get(&txn).cloned().unwrap_or_default(), completion.redo.is_none());
+                let by = self.by_hand.get(&txn).cloned().unwrap_or_default();
+                let is_flushed = completion.redo.is_none();
                 records.push(Record::<S>::Settled { txn, outcome, by, is_flushed }.to_bytes());
             }
         }
@@ -114,7 +116,8 @@ impl<S: BranchState> Cohort<S> {
                 _ => return None,
             },
             Record::Held { txn, redo } => {
-                let (outcome, completion) = (Outcome::Abort, Completion::new(Outcome::Abort, Some(redo)));
+                let outcome = Outcome::Abort;
+                let completion = Completion::new(Outcome::Abort, Some(redo));
                 let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand: false };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
             }

@@ -343,7 +343,8 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         self.raise_mark(from.node, mark);
-        let (mut txns, mut after) = (Vec::new(), IoSeq::NONE);
+        let mut txns = Vec::new();
+        let mut after = IoSeq::NONE;
         for (txn, outcome) in outcomes {
             if from != Address::coordinator(txn.coordinator) {
                 out.event(Event::Misbehaved {
@@ -486,7 +487,9 @@ impl<S: BranchState> Cohort<S> {
             Some(Stage::Prepared { branch_state, redo, holds, by_hand: completion }) => {
                 // A deciding branch must never be in doubt, so its promise and its outcome are one atomic write.
                 if branch_state.decides() {
-                    let (redo, holds, branch_state) = (redo.clone(), *holds, branch_state.clone());
+                    let redo = redo.clone();
+                    let holds = *holds;
+                    let branch_state = branch_state.clone();
                     records.push(Record::Prepared { txn, redo, holds, branch_state }.to_bytes());
                 }
                 by_hand.clone_from(completion);
@@ -508,7 +511,8 @@ impl<S: BranchState> Cohort<S> {
         if completion.outcome != outcome {
             out.event(Event::Damage { txn, node: self.config.node, taken: completion.outcome, decided: outcome });
         }
-        let (is_applied, tell) = (completion.is_applied, completion.outcome);
+        let is_applied = completion.is_applied;
+        let tell = completion.outcome;
         let finished = Finished { outcome, after, completion, is_by_hand };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
@@ -523,7 +527,8 @@ impl<S: BranchState> Cohort<S> {
     /// Forgets finished branches below the mark.
     fn sweep(&mut self, coordinator: NodeId) {
         let Mark { incarnation, seq } = self.marks.of(coordinator);
-        let (first, end) = (TxnId::new(coordinator, 0, 0), TxnId::new(coordinator, incarnation, seq));
+        let first = TxnId::new(coordinator, 0, 0);
+        let end = TxnId::new(coordinator, incarnation, seq);
         let is_over = |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.completion.is_applied && !f.is_by_hand);
         let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);
         for txn in over.collect::<Vec<_>>() {

@@ -50,7 +50,8 @@ impl<S: BranchState> Cohort<S> {
             }
             return None; // finished: it was too late, and has been told to abort
         };
-        let (branch_state, holds) = (branch_state.clone(), vote == Vote::Yes);
+        let branch_state = branch_state.clone();
+        let holds = vote == Vote::Yes;
         let is_too_large = holds && !self.has_room(redo.len());
         if is_too_large {
             out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
@@ -92,7 +93,8 @@ impl<S: BranchState> Cohort<S> {
                     self.refuse_with(now, txn, branch_state.refusal(txn), true, out);
                 }
                 Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
-                    let (outcome, after) = (finished.completion.outcome, IoSeq::NONE);
+                    let outcome = finished.completion.outcome;
+                    let after = IoSeq::NONE;
                     out.event(Event::Resource { txn, what: "did not apply the outcome in time" });
                     out.resource(ResourceOp::Finish { txn, outcome }, after);
                     self.timers.arm(txn, now.after(self.config.resource_timeout));
@@ -111,7 +113,9 @@ impl<S: BranchState> Cohort<S> {
         if self.is_flushing || !is_due {
             return;
         }
-        (self.is_flushing, self.applied_count, self.applied_bytes) = (true, 0, 0);
+        self.is_flushing = true;
+        self.applied_count = 0;
+        self.applied_bytes = 0;
         self.unflushed.values_mut().for_each(|completion| completion.is_covered = true);
         for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
             completion.is_covered = completion.is_applied;
@@ -187,7 +191,8 @@ impl<S: BranchState> Cohort<S> {
             let outcome = *outcome;
             redo.get_or_insert_default();
             // A flush in progress does not cover an outcome that must be applied again.
-            (*is_applied, *is_covered) = (false, false);
+            *is_applied = false;
+            *is_covered = false;
             out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }

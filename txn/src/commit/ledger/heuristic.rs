@@ -52,12 +52,16 @@ impl<C: CoordinatorState> Ledger<C> {
         for (&txn, reports) in &self.reports {
             // An operator's decision precedes the damage that it causes, and the damage matters more.
             let (Some(first), Some(last)) = (reports.first(), reports.last()) else { continue };
-            let (heuristic, settled_by) = (Some(last.taken), first.by.clone());
+            let heuristic = Some(last.taken);
+            let settled_by = first.by.clone();
             let at = views.partition_point(|view| view.txn < txn);
             if let Some(view) = views.get_mut(at).filter(|view| view.txn == txn) {
-                (view.heuristic, view.settled_by) = (heuristic, settled_by);
+                view.heuristic = heuristic;
+                view.settled_by = settled_by;
             } else {
-                let (phase, outcome, waits_for) = (Phase::Finished, Some(last.decided), Vec::new());
+                let phase = Phase::Finished;
+                let outcome = Some(last.decided);
+                let waits_for = Vec::new();
                 views.insert(at, TxnView { txn, phase, outcome, heuristic, settled_by, waits_for, since: Nanos::ZERO });
             }
         }

@@ -114,7 +114,8 @@ impl<C: CoordinatorState> Ledger<C> {
 
 impl<C: CoordinatorState> Entry<C> {
     fn record(&self, txn: TxnId) -> Bytes {
-        let (participants, stage) = (self.participants.clone(), self.stage.clone());
+        let participants = self.participants.clone();
+        let stage = self.stage.clone();
         Record::Entry { txn, request: self.request, participants, stage }.to_bytes()
     }
 }
@@ -175,7 +176,10 @@ impl<C: CoordinatorState> Record<C> {
             2 => Self::Reserved { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count },
             3 => Self::Closed { boot: f.mark()?.incarnation },
             4 => {
-                let (txn, node, taken, decided) = (f.txn()?, f.node()?, Outcome::commit_if(f.flag), f.outcome()?);
+                let txn = f.txn()?;
+                let node = f.node()?;
+                let taken = Outcome::commit_if(f.flag);
+                let decided = f.outcome()?;
                 Self::Reported { txn, report: Report { node, taken, decided, by: f.body } }
             }
             5 => Self::Cleared { txn: f.txn()? },

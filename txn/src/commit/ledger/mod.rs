@@ -174,7 +174,8 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     fn judge(&mut self, request: &Request) -> Result<Option<(Outcome, IoSeq)>, CommitError> {
-        let (txn, limits) = (request.txn, &self.config.limits);
+        let txn = request.txn;
+        let limits = &self.config.limits;
         if self.is_stopped {
             return Err(CommitError::Stopped);
         }
@@ -537,7 +538,8 @@ impl<C: CoordinatorState> Ledger<C> {
             assert!(!self.journal.is_durable(*write), "what is durable is sure: {txn:?}");
             assert!(self.outcome(*txn).is_some(), "only an outcome is unsure: {txn:?}");
         }
-        let (mut live, mut unacked_by_node) = (0, 0);
+        let mut live = 0;
+        let mut unacked_by_node = 0;
         for (txn, entry) in &self.entries {
             assert!(is_set(&entry.participants), "participants are a set: {txn:?}");
             let is_open = matches!(entry.stage, Stage::Open(_));

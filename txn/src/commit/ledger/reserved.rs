@@ -72,7 +72,8 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Records which ids are unresolved.
     pub(crate) fn set_lost(&mut self, ids: &BTreeSet<TxnId>) {
-        (self.unknown, self.lost) = (ids.first().copied(), ids.len());
+        self.unknown = ids.first().copied();
+        self.lost = ids.len();
     }
 
     /// Records that all ids reserved by earlier boots are resolved and below the mark.

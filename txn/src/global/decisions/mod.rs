@@ -5,7 +5,7 @@
 //! coordinates, and may be cut off, so each transaction has a deadline in log time instead:
 //!
 //! ```text
-//!               ┌─ Decide, up to the deadline ─▶ committed ─ no group holds it any more ─▶ forgotten
+//!               ┌─ Decide, up to the deadline ─▶ committed ─ all groups have finished it ─▶ forgotten
 //! undecided ────┤
 //!               └─ any operation after the deadline ─▶ aborted
 //! ```
@@ -37,7 +37,7 @@ use self::recovery::Recovery;
 use super::Branch;
 use super::voter::{Hold, Setback, Vote, Voter};
 
-/// Records which transactions across groups have committed, and ends the holds of `V` that a coordinator leaves behind.
+/// Records which transactions across groups have committed, and finishes those that a coordinator leaves prepared in `V`.
 #[derive(Debug)]
 pub struct Decisions<V> {
     log: DecisionLog,
@@ -49,8 +49,10 @@ pub struct Decisions<V> {
 #[derive(Debug, Default)]
 pub struct DecisionLog {
     header: Header,
+    /// The committed transactions, by id.
     records: BTreeMap<u64, Record>,
     digest: u64,
+    /// The ids of the rows that the next flush writes or deletes.
     changed: BTreeSet<u64>,
     has_new_header: bool,
 }
@@ -58,7 +60,7 @@ pub struct DecisionLog {
 /// An operation of [`Decisions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecisionOp {
-    /// Commits a transaction. It shares its entry with group 0's own parts, which have a say in the branch.
+    /// Commits a transaction. It shares its entry with group 0's own parts, whose compares also select the branch.
     Decide(Decide),
     /// Removes the records with these ids. Without any, it only shows that log time has passed.
     Forget(Vec<u64>),
@@ -98,20 +100,31 @@ struct Header {
     /// The log time of the last operation.
     #[prost(uint64, tag = "1")]
     clock_ms: u64,
+    /// The id of the last [`DecisionOp::Pause`].
     #[prost(fixed64, tag = "2")]
     pause_id: u64,
     #[prost(uint64, tag = "3")]
     paused_until_ms: u64,
 }
 
-/// A row under the transaction's id.
+/// The row of a committed transaction, under its id.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Record {
+    /// Whether the transaction took its success branch.
     #[prost(bool, tag = "1")]
     succeeded: bool,
-    /// As in [`Decide`].
+    /// The [`Vote::serial`] of each group.
     #[prost(btree_map = "uint32, uint64", tag = "2")]
     serials: BTreeMap<u32, u64>,
+}
+
+/// What the log says about a prepared transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Committed(Branch),
+    Aborted,
+    /// The transaction can still commit.
+    Undecided,
 }
 
 /// The encoding of the operations other than [`Decide`].
@@ -139,9 +152,12 @@ impl<V: Voter> Engine for Decisions<V> {
     const CAN_BE_ADDED: bool = true;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<DecisionLog, StateError> {
-        let (mut log, mut damaged) = (DecisionLog::default(), None);
+        let mut log = DecisionLog::default();
+        let mut damaged = None;
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), false, &mut |key, row| {
-            damaged = log.add_row(key, row).is_none().then(|| StateError::Corrupt { key: key.to_vec() });
+            if let Err(error) = log.add_row(key, row) {
+                damaged = Some(error);
+            }
             damaged.is_none()
         })?;
         damaged.map_or(Ok(log), Err)
@@ -223,41 +239,53 @@ impl DecisionLog {
         }
     }
 
+    /// Applies `op`, and returns its answer. Only a pause can answer false.
     fn execute(&mut self, op: DecisionOp, succeeded: bool, now_ms: u64) -> bool {
-        (self.header.clock_ms, self.has_new_header) = (now_ms, true);
+        self.header.clock_ms = now_ms;
+        self.has_new_header = true;
         let is_paused = now_ms < self.header.paused_until_ms;
         match op {
             DecisionOp::Decide(Decide { id, serials, .. }) => {
                 self.changed.insert(id);
                 self.insert(id, Record { succeeded, serials });
             }
-            // The backup may have a view of a group in which the keys are still held.
+            // The backup may have a view of a group in which the keys are still locked.
             DecisionOp::Forget(_) if is_paused => {}
-            DecisionOp::Forget(ids) => ids.into_iter().for_each(|id| self.remove(id)),
+            DecisionOp::Forget(ids) => {
+                for id in ids {
+                    self.remove(id);
+                }
+            }
             DecisionOp::Pause { id, .. } if is_paused && id != self.header.pause_id => return false,
             DecisionOp::Pause { id, ms } => {
-                (self.header.pause_id, self.header.paused_until_ms) = (id, now_ms.saturating_add(ms));
+                self.header.pause_id = id;
+                self.header.paused_until_ms = now_ms.saturating_add(ms);
                 return ms > 0 || is_paused;
             }
         }
         true
     }
 
-    /// Returns the branch to run, `Some(None)` for an abort, and `None` while the transaction can still commit.
+    /// Looks up the outcome of `txn`.
     ///
     /// A forgotten commit looks like an abort. All groups have finished it, so an abort finds nothing to release.
-    fn outcome(&self, hold: Hold) -> Option<Option<Branch>> {
-        let branch = self.records.get(&hold.id).map(|record| Branch::of(record.succeeded));
-        (branch.is_some() || self.header.clock_ms > hold.deadline_ms).then_some(branch)
+    fn verdict(&self, txn: Hold) -> Verdict {
+        match self.records.get(&txn.id) {
+            Some(record) => Verdict::Committed(Branch::of(record.succeeded)),
+            None if self.header.clock_ms > txn.deadline_ms => Verdict::Aborted,
+            None => Verdict::Undecided,
+        }
     }
 
-    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Option<()> {
+    fn add_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), StateError> {
+        let corrupt = || StateError::Corrupt { key: key.to_vec() };
         if key.is_empty() {
-            self.header = Header::decode(row).ok()?;
+            self.header = Header::decode(row).map_err(|_| corrupt())?;
         } else {
-            self.insert(u64::from_be_bytes(key.try_into().ok()?), Record::decode(row).ok()?);
+            let id = u64::from_be_bytes(key.try_into().map_err(|_| corrupt())?);
+            self.insert(id, Record::decode(row).map_err(|_| corrupt())?);
         }
-        Some(())
+        Ok(())
     }
 
     fn insert(&mut self, id: u64, record: Record) {
@@ -314,7 +342,7 @@ impl Operation for DecisionOp {
     }
 
     fn weight(&self) -> Weight {
-        // Held keys must be released under any alarm.
+        // Locks must be released under any alarm.
         if matches!(self, Self::Decide(_)) { Weight::Neutral } else { Weight::Essential }
     }
 }
@@ -323,7 +351,7 @@ const DECIDE: u32 = 134;
 const FORGET: u32 = 135;
 const PAUSE: u32 = 136;
 const TABLE: Table = Table(41);
-/// A record normally stays for a tenth of a second. They pile up only while a group cannot finish its holds.
+/// The most records. One normally stays for a tenth of a second, so they pile up only while a group is stuck.
 const RECORDS_MAX: usize = 1 << 16;
 
 #[cfg(test)]
@@ -336,7 +364,8 @@ mod tests {
 
     #[test]
     fn a_transaction_is_presumed_aborted_exactly_when_it_can_no_longer_commit() {
-        let (mut log, hold) = (DecisionLog::default(), Hold { id: 7, deadline_ms: 100, serial: 1 });
+        let mut log = DecisionLog::default();
+        let hold = Hold { id: 7, deadline_ms: 100, serial: 1 };
         for (now_ms, is_open) in [(99, true), (100, true), (101, false)] {
             log.execute(DecisionOp::Forget(Vec::new()), true, now_ms);
             assert_eq!(log.check(&decide(7, 100), Branch::Success, now_ms).is_ok(), is_open);

@@ -25,7 +25,7 @@ use triune_kv::store::KvError;
 use triune_member::Bridge;
 use triune_member::api::{AuthError, Header, Refusal};
 use triune_mq::Published;
-use triune_txn::global::{Branch, Committed, Error, Options, Setback, Transaction};
+use triune_txn::global::{Branch, Committed, Error, Options, RetryReason, Transaction};
 use triune_txn::source::Sources;
 
 use crate::read_through::BoundKeys;
@@ -70,7 +70,7 @@ impl Commits {
         let result = self.commit(transaction, Options { principal: Some(principal), within, needs_leader }).await;
         let (committed, records) = result.map_err(|error| match error.into() {
             refusal @ Refusal::Denied(_) => Status::permission_denied(format!("etcdserver: {refusal}")),
-            refusal if refusal.as_own::<Setback>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),
+            refusal if refusal.as_own::<RetryReason>().is_some() => Status::aborted(format!("etcdserver: {refusal}")),
             refusal => options.status(start, &refusal),
         })?;
         Ok((committed.header, layout.merge(committed, records).ok_or_else(mismatch)?))
@@ -136,7 +136,7 @@ impl From<Error> for CommitError {
     fn from(error: Error) -> Self {
         let Error::Refused(refusal) = error else { return Self::Unknown };
         match refusal {
-            _ if refusal.as_own::<Setback>().is_some() => Self::Passing(format!("TRYAGAIN {refusal}")),
+            _ if refusal.as_own::<RetryReason>().is_some() => Self::Passing(format!("TRYAGAIN {refusal}")),
             Refusal::Denied(_) | Refusal::Auth(AuthError::PermissionDenied) => {
                 Self::Rejected(format!("NOPERM {refusal}"))
             }

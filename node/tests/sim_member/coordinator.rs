@@ -7,7 +7,7 @@ use triune_cache::{Classes, Durable, Stamp, partition};
 use triune_member::api::{Call, Header, Refusal, Reply};
 use triune_member::store::Ops;
 use triune_transport::Nanos;
-use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, Setback, Transaction, Vote};
+use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, RetryReason, Transaction, Vote};
 
 #[test]
 fn a_client_that_hangs_up_releases_its_keys_and_commits_nothing() {
@@ -24,11 +24,11 @@ fn a_client_that_hangs_up_releases_its_keys_and_commits_nothing() {
 fn stale_copies_cost_an_attempt_until_the_time_is_up() {
     for seconds in [9, 10] {
         let (mut coordinator, _) = preparing();
-        let aborts = calls(step(&mut coordinator, 0, vec![vote(), Err(Setback::Stale.into())]));
+        let aborts = calls(step(&mut coordinator, 0, vec![vote(), Err(RetryReason::Stale.into())]));
         assert_eq!(Vec::from_iter(aborts.iter().map(|call| written(call).0)), [1]);
         match (seconds, step(&mut coordinator, seconds, vec![Ok(CacheReply::Done)])) {
             (9, Next::Pause(_)) => {}
-            (10, Next::Done(Err(Error::Refused(refusal)))) => assert_eq!(refusal, Setback::Stale.into()),
+            (10, Next::Done(Err(Error::Refused(refusal)))) => assert_eq!(refusal, RetryReason::Stale.into()),
             other => panic!("{other:?}"),
         }
     }

@@ -25,7 +25,7 @@ use triune_member::api::{Call, Header, Refusal, Reply, RequestId};
 use triune_sim::{Counters, Rng};
 use triune_storage::{OrderedStore, Table};
 use triune_transport::{GroupId, Nanos};
-use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, Setback, Transaction};
+use triune_txn::global::{Branch, Committed, Coordinator, Error, Next, Now, Options, RetryReason, Transaction};
 
 use crate::redis::Socket;
 
@@ -208,9 +208,9 @@ impl SpanningClients {
         counters: &mut Counters,
     ) -> Option<u64> {
         match answer.as_ref().err().and_then(Refusal::as_own) {
-            Some(Setback::Held) => counters.hit("prepare met a hold"),
-            Some(Setback::Stale) => counters.hit("copies were stale"),
-            Some(Setback::Moved) => counters.hit("transaction met a moving slot"),
+            Some(RetryReason::Locked) => counters.hit("prepare met a hold"),
+            Some(RetryReason::Stale) => counters.hit("copies were stale"),
+            Some(RetryReason::Moved) => counters.hit("transaction met a moving slot"),
             _ => {}
         }
         let (token, place) = self.calls.remove(&id)?;
@@ -305,7 +305,7 @@ impl SpanningClients {
         let mut committed = match result {
             Ok(committed) => committed,
             Err(Error::Unknown(_)) => return Ok(()),
-            Err(Error::Refused(refusal)) if refusal == Setback::Stale.into() => {
+            Err(Error::Refused(refusal)) if refusal == RetryReason::Stale.into() => {
                 return Ok(self.history.place(token, None)?);
             }
             Err(Error::Refused(Refusal::Invalid(_) | Refusal::Exhausted(_) | Refusal::Own(_))) => {

@@ -26,7 +26,7 @@ use triune_member::store::{Op, Ops, Rng};
 use triune_transport::{GroupId, Nanos};
 
 use super::decisions::{Decide, DecisionOp, Veto};
-use super::voter::{Prepare, Setback, Sharding, Shares, Vote};
+use super::voter::{Prepare, RetryReason, Shares, Splitter, Vote};
 use super::{Branch, Committed, Error, Options, Transaction};
 
 /// Commits one [`Transaction`]. [`Transaction::commit`] runs it against a member, and a simulator can do the same.
@@ -125,7 +125,7 @@ impl Coordinator {
             locates: has_groups,
             is_ordered: false,
             is_abandoned: false,
-            hold_ms: HOLD_MS_MIN,
+            lock_ms: LOCK_MS_MIN,
             phase: Phase::Ready,
         }
     }
@@ -198,8 +198,8 @@ impl Coordinator {
         };
 
         // The transaction must not commit after its client has given up.
-        let hold_ms = self.time_left(now).map_or(self.hold_ms, |left| left.as_millis().min(self.hold_ms));
-        let prepare = Prepare { id: self.ids.draw(), deadline_ms: now.log_ms + hold_ms, waits: self.is_ordered };
+        let lock_ms = self.time_left(now).map_or(self.lock_ms, |left| left.as_millis().min(self.lock_ms));
+        let prepare = Prepare { id: self.ids.draw(), deadline_ms: now.log_ms + lock_ms, waits: self.is_ordered };
         self.prepare(now, Attempt { shares, home, prepare, votes: BTreeMap::new() })
     }
 
@@ -216,7 +216,7 @@ impl Coordinator {
         }
 
         let Some(left_ms @ 1..) = attempt.prepare.deadline_ms.checked_sub(now.log_ms) else {
-            return self.abort(now, &attempt, Vec::new(), Setback::Late.into());
+            return self.abort(now, &attempt, Vec::new(), RetryReason::Late.into());
         };
         if attempt.prepare.waits {
             // Locks are taken one group at a time, in ascending order. This prevents deadlocks.
@@ -226,7 +226,7 @@ impl Coordinator {
         let call = |&group: &GroupId| self.call(group, Ops::One(attempt.shares.op(group, Some(attempt.prepare))));
         let calls = asked.iter().map(call).collect();
         self.phase = Phase::Preparing(attempt, asked);
-        Next::Calls(calls, Some(Nanos::from_millis(left_ms.min(self.hold_ms))))
+        Next::Calls(calls, Some(Nanos::from_millis(left_ms.min(self.lock_ms))))
     }
 
     fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
@@ -240,7 +240,7 @@ impl Coordinator {
                     attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
                 }
                 // The group's wait for a lock has run out. The next round asks it again, and keeps the lower locks.
-                Err(refusal) if attempt.prepare.waits && refusal.as_own() == Some(&Setback::Held) => {}
+                Err(refusal) if attempt.prepare.waits && refusal.as_own() == Some(&RetryReason::Locked) => {}
                 Err(refusal) => {
                     if refusal.is_outcome_unknown() {
                         silent.push(group);
@@ -251,7 +251,7 @@ impl Coordinator {
         }
 
         // Another attempt is useless if one of the reasons is final.
-        match refusals.into_iter().min_by_key(|refusal| refusal.as_own::<Setback>().is_some()) {
+        match refusals.into_iter().min_by_key(|refusal| refusal.as_own::<RetryReason>().is_some()) {
             Some(reason) => self.abort(now, &attempt, silent, reason),
             None => self.prepare(now, attempt),
         }
@@ -260,7 +260,7 @@ impl Coordinator {
     /// The commit point: one entry has the votes of the other groups, and all that belongs to its own.
     fn decide(&mut self, now: Now, attempt: Option<Attempt>) -> Next {
         let mut ops = self.ops.clone();
-        if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.sharded) {
+        if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.split_part) {
             // The home group runs only its own share of the split part, or nothing of it.
             let home_share = shares.groups().contains(home).then(|| shares.op(*home, None));
             ops.splice(at..=at, home_share);
@@ -292,7 +292,7 @@ impl Coordinator {
         };
         let mut decided = Decided { header, branch, replies, shares: BTreeMap::new() };
 
-        let (Some(attempt), Some((at, _))) = (attempt, self.sharded) else { return self.done(decided) };
+        let (Some(attempt), Some((at, _))) = (attempt, self.split_part) else { return self.done(decided) };
         if attempt.shares.groups().contains(&attempt.home) {
             decided.shares.insert(attempt.home, decided.replies.remove(at));
         }
@@ -312,7 +312,7 @@ impl Coordinator {
 
         // This member lacks a group's results if it has received that entry inside a snapshot.
         let merged = attempt.shares.merge(decided.branch, mem::take(&mut decided.shares));
-        let (Some(reply), Some((at, _))) = (merged, self.sharded) else {
+        let (Some(reply), Some((at, _))) = (merged, self.split_part) else {
             return Next::Done(Err(Error::Unknown(Refusal::Unknown)));
         };
         decided.replies.insert(at, reply);
@@ -354,11 +354,11 @@ impl Coordinator {
 
     /// Starts another attempt after one that changed nothing, or ends the transaction if `refusal` is final.
     fn retry(&mut self, now: Now, refusal: Refusal) -> Next {
-        let Some(&reason) = refusal.as_own::<Setback>() else { return Next::Done(Err(Error::Refused(refusal))) };
+        let Some(&reason) = refusal.as_own::<RetryReason>() else { return Next::Done(Err(Error::Refused(refusal))) };
         if self.is_abandoned || self.has_given_up(now) {
             return Next::Done(Err(Error::Refused(match reason {
-                Setback::Late => Refusal::NeverProposed,
-                Setback::Stale => refusal,
+                RetryReason::Late => Refusal::NeverProposed,
+                RetryReason::Stale => refusal,
                 _ => Refusal::Busy,
             })));
         }
@@ -366,15 +366,15 @@ impl Coordinator {
         self.locates = true;
         match reason {
             // The group's leader lets the next attempt wait, so it needs no pause.
-            Setback::Held => {
+            RetryReason::Locked => {
                 self.is_ordered = true;
                 return self.begin(now);
             }
             // On slow disks, a fixed limit would let no attempt through.
-            Setback::Late => self.hold_ms = (2 * self.hold_ms).min(Prepare::HOLD_MS_MAX / 2),
+            RetryReason::Late => self.lock_ms = (2 * self.lock_ms).min(Prepare::LOCK_MS_MAX / 2),
             // With a fixed pause, the losers of one attempt would all meet again in the next.
-            Setback::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
-            Setback::Moved | Setback::Paused => {}
+            RetryReason::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
+            RetryReason::Moved | RetryReason::Paused => {}
         }
         Next::Pause(RETRY_PAUSE)
     }
@@ -424,14 +424,14 @@ impl Attempt {
 /// Replaces "outcome unknown" by a definite refusal. Before the decision, no call can have committed anything.
 fn definite(refusal: Refusal) -> Refusal {
     match refusal {
-        Refusal::TimedOut | Refusal::Unknown | Refusal::NeverProposed => Setback::Late.into(),
+        Refusal::TimedOut | Refusal::Unknown | Refusal::NeverProposed => RetryReason::Late.into(),
         Refusal::Ended => Refusal::Stopped,
         refusal => refusal,
     }
 }
 
 /// How long the keys stay locked if the coordinator dies in its first attempt.
-const HOLD_MS_MIN: u64 = 1_000;
+const LOCK_MS_MIN: u64 = 1_000;
 /// No attempt begins after this. It is longer than an election, and than the pause for a backup whose member dies.
 const PATIENCE: Nanos = Nanos::from_secs(10);
 /// The time limit of an abort.

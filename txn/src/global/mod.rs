@@ -16,7 +16,7 @@
 //! changes.
 //!
 //! # Across groups: two-phase commit
-//! All parts run in group 0, except that of a store with a [`Sharding`]: the cache. If it has keys in other groups,
+//! All parts run in group 0, except that of a store with a [`Splitter`]: the cache. If it has keys in other groups,
 //! those are the participants of two-phase commit (Gray, "Notes on Data Base Operating Systems", 1978), in the variant
 //! *presumed abort* (Mohan, Lindsay and Obermarck, "Transaction Management in the R* Distributed Database Management
 //! System", 1986). Each line is one entry in a replicated log:
@@ -73,7 +73,7 @@ use triune_transport::Nanos;
 pub use self::coordinator::{Coordinator, Next, Now};
 pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
-pub use self::voter::{Hold, Prepare, Setback, Sharding, Shares, Vote, Voter};
+pub use self::voter::{Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
 
 /// One store's part of a transaction. The default has no compares and no steps.
 pub trait Participant: Any + fmt::Debug + Default + Send {
@@ -83,7 +83,7 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     type Results;
 
     /// Set for a store whose keys can be in any group. A transaction can have one such part.
-    const SHARDING: Option<&'static dyn Sharding> = None;
+    const SPLITTER: Option<&'static dyn Splitter> = None;
 
     /// Returns the steps of a branch, in the order in which they run.
     fn steps(&mut self, branch: Branch) -> &mut Vec<Self::Step>;
@@ -207,7 +207,7 @@ impl<P: Participant> AnyPart for P {
     }
 
     fn splitter(&self) -> Option<&'static dyn Splitter> {
-        P::SHARDING
+        P::SPLITTER
     }
 
     fn into_op(self: Box<Self>) -> Op {

@@ -13,8 +13,8 @@ use triune_transport::GroupId;
 use super::Branch;
 
 /// Divides a store's part of a transaction among the groups that have its keys.
-pub trait Sharding: fmt::Debug + Sync {
-    /// Returns a local read that tells where the keys are. Its answer may be out of date: see [`Setback::Moved`].
+pub trait Splitter: fmt::Debug + Sync {
+    /// Returns a local read that tells where the keys are. Its answer may be out of date: see [`RetryReason::Moved`].
     fn locate(&self) -> Call;
 
     /// Divides `op`, the part's operation, by `located`, the answer to [`Self::locate`].
@@ -31,7 +31,7 @@ pub trait Shares: fmt::Debug + Send {
     /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are none.
     fn reads(&self) -> Vec<Call>;
     /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
-    /// carry the writes, and a group whose keys have changed meanwhile refuses with [`Setback::Stale`].
+    /// carry the writes, and a group whose keys have changed meanwhile refuses with [`RetryReason::Stale`].
     fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64);
     /// Returns a group's share. With `prepare`, the operation only locks the keys and votes.
     fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
@@ -51,7 +51,7 @@ pub trait Voter: LeaderState {
     const GROUPS_MAX: u32;
 
     /// Lists the transactions that this replica has prepared and not finished.
-    fn prepared(&self) -> impl Iterator<Item = Hold>;
+    fn prepared(&self) -> impl Iterator<Item = PreparedTxn>;
     /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.
     fn last_serial(&self) -> u64;
     /// Returns the operation that runs a branch, or aborts with `None`, and releases the keys. Nothing may refuse it.
@@ -66,13 +66,13 @@ pub struct Prepare {
     pub id: u64,
     /// The last log time at which group 0 can decide to commit.
     pub deadline_ms: u64,
-    /// Whether the prepare may wait for keys that another transaction has locked. If not, it gets [`Setback::Held`].
+    /// Whether the prepare may wait for keys that another transaction has locked. If not, it gets [`RetryReason::Locked`].
     pub waits: bool,
 }
 
 impl Prepare {
     /// A group refuses a deadline that is further ahead, because a dead coordinator would block its keys that long.
-    pub const HOLD_MS_MAX: u64 = 16_000;
+    pub const LOCK_MS_MAX: u64 = 16_000;
 }
 
 /// The answer of phase 1. The group has locked the keys, and can run each branch that it has not vetoed.
@@ -88,7 +88,7 @@ pub struct Vote {
 
 /// A transaction that a group has prepared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hold {
+pub struct PreparedTxn {
     /// The attempt's [`Prepare::id`].
     pub id: u64,
     /// The attempt's [`Prepare::deadline_ms`].
@@ -100,10 +100,10 @@ pub struct Hold {
 /// Why a group refuses one attempt at a transaction. The coordinator tries again. A client sees only
 /// [`Self::Stale`], once the coordinator has given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Setback {
+pub enum RetryReason {
     /// Take the groups in order, and wait for the keys.
     #[error("another transaction holds a key")]
-    Held,
+    Locked,
     /// Locate the keys again.
     #[error("a key is in another group")]
     Moved,
@@ -118,8 +118,8 @@ pub enum Setback {
     Paused,
 }
 
-impl From<Setback> for Refusal {
-    fn from(setback: Setback) -> Self {
+impl From<RetryReason> for Refusal {
+    fn from(setback: RetryReason) -> Self {
         Self::own(setback)
     }
 }

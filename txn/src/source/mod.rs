@@ -37,5 +37,5 @@ pub use cursor::Cursor;
 pub use outbox::{Backlog, Call, Error, Mark, Outbox, Page, TxnId, Waiting};
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};
-pub use store::{Answer, Op, Query, SOURCES_MAX, Settlement, SourceStore, Stored, View};
+pub use store::{Answer, Op, Query, Settlement, SourceStore, Stored, View};
 pub use task::Sink;

@@ -28,7 +28,7 @@ use super::outbox::{Mark, TxnId};
 use crate::global::{Branch, Participant};
 
 /// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
-const SOURCES_MAX: usize = 64;
+pub(super) const SOURCES_MAX: usize = 64;
 
 /// The cursors of all sources, as a store of a member.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ use prost::Message;
 use triune_member::api::Refusal;
 use triune_member::store::{Rng, StateError};
 use triune_storage::{StoreBatch, StoreView, Table};
-use triune_txn::global::{self, Hold, Setback};
+use triune_txn::global::{self, PreparedTxn, RetryReason};
 
 use super::messages::Report;
 use crate::HeldKeys;
@@ -64,9 +64,9 @@ impl Holds {
         keys
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Hold, &Txn)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (PreparedTxn, &Txn)> {
         self.by_id.iter().filter_map(|(&id, Held { txn, serial, .. })| {
-            Some((Hold { id, deadline_ms: txn.prepare?.deadline_ms, serial: *serial }, txn))
+            Some((PreparedTxn { id, deadline_ms: txn.prepare?.deadline_ms, serial: *serial }, txn))
         })
     }
 
@@ -82,9 +82,9 @@ impl Holds {
     /// Refuses a prepare for the reasons that do not depend on its keys.
     pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), Refusal> {
         // After its deadline it would only block the keys until recovery finds it.
-        let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::HOLD_MS_MAX);
+        let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::LOCK_MS_MAX);
         if !is_timely || self.by_id.contains_key(&id) {
-            Err(Setback::Late.into())
+            Err(RetryReason::Late.into())
         } else if self.by_id.len() >= HOLDS_MAX || self.bytes >= BYTES_MAX {
             Err(Refusal::Busy)
         } else {

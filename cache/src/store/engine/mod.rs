@@ -31,7 +31,7 @@ use triune_member::store::{
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos};
-use triune_txn::global::{Decisions, Setback};
+use triune_txn::global::{Decisions, RetryReason};
 
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
@@ -436,8 +436,8 @@ pub fn refusal(error: TxnError) -> Refusal {
     match error {
         TxnError::OutOfMemory => Refusal::Exhausted(error.to_string().into()),
         TxnError::NotEvaluated => Refusal::NoLeader,
-        TxnError::OtherGroup => Setback::Moved.into(),
-        TxnError::Stale => Setback::Stale.into(),
+        TxnError::OtherGroup => RetryReason::Moved.into(),
+        TxnError::Stale => RetryReason::Stale.into(),
         _ => Refusal::Invalid(error.to_string().into()),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use triune_member::api::{Call, FIRST_GROUP, Refusal};
 use triune_member::store::{self, Reply};
 use triune_transport::GroupId;
-use triune_txn::global::{self, Branch, Participant, Sharding, Shares, Vote};
+use triune_txn::global::{self, Branch, Participant, Shares, Splitter, Vote};
 
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, refusal};
@@ -17,7 +17,7 @@ impl Participant for Txn {
     type Step = Step;
     type Results = Vec<StepResult>;
 
-    const SHARDING: Option<&'static dyn Sharding> = Some(&BySlot);
+    const SPLITTER: Option<&'static dyn Splitter> = Some(&BySlot);
 
     fn steps(&mut self, branch: Branch) -> &mut Vec<Step> {
         match branch {
@@ -47,7 +47,7 @@ struct SlotShares {
     failure: Vec<(Step, Vec<GroupId>)>,
 }
 
-impl Sharding for BySlot {
+impl Splitter for BySlot {
     fn locate(&self) -> Call {
         Call::read::<CacheStore>(Query::Slots, false)
     }

@@ -2,7 +2,7 @@
 
 use triune_member::api::Refusal;
 use triune_member::store::{Context, Origin, Step};
-use triune_txn::global::{Branch, Hold, Setback, Vote, Voter};
+use triune_txn::global::{Branch, PreparedTxn, RetryReason, Vote, Voter};
 
 use super::holds::Held;
 use super::job::Work;
@@ -15,7 +15,7 @@ use crate::{Class, Stamp};
 impl Voter for CacheStore {
     const GROUPS_MAX: u32 = GROUPS_MAX as u32;
 
-    fn holds(&self) -> impl Iterator<Item = Hold> {
+    fn prepared(&self) -> impl Iterator<Item = PreparedTxn> {
         self.holds.iter().map(|(hold, _)| hold)
     }
 
@@ -32,16 +32,16 @@ impl CacheStore {
     pub(super) fn check_txn(&self, txn: &Txn, held: bool, now_ms: u64) -> Result<(), Refusal> {
         let keys = self.durable.held();
         if !keys.is_empty() && txn.key_names().any(|key| keys.contains(key)) {
-            return Err(Setback::Held.into());
+            return Err(RetryReason::Locked.into());
         }
         let Some(prepare) = txn.prepare else { return self.durable.check(txn, held, now_ms).map_err(refusal) };
         self.holds.check(prepare, now_ms)?;
         // These concern both branches. Any other error is the veto of one, which may not be taken.
         match self.durable.check(txn, false, now_ms) {
             // The owner does not evaluate a transaction that would have to wait, and may not.
-            Err(TxnError::NotEvaluated) if !prepare.waits => Err(Setback::Held.into()),
-            Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(Setback::Moved.into()),
-            Err(TxnError::Stale) => Err(Setback::Stale.into()),
+            Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
+            Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
+            Err(TxnError::Stale) => Err(RetryReason::Stale.into()),
             _ => Ok(()),
         }
     }

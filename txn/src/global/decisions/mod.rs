@@ -35,7 +35,7 @@ use triune_transport::{GroupId, Nanos};
 
 use self::recovery::Recovery;
 use super::Branch;
-use super::voter::{Hold, Setback, Vote, Voter};
+use super::voter::{PreparedTxn, RetryReason, Vote, Voter};
 
 /// Records which transactions across groups have committed, and finishes those that a coordinator leaves prepared in `V`.
 #[derive(Debug)]
@@ -119,7 +119,7 @@ struct Record {
 }
 
 /// What the log says about a prepared transaction.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Committed(Branch),
     Aborted,
@@ -227,9 +227,9 @@ impl DecisionLog {
         let is_vetoed = if branch == Branch::Success { decide.vetoes_success } else { decide.vetoes_failure };
         // A group may have presumed the abort already. If two transactions draw one id, the second draws again.
         if now_ms > decide.deadline_ms || self.records.contains_key(&decide.id) {
-            Err(Setback::Late.into())
+            Err(RetryReason::Late.into())
         } else if now_ms < self.header.paused_until_ms {
-            Err(Setback::Paused.into())
+            Err(RetryReason::Paused.into())
         } else if is_vetoed {
             Err(Refusal::own(Veto(branch)))
         } else if self.records.len() >= RECORDS_MAX {
@@ -269,7 +269,7 @@ impl DecisionLog {
     /// Looks up the outcome of `txn`.
     ///
     /// A forgotten commit looks like an abort. All groups have finished it, so an abort finds nothing to release.
-    fn verdict(&self, txn: Hold) -> Verdict {
+    fn verdict(&self, txn: PreparedTxn) -> Verdict {
         match self.records.get(&txn.id) {
             Some(record) => Verdict::Committed(Branch::of(record.succeeded)),
             None if self.header.clock_ms > txn.deadline_ms => Verdict::Aborted,
@@ -365,11 +365,11 @@ mod tests {
     #[test]
     fn a_transaction_is_presumed_aborted_exactly_when_it_can_no_longer_commit() {
         let mut log = DecisionLog::default();
-        let hold = Hold { id: 7, deadline_ms: 100, serial: 1 };
+        let txn = PreparedTxn { id: 7, deadline_ms: 100, serial: 1 };
         for (now_ms, is_open) in [(99, true), (100, true), (101, false)] {
             log.execute(DecisionOp::Forget(Vec::new()), true, now_ms);
             assert_eq!(log.check(&decide(7, 100), Branch::Success, now_ms).is_ok(), is_open);
-            assert_eq!(log.outcome(hold), (!is_open).then_some(None));
+            assert_eq!(log.verdict(txn), if is_open { Verdict::Undecided } else { Verdict::Aborted });
         }
     }
 
@@ -379,9 +379,9 @@ mod tests {
         log.execute(DecisionOp::Decide(decide(1, 100)), false, 0);
         assert!(log.execute(DecisionOp::Pause { id: 5, ms: 10 }, true, 0));
         assert!(!log.execute(DecisionOp::Pause { id: 6, ms: 10 }, true, 1));
-        assert_eq!(log.check(&decide(2, 100), Branch::Success, 9), Err(Setback::Paused.into()));
+        assert_eq!(log.check(&decide(2, 100), Branch::Success, 9), Err(RetryReason::Paused.into()));
         log.execute(DecisionOp::Forget(vec![1]), true, 9);
-        assert_eq!(log.outcome(Hold { id: 1, deadline_ms: 0, serial: 1 }), Some(Some(Branch::Failure)));
+        assert_eq!(log.verdict(PreparedTxn { id: 1, deadline_ms: 0, serial: 1 }), Verdict::Committed(Branch::Failure));
         assert!(log.execute(DecisionOp::Pause { id: 5, ms: 0 }, true, 9));
 
         assert!(log.execute(DecisionOp::Pause { id: 6, ms: 10 }, true, 9));

@@ -10,8 +10,9 @@ use triune_sim::{Plan, Rng, SeedRun, Summary};
 
 use self::world::{Mistake, NAME, World};
 use super::reader::{End, Limits, Note};
+use super::store::SOURCES_MAX;
 use super::store::{Advance, Batch, Change, Start, Stop};
-use super::{Mark, Op, Query, SOURCES_MAX, SourceStore, TxnId};
+use super::{Mark, Op, Query, SourceStore, TxnId};
 
 const SMALL: Limits = Limits { transactions_max: 4, bytes_max: usize::MAX, calls_max: 100, kept_max: 8 };
 

@@ -4,7 +4,7 @@
 //!  clients ──┐                    ┌── Persist ──▶ log: all that waits, one append, one sync ─────────────┐
 //!  frames ───┼▶ thread ▶ machines ┼── Send ─────▶ transport (never waits), or a machine here             │
 //!  deadline ─┘   ▲      of a node ├── Resource ─▶ polled once here, the rest as a task of its own        │
-//!                │                └── Reply ────▶ whoever asked                                          │
+//!                │                └── Reply ────▶ the waiting clients                                    │
 //!                └────────────────────────── Persisted, resource's answer ◀──────────────────────────────┘
 //! ```
 //!
@@ -15,7 +15,7 @@
 //! 2. Operations on one transaction reach the resource one at a time. A panic or error there affects only that
 //!    transaction.
 //! 3. After a failed write, clients get [`CommitError::Stopped`] and the driver stops without writing again.
-//! 4. Every queue is bounded ([`DriverConfig`]). When [`Limits::held_bytes_max`](crate::commit::Limits) bytes are
+//! 4. Every queue is bounded ([`DriverConfig`]). When [`Limits::redo_bytes_max`](crate::commit::Limits) bytes are
 //!    waiting for a full disk, the node votes no. At twice that, it stops processing messages until space is available.
 
 mod closures;
@@ -172,6 +172,7 @@ where
     if resource.is_none() && config.roles.contains(&Role::Participant) {
         return Err(StartError::NoResource);
     }
+
     let now = (config.clock)();
     let mut hosts = BTreeMap::new();
     let mut boot = None;
@@ -186,6 +187,7 @@ where
         let machine = machine.map_err(|source| StartError::Recover { role, source })?;
         hosts.insert(role, site::Host::new(machine, last, out));
     }
+
     let stats = Arc::new(DriverStats::default());
     let (requests, commands) = mpsc::channel(config.requests_max);
     let (exit, exited) = watch::channel(None);
@@ -194,6 +196,7 @@ where
     let coordinator = boot.map(|boot| (config.machine.node, boot));
     let name = format!("txn-{}", config.machine.node);
     let mut site = site::Site::<P>::new(config, hosts, log, resource, transport, (answered, Arc::clone(&stats)));
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name(name).spawn(move || {
         let run = || {
@@ -208,6 +211,7 @@ where
         let how = catch_unwind(AssertUnwindSafe(run)).unwrap_or(DriverExit::Panicked);
         exit.send_replace(Some(how));
     })?;
+
     // A panic during startup is reported by the handle's `exit`.
     if let Ok(Err(error)) = has_started.await {
         return Err(error);

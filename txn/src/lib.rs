@@ -60,7 +60,7 @@
 //! **Duties of the embedder**, if it runs machines itself rather than with the driver:
 //! 1. Recover each machine from its own log, and execute the resulting effects.
 //! 2. Take `now` after the input was dequeued, then call [`commit::Protocol::step`].
-//! 3. Execute the effects in order per line, each only when the write named by its `after` is durable;
+//! 3. Execute each effect only when the write named by its `after` is durable, in order per transaction and receiver.
 //!    [`commit::Gate`] does it.
 //! 4. Call with [`commit::Input::Timeout`] at [`commit::Protocol::next_deadline`].
 //! 5. Respond to every resource call. Report an error or panic as a no vote for *prepare*, and as "not done" for an
@@ -86,6 +86,7 @@
 //! | `source` | `source`: applies what the transactions of a SQL database name, exactly once |
 //! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
 //! | `mariadb` | `mariadb`: MariaDB as a source |
+//! | `testing` | `global::Coordinator`, so that a simulator can run it step by step |
 //! | `mutants` | known bugs, for tests of tests; never in production |
 
 #![forbid(unsafe_code)]

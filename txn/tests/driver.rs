@@ -379,13 +379,13 @@ impl DecisionLog for Full {
 
 #[tokio::test]
 async fn a_full_disk_queues_a_bounded_backlog_and_resumes_when_there_is_room() {
-    const HELD_BYTES_MAX: usize = 32 << 10;
+    const REDO_BYTES_MAX: usize = 32 << 10;
     let cluster = Cluster::hasty();
     let log = Full::default();
     let mut config = config(NodeId(1), Role::Participant, &cluster.events);
     let mut machine = (*config.machine).clone();
-    machine.limits.request_bytes_max = HELD_BYTES_MAX / 2;
-    machine.limits.held_bytes_max = HELD_BYTES_MAX;
+    machine.limits.request_bytes_max = REDO_BYTES_MAX / 2;
+    machine.limits.redo_bytes_max = REDO_BYTES_MAX;
     config.machine = Arc::new(machine);
     let transport = Arc::new(cluster.network.join(NodeId(1)).unwrap());
     let bank = kv();
@@ -397,14 +397,14 @@ async fn a_full_disk_queues_a_bounded_backlog_and_resumes_when_there_is_room() {
         let mut tasks = tokio::task::JoinSet::new();
         for n in 0..20 {
             let coordinator = coordinator.clone();
-            let large = KvWork::new().put(format!("k{n}"), vec![0; HELD_BYTES_MAX / 8]);
+            let large = KvWork::new().put(format!("k{n}"), vec![0; REDO_BYTES_MAX / 8]);
             let branches = vec![work(1, large), work(2, KvWork::new().put(format!("k{n}"), "x"))];
             tasks.spawn(async move { coordinator.commit(coordinator.begin(), branches).await });
         }
         assert!(tasks.join_all().await.into_iter().all(|outcome| outcome == Ok(Outcome::Abort)));
     }
     let bytes = log.bytes_most.load(Ordering::SeqCst);
-    assert!((HELD_BYTES_MAX / 8..HELD_BYTES_MAX * 3).contains(&bytes), "{bytes} bytes wait");
+    assert!((REDO_BYTES_MAX / 8..REDO_BYTES_MAX * 3).contains(&bytes), "{bytes} bytes wait");
     log.is_full.store(false, Ordering::SeqCst);
     while coordinator.commit(coordinator.begin(), vec![put(1, "k"), put(2, "k")]).await != Ok(Outcome::Commit) {}
 }
@@ -492,7 +492,7 @@ async fn closures_form_a_resource_whose_orphaned_branches_are_rolled_back() {
             Ok(())
         },
     )
-    .with_held(move || Ok(list.lock().unwrap().clone()));
+    .with_list_prepared(move || Ok(list.lock().unwrap().clone()));
     let _one = cluster.start(NodeId(1), MemLog::new(), Some(Arc::new(database))).await;
     let bank = kv();
     let _two = cluster.start(NodeId(2), MemLog::new(), Some(bank.clone())).await;

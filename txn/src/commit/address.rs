@@ -92,7 +92,7 @@ impl TxnId {
         Self { coordinator, incarnation, seq }
     }
 
-    /// Its place among its coordinator's transactions.
+    /// Returns the transaction's position among those of its coordinator.
     pub const fn mark(self) -> Mark {
         Mark { incarnation: self.incarnation, seq: self.seq }
     }
@@ -122,7 +122,7 @@ impl fmt::Debug for TxnId {
     }
 }
 
-/// `coordinator.incarnation.seq`, the first in hexadecimal: what operators type.
+/// Writes `coordinator.incarnation.seq`, with the coordinator in hexadecimal. Operators type this form.
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}.{}.{}", self.coordinator.0, self.incarnation, self.seq)

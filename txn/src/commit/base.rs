@@ -21,7 +21,7 @@ use triune_transport::NodeId;
 use super::codec::Fields;
 use super::{Mark, Outcome, TxnId, WireError};
 
-/// Outcomes in one `Collect`.
+/// The most outcomes in one `Collect`.
 pub(crate) const COLLECT_MAX: usize = 256;
 
 /// A message shared by three-phase commit, E3PC and Paxos Commit.
@@ -54,11 +54,11 @@ pub enum Base {
         /// The transactions and their outcomes.
         outcomes: Vec<(TxnId, Outcome)>,
     },
-    /// These outcomes are durable here.
+    /// Acknowledges the outcomes of these transactions, which are durable at the sender.
     Done { txns: Vec<TxnId> },
     /// Requests the outcome.
     Inquire { txn: TxnId },
-    /// Below the low-water mark, and no record.
+    /// The transaction is below the low-water mark, and the sender has no record of it.
     Forgotten { txn: TxnId },
 }
 

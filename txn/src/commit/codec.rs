@@ -42,7 +42,7 @@ pub enum WireError {
     /// A field has an invalid value.
     #[error("malformed {field}")]
     Malformed { field: &'static str },
-    /// Made by a newer version.
+    /// The message was made by a newer version.
     #[error("unknown message kind {kind}")]
     UnknownKind { kind: u32 },
     /// The frame version is not supported.
@@ -145,6 +145,7 @@ impl Fields {
         Self { kind, ..Self::default() }
     }
 
+    /// Starts a message or record of this kind about `txn`.
     pub(crate) fn about(kind: u32, txn: TxnId) -> Self {
         let txn = IdFields { node: txn.coordinator.0, boot: txn.incarnation, number: txn.seq };
         Self { txn: Some(txn), ..Self::new(kind) }

@@ -18,8 +18,8 @@ pub struct Config {
     /// How long a participant waits for a decision before it asks about it, and then between questions. Also the
     /// pause before a coordinator repeats the decisions that are not acknowledged. Default 500 ms.
     pub inquire: Nanos,
-    /// The timeout for resource calls. A late prepare counts as a no vote; a late commit or abort is retried. Default 5
-    /// s.
+    /// The timeout for resource calls. A late prepare counts as a no vote, and a late commit or abort is retried.
+    /// Default 5 s.
     pub resource_timeout: Nanos,
     /// Log records before a checkpoint is written. Default 4,096.
     pub checkpoint_records: usize,
@@ -50,7 +50,7 @@ pub struct Limits {
     /// Maximum redo bytes that a participant keeps for in-doubt branches and unflushed outcomes. It requests a flush
     /// after each quarter of the limit and votes no above it. At least `request_bytes_max`; at most 96 MiB, so that a
     /// checkpoint fits in one log batch. Default 64 MiB.
-    pub held_bytes_max: usize,
+    pub redo_bytes_max: usize,
 }
 
 /// A participant's unilateral decision after a long wait. A conflict with the coordinator's decision is reported.
@@ -66,12 +66,12 @@ pub struct Heuristic {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Presumption {
-    /// Everything is acknowledged, commit and abort alike; for audit.
+    /// Commits and aborts are both logged and acknowledged, which suits an audit.
     Nothing = 0,
-    /// Aborted: aborts cost no forced write and no acknowledgement.
+    /// An unknown transaction was aborted. Aborts cost no forced write and no acknowledgement.
     #[default]
     Abort = 1,
-    /// Committed: commits cost no acknowledgement, at the price of a forced record at the start.
+    /// An unknown transaction was committed. Commits cost no acknowledgement, but the start costs a forced record.
     Commit = 2,
 }
 
@@ -122,8 +122,8 @@ const PARTICIPANTS_BOUND: usize = 1_024;
 /// Bound of [`Limits::request_bytes_max`]: well below a transport's frame.
 const REQUEST_BYTES_BOUND: usize = 64 << 20;
 
-/// Bound of [`Limits::held_bytes_max`]: a checkpoint and a turn's promises fit one batch of the log.
-const HELD_BYTES_BOUND: usize = 96 << 20;
+/// Bound of [`Limits::redo_bytes_max`]: a checkpoint and a turn's promises fit one batch of the log.
+const REDO_BYTES_BOUND: usize = 96 << 20;
 
 /// Bound of [`PaxosOptions::reserve`]: it limits the ids to resolve after a crash.
 pub(super) const RESERVE_BOUND: u64 = 65_536;
@@ -135,7 +135,7 @@ impl Default for Limits {
             request_bytes_max: 4 << 20,
             transactions_max: 10_000,
             remembered_max: 65_536,
-            held_bytes_max: 64 << 20,
+            redo_bytes_max: 64 << 20,
         }
     }
 }
@@ -145,7 +145,7 @@ impl Limits {
     ///
     /// # Errors
     /// The limit that it violates.
-    pub fn check(&self, branches: &[Branch]) -> Result<(), CommitError> {
+    pub(crate) fn check(&self, branches: &[Branch]) -> Result<(), CommitError> {
         if branches.is_empty() {
             return Err(CommitError::Empty);
         }
@@ -192,6 +192,7 @@ impl Config {
         if self.node.0 == 0 {
             return Err(ConfigError::NodeZero);
         }
+
         let at_least_one = [
             ("resend", self.resend.0 > 0),
             ("vote_attempts", self.vote_attempts > 0),
@@ -204,24 +205,26 @@ impl Config {
             ("paxos.reserve", self.paxos.reserve > 0),
             ("heuristic.inquiries", self.heuristic.is_none_or(|h| h.inquiries > 0)),
         ];
-        if let Some((field, _)) = at_least_one.iter().find(|(_, holds)| !holds) {
+        if let Some((field, _)) = at_least_one.iter().find(|(_, is_valid)| !is_valid) {
             return Err(ConfigError::Zero { field });
         }
+
         if self.limits.participants_max > PARTICIPANTS_BOUND {
             return Err(ConfigError::TooLarge { field: "participants_max", max: PARTICIPANTS_BOUND });
         }
         if self.limits.request_bytes_max > REQUEST_BYTES_BOUND {
             return Err(ConfigError::TooLarge { field: "request_bytes_max", max: REQUEST_BYTES_BOUND });
         }
-        if self.limits.held_bytes_max > HELD_BYTES_BOUND {
-            return Err(ConfigError::TooLarge { field: "held_bytes_max", max: HELD_BYTES_BOUND });
+        if self.limits.redo_bytes_max > REDO_BYTES_BOUND {
+            return Err(ConfigError::TooLarge { field: "redo_bytes_max", max: REDO_BYTES_BOUND });
         }
-        if self.limits.held_bytes_max < self.limits.request_bytes_max {
-            return Err(ConfigError::TooSmall { field: "held_bytes_max", min: self.limits.request_bytes_max });
+        if self.limits.redo_bytes_max < self.limits.request_bytes_max {
+            return Err(ConfigError::TooSmall { field: "redo_bytes_max", min: self.limits.request_bytes_max });
         }
         if self.paxos.reserve > RESERVE_BOUND {
             return Err(ConfigError::TooLarge { field: "paxos.reserve", max: RESERVE_BOUND as usize });
         }
+
         let acceptors = &self.paxos.acceptors;
         let mut distinct = acceptors.clone();
         distinct.sort_unstable();
@@ -234,7 +237,7 @@ impl Config {
 
     /// Whether this machine runs with `mutant`.
     #[cfg(feature = "mutants")]
-    pub fn has(&self, mutant: super::Mutant) -> bool {
+    pub(crate) fn has(&self, mutant: super::Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 }

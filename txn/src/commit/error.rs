@@ -81,10 +81,10 @@ pub enum SettleError {
     /// The transaction is unknown here. Check the other sites.
     #[error("unknown transaction")]
     Unknown,
-    /// It is already decided, and the decision is final.
+    /// The transaction is already decided, and the decision is final.
     #[error("already decided: {outcome:?}")]
     Decided { outcome: Outcome },
-    /// It is not in doubt: it may still be decided in the ordinary way. Wait.
+    /// The transaction may still be decided in the ordinary way. Wait.
     #[error("the transaction is not in doubt")]
     NotInDoubt,
     /// This role does not take manual decisions. Settle the transaction at the participants.

@@ -12,9 +12,9 @@ use triune_transport::NodeId;
 use super::{Address, Protocol, Role, Wire, WireError};
 
 /// The version of frames and messages written here.
-pub const FRAME_VERSION: u8 = 2;
+const FRAME_VERSION: u8 = 2;
 /// Bytes before the message.
-pub const FRAME_HEADER_BYTES: usize = 4;
+const FRAME_HEADER_BYTES: usize = 4;
 
 /// A message of protocol `P` between two roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Frame<M> {
 }
 
 impl<M: Wire> Frame<M> {
-    /// The bytes for protocol `P`.
+    /// Encodes the frame for protocol `P`.
     pub fn encode<P: Protocol<Msg = M>>(&self) -> Bytes {
         let mut buf = BytesMut::with_capacity(FRAME_HEADER_BYTES + 64);
         buf.put_slice(&[FRAME_VERSION, P::TAG, self.from.role as u8, self.to as u8]);
@@ -52,6 +52,7 @@ impl<M: Wire> Frame<M> {
         if tag != P::TAG {
             return Err(WireError::Malformed { field: "protocol" });
         }
+
         let role = |n| {
             let role = Role::from_u8(n).filter(|role| P::ROLES.contains(role));
             role.ok_or(WireError::Malformed { field: "role" })

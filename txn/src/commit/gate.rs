@@ -1,8 +1,8 @@
-//! The durability gate: holds each effect until the write it waits for is durable.
+//! The durability gate: delays each effect until the write that it waits for is durable.
 //!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
-//! 2. Effects of one line leave in the order they came; a line is (transaction, receiver).
-//! 3. A waiting effect holds up no other line, so no transaction waits for another's write.
+//! 2. There is one queue for each transaction and receiver. Its effects leave in the order in which they came.
+//! 3. A waiting effect blocks no other queue, so no transaction waits for another's write.
 //!
 //! The gate is pure. The driver, simulator and model checker use the same implementation.
 
@@ -20,16 +20,16 @@ enum Receiver {
     Operator,
 }
 
-/// The unit within which effects stay in order.
-type Line = (Option<TxnId>, Receiver);
+/// Names a queue: the unit within which effects stay in order.
+type QueueKey = (Option<TxnId>, Receiver);
 
 /// Effects that wait for a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gate<M> {
-    /// Never decreases.
+    /// The last durable write. It never decreases.
     durable: IoSeq,
     /// Invariant: no queue is empty, and the front of each waits for a write > `durable`.
-    lines: BTreeMap<Line, VecDeque<(IoSeq, Effect<M>)>>,
+    queues: BTreeMap<QueueKey, VecDeque<(IoSeq, Effect<M>)>>,
 }
 
 impl<M> Default for Gate<M> {
@@ -41,20 +41,20 @@ impl<M> Default for Gate<M> {
 impl<M> Gate<M> {
     /// A gate whose writes ≤ `durable` are durable already.
     pub const fn new(durable: IoSeq) -> Self {
-        Self { durable, lines: BTreeMap::new() }
+        Self { durable, queues: BTreeMap::new() }
     }
 
     /// Takes the effects of one step; appends to `released` those that wait for nothing, in order.
     pub fn admit(&mut self, effects: &mut Effects<M>, released: &mut Vec<Effect<M>>) {
         for effect in effects.drain() {
-            let Some((line, after)) = line_of(&effect) else {
+            let Some((key, after)) = queue_of(&effect) else {
                 released.push(effect);
                 continue;
             };
-            match self.lines.get_mut(&line) {
+            match self.queues.get_mut(&key) {
                 Some(queue) => queue.push_back((after, effect)),
                 None if after > self.durable => {
-                    self.lines.entry(line).or_default().push_back((after, effect));
+                    self.queues.entry(key).or_default().push_back((after, effect));
                 }
                 None => released.push(effect),
             }
@@ -67,30 +67,27 @@ impl<M> Gate<M> {
             return;
         }
         self.durable = seq;
-        self.lines.retain(|_, queue| {
-            while let Some((after, _)) = queue.front() {
-                if *after > seq {
-                    return true;
-                }
-                released.extend(queue.pop_front().map(|(_, effect)| effect));
+        for queue in self.queues.values_mut() {
+            while let Some((_, effect)) = queue.pop_front_if(|(after, _)| *after <= seq) {
+                released.push(effect);
             }
-            false
-        });
+        }
+        self.queues.retain(|_, queue| !queue.is_empty());
     }
 
-    /// Every write ≤ this is durable.
+    /// Returns the last durable write.
     pub const fn durable(&self) -> IoSeq {
         self.durable
     }
 
-    /// The effects that wait, line by line.
+    /// Lists the effects that wait, queue by queue.
     pub fn waiting(&self) -> impl Iterator<Item = &Effect<M>> {
-        self.lines.values().flatten().map(|(_, effect)| effect)
+        self.queues.values().flatten().map(|(_, effect)| effect)
     }
 }
 
-/// The line an effect keeps order on, and what it waits for; `None` for effects that never wait.
-fn line_of<M>(effect: &Effect<M>) -> Option<(Line, IoSeq)> {
+/// Returns an effect's queue and the write that it waits for. `None` for effects that never wait.
+fn queue_of<M>(effect: &Effect<M>) -> Option<(QueueKey, IoSeq)> {
     match effect {
         Effect::Send { txn, to, after, .. } => Some(((Some(*txn), Receiver::Peer(*to)), *after)),
         Effect::Resource { op, after } => Some(((op.txn(), Receiver::Resource), *after)),

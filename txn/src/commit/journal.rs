@@ -5,7 +5,7 @@ use triune_storage::IoSeq;
 
 use super::{Effect, Effects, LogWrite};
 
-/// What a machine's log holds at start.
+/// The contents of a machine's log at its start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     /// The records since the last checkpoint, that of the checkpoint included, in the order they were written.
@@ -18,9 +18,10 @@ pub struct Recovered {
 
 /// Numbers the writes of one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Journal {
+pub(crate) struct Journal {
     last: IoSeq,
     durable: IoSeq,
+    /// The number of records in the log.
     records: usize,
     records_max: usize,
     /// Whether the log has had no space since the last checkpoint.
@@ -29,12 +30,12 @@ pub struct Journal {
 
 impl Journal {
     /// Continues after the recovered writes. A checkpoint is due every `records_max` records.
-    pub const fn recovered(from: &Recovered, records_max: usize) -> Self {
+    pub(crate) const fn recovered(from: &Recovered, records_max: usize) -> Self {
         Self { last: from.last_seq, durable: from.last_seq, records: from.records.len(), records_max, is_full: false }
     }
 
     /// Force-writes a record and returns the write's number.
-    pub fn force<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
+    pub(crate) fn force<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
         self.write(vec![record], Urgency::Forced, false, out)
     }
 
@@ -44,12 +45,12 @@ impl Journal {
     }
 
     /// Writes a record without forcing it.
-    pub fn lazy<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
+    pub(crate) fn lazy<M>(&mut self, record: Bytes, out: &mut Effects<M>) -> IoSeq {
         self.write(vec![record], Urgency::Lazy, false, out)
     }
 
     /// Replaces the log with `records`, without forcing the write.
-    pub fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
+    pub(crate) fn checkpoint<M>(&mut self, records: Vec<Bytes>, out: &mut Effects<M>) -> IoSeq {
         self.records = 0;
         self.is_full = false;
         self.write(records, Urgency::Lazy, true, out)
@@ -57,28 +58,30 @@ impl Journal {
 
     /// Whether a checkpoint of `live` records is worthwhile. It must free at least half of the log, unless the log is
     /// full.
-    pub const fn is_checkpoint_due(&self, live: usize) -> bool {
-        self.is_full || self.records >= self.records_max && self.records >= live.saturating_mul(2)
+    pub(crate) const fn is_checkpoint_due(&self, live: usize) -> bool {
+        let is_long = self.records >= self.records_max;
+        let frees_half = self.records >= live.saturating_mul(2);
+        self.is_full || (is_long && frees_half)
     }
 
     /// Notes that the log has no space: a checkpoint is due.
-    pub const fn no_space(&mut self) {
+    pub(crate) const fn no_space(&mut self) {
         self.is_full = true;
     }
 
     /// Notes that every write ≤ `seq` is durable.
-    pub fn persisted(&mut self, seq: IoSeq) {
+    pub(crate) fn persisted(&mut self, seq: IoSeq) {
         assert!(seq <= self.last, "a write was confirmed that was never asked for");
         self.durable = self.durable.max(seq);
     }
 
     /// Whether the write `seq` is durable.
-    pub fn is_durable(&self, seq: IoSeq) -> bool {
+    pub(crate) fn is_durable(&self, seq: IoSeq) -> bool {
         seq <= self.durable
     }
 
     /// The number of the last write asked for.
-    pub const fn last(&self) -> IoSeq {
+    pub(crate) const fn last(&self) -> IoSeq {
         self.last
     }
 
@@ -95,8 +98,10 @@ impl Journal {
 /// How soon a write must be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
+    /// The write is synced at once.
     Forced,
     /// Forced, but no client waits for it, so it may share the next sync.
     Soon,
+    /// The write may be delayed, and a crash may lose it.
     Lazy,
 }

@@ -1,4 +1,4 @@
-//! What a participant knows of each coordinator's low-water mark.
+//! What a site knows of each coordinator's low-water mark. Transactions below it are finished and can be forgotten.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use super::{Digest, Mark, TxnId};
 
 /// The highest mark heard from each coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Marks(BTreeMap<NodeId, Mark>);
+pub(crate) struct Marks(BTreeMap<NodeId, Mark>);
 
 impl Marks {
     /// Notes a mark; returns whether it is higher than what was known.
-    pub fn raise(&mut self, coordinator: NodeId, mark: Mark) -> bool {
+    pub(crate) fn raise(&mut self, coordinator: NodeId, mark: Mark) -> bool {
         let is_higher = mark > self.of(coordinator);
         if is_higher {
             self.0.insert(coordinator, mark);
@@ -21,22 +21,22 @@ impl Marks {
     }
 
     /// The highest mark heard from `coordinator`.
-    pub fn of(&self, coordinator: NodeId) -> Mark {
+    pub(crate) fn of(&self, coordinator: NodeId) -> Mark {
         self.0.get(&coordinator).copied().unwrap_or_default()
     }
 
     /// Whether `txn` is below its coordinator's mark, and so finished everywhere.
-    pub fn covers(&self, txn: TxnId) -> bool {
+    pub(crate) fn covers(&self, txn: TxnId) -> bool {
         txn.mark() < self.of(txn.coordinator)
     }
 
     /// Iterates over the marks by coordinator.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, Mark)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, Mark)> + '_ {
         self.0.iter().map(|(node, mark)| (*node, *mark))
     }
 
     /// Hashes the marks.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.unordered(self.iter(), |to, (node, mark)| {
             to.node(node);
             to.mark(mark);

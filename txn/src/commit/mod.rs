@@ -11,11 +11,11 @@
 //!  time   ── Input::Timeout ▶ └─────────────┘ Effect::Event ─▶ the operator
 //! ```
 //!
-//! **To add a protocol:**
+//! **To add a protocol** to this crate:
 //! 1. Write a module with one file per role, each starting with its state table. Add a `Msg` that implements [`Wire`],
 //!    and an enum of the roles that implements [`Protocol`].
 //! 2. Build the participant on `Cohort` and the coordinator on `Ledger`. They keep one small state and one timer per
-//!    [`TxnId`], and write the log through a [`Journal`], which numbers writes and says when a checkpoint is due.
+//!    [`TxnId`], and write the log through a `Journal`, which numbers writes and says when a checkpoint is due.
 //! 3. Set `after` to the journal's [`IoSeq`] on every effect that must wait for a write.
 //! 4. Count retries in attempts (`Config::vote_attempts`), not in elapsed time. Future behaviour must depend only on
 //!    what [`Protocol::digest`] hashes.
@@ -57,15 +57,15 @@ pub use codec::{Wire, WireError};
 pub use config::{Config, Heuristic, Limits, PaxosOptions, Presumption, TwoPhaseOptions};
 pub use digest::Digest;
 pub use error::{Advice, CommitError, ConfigError, RecoverError, SettleError};
-pub use frame::{FRAME_HEADER_BYTES, FRAME_VERSION, Frame};
+pub use frame::Frame;
 pub use gate::Gate;
-pub(crate) use journal::Urgency;
-pub use journal::{Journal, Recovered};
-pub use marks::Marks;
+pub use journal::Recovered;
+pub(crate) use journal::{Journal, Urgency};
+pub(crate) use marks::Marks;
 #[cfg(feature = "mutants")]
 pub use mutants::Mutant;
 pub use protocol::Protocol;
-pub use timers::Timers;
+pub(crate) use timers::Timers;
 pub use transaction::{Branch, Outcome, Redo, Request, Vote};
 pub use triune_storage::IoSeq;
 pub use types::{Effect, Effects, Event, Input, LogWrite, Phase, ResourceAnswer, ResourceOp, TxnView, View};

@@ -1,4 +1,4 @@
-//! Known bugs, chosen at run time: the simulator must find each. Absent from production.
+//! Planted bugs, chosen at run time. The simulator must find each of them. Production builds do not contain them.
 
 /// A bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

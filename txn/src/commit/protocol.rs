@@ -1,7 +1,7 @@
 //! The `Protocol` trait: the machine of one role at one node, whichever protocol commits.
 //!
-//! After each `step`, execute all effects in order per line, each only after the write in its `after` field is durable.
-//! Safety depends on this rule.
+//! After each `step`, execute each effect only after the write in its `after` field is durable, and keep the order of
+//! the effects for one transaction and receiver. Safety depends on this rule.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub trait Protocol: Sized + Clone + fmt::Debug {
     const NAME: &'static str;
     /// The number in frames, different for each protocol.
     const TAG: u8;
-    /// The roles it has; one machine each.
+    /// The protocol's roles. Each has one machine.
     const ROLES: &'static [Role];
 
     /// Rebuilds the machine of `role` from its log. Appends recovery actions, such as inquiries and resent decisions,

@@ -8,22 +8,22 @@ use super::{Digest, TxnId};
 
 /// The armed timers of a machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Timers {
+pub(crate) struct Timers {
     by_txn: BTreeMap<TxnId, Nanos>,
-    /// Invariant: the same pairs, by deadline.
+    /// The same pairs as `by_txn`, ordered by deadline.
     by_deadline: BTreeSet<(Nanos, TxnId)>,
 }
 
 impl Timers {
     /// Arms or resets the timer of `txn`.
-    pub fn arm(&mut self, txn: TxnId, deadline: Nanos) {
+    pub(crate) fn arm(&mut self, txn: TxnId, deadline: Nanos) {
         self.disarm(txn);
         self.by_txn.insert(txn, deadline);
         self.by_deadline.insert((deadline, txn));
     }
 
     /// Disarms the timer of `txn`, if it is armed.
-    pub fn disarm(&mut self, txn: TxnId) {
+    pub(crate) fn disarm(&mut self, txn: TxnId) {
         if let Some(deadline) = self.by_txn.remove(&txn) {
             let was_there = self.by_deadline.remove(&(deadline, txn));
             debug_assert!(was_there, "both maps hold the same pairs");
@@ -31,12 +31,12 @@ impl Timers {
     }
 
     /// Whether the timer of `txn` is armed.
-    pub fn is_armed(&self, txn: TxnId) -> bool {
+    pub(crate) fn is_armed(&self, txn: TxnId) -> bool {
         self.by_txn.contains_key(&txn)
     }
 
     /// Disarms and returns one timer that is due at `now`, the earliest first.
-    pub fn pop_due(&mut self, now: Nanos) -> Option<TxnId> {
+    pub(crate) fn pop_due(&mut self, now: Nanos) -> Option<TxnId> {
         let (deadline, txn) = *self.by_deadline.first()?;
         if deadline > now {
             return None;
@@ -46,12 +46,12 @@ impl Timers {
     }
 
     /// The earliest deadline.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(crate) fn next_deadline(&self) -> Option<Nanos> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
     /// Hashes the armed timers in deadline order, without their deadlines.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.ordered(&self.by_deadline, |to, (_, txn)| to.txn(*txn));
     }
 }

@@ -23,11 +23,11 @@ impl Outcome {
 /// What a participant promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Vote {
-    /// It will not commit.
+    /// The participant will not commit.
     No,
-    /// It is prepared: it can commit or abort, even after a crash.
+    /// The participant is prepared: it can commit or abort, even after a crash.
     Yes,
-    /// It changed nothing and does not need the outcome.
+    /// The participant changed nothing and does not need the outcome.
     ReadOnly,
 }
 

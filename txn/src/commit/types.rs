@@ -1,8 +1,8 @@
 //! The inputs and effects that all commit protocols share.
 //!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per machine; an effect with
-//! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Order holds per *line*, which
-//! is a transaction and a receiver, so one transaction never waits for another's write.
+//! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order only
+//! within one transaction and receiver, so one transaction never waits for another's write.
 
 use bytes::Bytes;
 use triune_storage::IoSeq;
@@ -88,9 +88,9 @@ pub enum ResourceAnswer {
         is_done: bool,
     },
     /// The response to [`ResourceOp::Recover`]. The branch is either restored or lost.
-    Recovered { txn: TxnId, is_held: bool },
+    Recovered { txn: TxnId, is_restored: bool },
     /// Sent once after startup: the prepared branches that the resource itself has on record.
-    Holds { txns: Vec<TxnId> },
+    Listed { txns: Vec<TxnId> },
     /// The response to [`ResourceOp::Flush`].
     Flushed {
         /// Whether all outcomes applied before the request are durable.
@@ -101,7 +101,7 @@ pub enum ResourceAnswer {
 /// A write to a machine's log. Writes must be executed in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogWrite {
-    /// Its number, dense per machine.
+    /// The write's number. Each machine counts its writes without gaps.
     pub seq: IoSeq,
     /// Sync now. An unforced write may be delayed, and a crash may lose it. It must become durable eventually,
     /// because effects can wait for it.
@@ -196,27 +196,27 @@ impl<M> Default for Effects<M> {
 
 impl<M> Effects<M> {
     /// Appends one effect.
-    pub fn push(&mut self, effect: Effect<M>) {
+    pub(crate) fn push(&mut self, effect: Effect<M>) {
         self.0.push(effect);
     }
 
     /// Appends a message.
-    pub fn send(&mut self, txn: TxnId, to: Address, msg: M, after: IoSeq) {
+    pub(crate) fn send(&mut self, txn: TxnId, to: Address, msg: M, after: IoSeq) {
         self.push(Effect::Send { txn, to, msg, after });
     }
 
     /// Appends a request to the resource.
-    pub fn resource(&mut self, op: ResourceOp, after: IoSeq) {
+    pub(crate) fn resource(&mut self, op: ResourceOp, after: IoSeq) {
         self.push(Effect::Resource { op, after });
     }
 
     /// Appends an answer to the client.
-    pub fn reply(&mut self, txn: TxnId, result: Result<Outcome, CommitError>, after: IoSeq) {
+    pub(crate) fn reply(&mut self, txn: TxnId, result: Result<Outcome, CommitError>, after: IoSeq) {
         self.push(Effect::Reply { txn, result, after });
     }
 
     /// Appends an event.
-    pub fn event(&mut self, event: Event) {
+    pub(crate) fn event(&mut self, event: Event) {
         self.push(Effect::Event(event));
     }
 
@@ -259,7 +259,7 @@ impl Phase {
 pub struct TxnView {
     /// The id that the coordinator assigned.
     pub txn: TxnId,
-    /// Its progress at this machine.
+    /// The transaction's progress at this machine.
     pub phase: Phase,
     /// The outcome, if known here.
     pub outcome: Option<Outcome>,
@@ -278,11 +278,11 @@ pub struct TxnView {
 pub struct View {
     /// Which of the node's machines this describes.
     pub role: Role,
-    /// Its transactions, by id.
+    /// The machine's transactions, by id.
     pub txns: Vec<TxnView>,
     /// The low-water mark. Coordinators only.
     pub mark: Option<Mark>,
-    /// Whether it stopped after a failed write.
+    /// Whether the machine stopped after a failed write.
     pub is_stopped: bool,
 }
 

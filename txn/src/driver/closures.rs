@@ -12,7 +12,7 @@ use crate::commit::{Redo, TxnId};
 
 type PrepareFn = Arc<dyn Fn(TxnId, Bytes) -> Result<Promise, ResourceError> + Send + Sync>;
 type FinishFn = Arc<dyn Fn(TxnId) -> Result<(), ResourceError> + Send + Sync>;
-type HeldFn = Arc<dyn Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync>;
+type ListFn = Arc<dyn Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync>;
 
 /// A resource made of functions. They may block: each call runs on a thread of tokio's blocking pool.
 ///
@@ -23,7 +23,7 @@ pub struct Closures {
     prepare: PrepareFn,
     commit: FinishFn,
     rollback: FinishFn,
-    held: Option<HeldFn>,
+    list_prepared: Option<ListFn>,
 }
 
 impl fmt::Debug for Closures {
@@ -39,13 +39,16 @@ impl Closures {
         commit: impl Fn(TxnId) -> Result<(), ResourceError> + Send + Sync + 'static,
         rollback: impl Fn(TxnId) -> Result<(), ResourceError> + Send + Sync + 'static,
     ) -> Self {
-        Self { prepare: Arc::new(prepare), commit: Arc::new(commit), rollback: Arc::new(rollback), held: None }
+        Self { prepare: Arc::new(prepare), commit: Arc::new(commit), rollback: Arc::new(rollback), list_prepared: None }
     }
 
     /// Adds a function that lists the prepared transactions. Recovery rolls back those that never voted yes.
     #[must_use]
-    pub fn with_held(mut self, held: impl Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync + 'static) -> Self {
-        self.held = Some(Arc::new(held));
+    pub fn with_list_prepared(
+        mut self,
+        list_prepared: impl Fn() -> Result<Vec<TxnId>, ResourceError> + Send + Sync + 'static,
+    ) -> Self {
+        self.list_prepared = Some(Arc::new(list_prepared));
         self
     }
 }
@@ -78,8 +81,8 @@ impl Resource for Closures {
         blocking(move || rollback(txn)).await
     }
 
-    async fn held(&self) -> Result<Vec<TxnId>, ResourceError> {
-        let Some(held) = self.held.clone() else { return Ok(Vec::new()) };
-        blocking(move || held()).await
+    async fn list_prepared(&self) -> Result<Vec<TxnId>, ResourceError> {
+        let Some(list_prepared) = self.list_prepared.clone() else { return Ok(Vec::new()) };
+        blocking(move || list_prepared()).await
     }
 }

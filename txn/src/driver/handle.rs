@@ -86,7 +86,9 @@ impl CommitFailure {
 pub struct DriverHandle {
     requests: mpsc::Sender<Command>,
     exited: watch::Receiver<Option<DriverExit>>,
+    /// The node and the boot number of the local coordinator, if there is one.
     coordinator: Option<(NodeId, u64)>,
+    /// The sequence number of the next transaction.
     next: Arc<AtomicU64>,
     stats: Arc<DriverStats>,
 }
@@ -144,7 +146,7 @@ impl DriverHandle {
         tokio::time::timeout(limit, self.commit(txn, branches)).await.map_err(|_| CommitFailure::TimedOut)?
     }
 
-    /// Every transaction the machines of this node hold. [`Phase::is_in_doubt`](crate::commit::Phase::is_in_doubt)
+    /// Describes every transaction that this node's machines know. [`Phase::is_in_doubt`](crate::commit::Phase::is_in_doubt)
     /// finds those that wait for an outcome.
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 //! ```
 //! 1. One transaction at a time locks a key. A conflicting one is rejected immediately, so deadlock is impossible.
 //! 2. Readers see committed values only.
-//! 3. The store holds a flushed prefix of the commits. After a crash, later commits are replayed in order from the
+//! 3. The store contains a flushed prefix of the commits. After a crash, later commits are replayed in order from the
 //!    participant's log.
 
 use std::collections::BTreeMap;
@@ -53,14 +53,14 @@ impl KvWork {
         Self::default()
     }
 
-    /// Also sets a key.
+    /// Appends an operation that sets a key.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.ops.push(KvOp::Put { key: key.into(), value: value.into() });
         self
     }
 
-    /// Also deletes a key.
+    /// Appends an operation that deletes a key.
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.ops.push(KvOp::Delete { key: key.into() });
@@ -74,14 +74,14 @@ impl KvWork {
         self
     }
 
-    /// Also adds to a number, which may not fall below 0.
+    /// Appends an operation that adds to a number, which may not fall below 0.
     #[must_use]
     pub fn add(mut self, key: impl Into<Bytes>, delta: i64) -> Self {
         self.ops.push(KvOp::Add { key: key.into(), delta, min: 0 });
         self
     }
 
-    /// As the body of a [`Branch`](crate::commit::Branch).
+    /// Encodes the work as the body of a [`Branch`](crate::commit::Branch).
     pub fn body(&self) -> Bytes {
         self.to_bytes()
     }
@@ -156,17 +156,17 @@ pub struct KvStore {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The transaction that holds each key.
+    /// The transaction that has locked each key.
     locks: BTreeMap<Bytes, TxnId>,
-    /// Invariant: holds the locks of its keys.
+    /// The prepared transactions. Each has the locks of all its keys.
     prepared: BTreeMap<TxnId, Prepared>,
-    /// Committed and not flushed.
+    /// The writes that are committed but not flushed.
     overlay: Writes,
 }
 
 #[derive(Debug)]
 struct Prepared {
-    /// Every key that it read or wrote.
+    /// Every key that the transaction read or wrote.
     keys: Vec<Bytes>,
     writes: Writes,
 }
@@ -194,7 +194,7 @@ impl KvStore {
         Ok(self.get(key)?.and_then(|value| number(&value)).unwrap_or(0))
     }
 
-    /// How many transactions hold locks.
+    /// Counts the prepared transactions.
     pub fn prepared(&self) -> usize {
         self.state().prepared.len()
     }
@@ -219,8 +219,12 @@ impl KvStore {
                 None => self.read(state, key).map_err(failed),
             };
             match op {
-                KvOp::Put { key, value } => drop(writes.insert(key.clone(), Some(value.clone()))),
-                KvOp::Delete { key } => drop(writes.insert(key.clone(), None)),
+                KvOp::Put { key, value } => {
+                    writes.insert(key.clone(), Some(value.clone()));
+                }
+                KvOp::Delete { key } => {
+                    writes.insert(key.clone(), None);
+                }
                 KvOp::Expect { key, value } => {
                     if now(key)? != *value {
                         return Err(refused("a key does not have the expected value"));
@@ -276,6 +280,7 @@ impl Resource for KvStore {
         let mut keys: Vec<Bytes> = work.ops.iter().map(|op| op.key().clone()).collect();
         keys.sort_unstable();
         keys.dedup();
+
         let mut state = self.state();
         if state.prepared.contains_key(&txn) {
             return Err(refused("prepared before"));
@@ -287,6 +292,7 @@ impl Resource for KvStore {
         if keys.is_empty() {
             return Ok(Promise::ReadOnly);
         }
+
         // A condition must hold until the outcome, so its keys stay locked and the vote cannot be read-only.
         state.lock(txn, &keys)?;
         let redo = encode_redo(&keys, &writes);
@@ -343,8 +349,12 @@ fn decode_redo(redo: Redo) -> Result<(Vec<Bytes>, Writes), WireError> {
     let mut writes = Writes::new();
     for op in ops {
         match op {
-            KvOp::Put { key, value } => drop(writes.insert(key, Some(value))),
-            KvOp::Delete { key } => drop(writes.insert(key, None)),
+            KvOp::Put { key, value } => {
+                writes.insert(key, Some(value));
+            }
+            KvOp::Delete { key } => {
+                writes.insert(key, None);
+            }
             KvOp::Expect { .. } => {}
             KvOp::Add { .. } => return Err(WireError::Malformed { field: "redo" }),
         }

@@ -20,7 +20,7 @@ pub enum Promise {
         /// Given back by [`Resource::recover`].
         redo: Redo,
     },
-    /// The resource changed nothing, holds no locks and does not need the outcome.
+    /// The resource changed nothing, has no locks and does not need the outcome.
     ReadOnly,
 }
 
@@ -30,10 +30,10 @@ pub enum Promise {
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum ResourceError {
     /// The work was rejected, for example by a precondition or a lock conflict. The transaction aborts; the resource
-    /// holds nothing for it.
+    /// keeps nothing for it.
     #[error("refused: {why}")]
     Refused { why: String },
-    /// The call failed and the resource may still hold locks. A failed prepare is followed by an abort. A failed commit
+    /// The call failed and the resource may still have locks. A failed prepare is followed by an abort. A failed commit
     /// or abort is retried until it succeeds.
     #[error("failed: {why}")]
     Failed { why: String },
@@ -85,11 +85,12 @@ pub trait Resource: Send + Sync + 'static {
     ///
     /// # Errors
     /// An error is treated as an empty list.
-    async fn held(&self) -> Result<Vec<TxnId>, ResourceError> {
+    async fn list_prepared(&self) -> Result<Vec<TxnId>, ResourceError> {
         Ok(Vec::new())
     }
 }
 
+/// A resource call in progress.
 pub(super) type Asked = Pin<Box<dyn Future<Output = ResourceAnswer> + Send>>;
 
 /// Calls `resource` and converts the result into a machine input.
@@ -102,13 +103,14 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
                 Err(error) => {
                     tracing::debug!(%txn, %error, "the resource votes no");
                     if matches!(error, ResourceError::Failed { .. }) {
+                        // The work may be half done. The participant sends no abort after a no vote, so do it here.
                         let _ = resource.abort(txn).await;
                     }
                     no(txn)
                 }
             },
             ResourceOp::Recover { txn, redo } => {
-                ResourceAnswer::Recovered { txn, is_held: resource.recover(txn, redo).await.is_ok() }
+                ResourceAnswer::Recovered { txn, is_restored: resource.recover(txn, redo).await.is_ok() }
             }
             ResourceOp::Finish { txn, outcome } => {
                 let result = match outcome {
@@ -129,7 +131,7 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
 pub(super) fn panicked(op: &ResourceOp) -> ResourceAnswer {
     match op {
         ResourceOp::Prepare { txn, .. } => no(*txn),
-        ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_held: false },
+        ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_restored: false },
         ResourceOp::Finish { txn, .. } => ResourceAnswer::Finished { txn: *txn, is_done: false },
         ResourceOp::Flush => ResourceAnswer::Flushed { is_done: false },
     }

@@ -58,6 +58,7 @@ impl<P: Protocol> Host<P> {
     }
 }
 
+/// The state of the driver's thread: the machines of one node, and all that waits for them.
 pub(super) struct Site<P: Protocol> {
     config: DriverConfig,
     hosts: BTreeMap<Role, Host<P>>,
@@ -71,12 +72,12 @@ pub(super) struct Site<P: Protocol> {
     /// Pending writes. Only the first write of each role can be a checkpoint.
     writes: Vec<(Role, LogWrite)>,
     /// Bytes queued since the disk became full, or `None` if it has space.
-    held_back: Option<usize>,
+    backlog_bytes: Option<usize>,
     /// The deadline of the pending writes, if there are any.
     write_by: Option<Nanos>,
     /// For each transaction with a resource call in progress, the operations queued after it.
     in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
-    /// No queue is empty, and the front of each has been submitted to the machine.
+    /// The clients of each transaction. No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
     out: Effects<P::Msg>,
@@ -106,7 +107,7 @@ where
             stats,
             inputs: VecDeque::new(),
             writes: Vec::new(),
-            held_back: None,
+            backlog_bytes: None,
             write_by: None,
             in_flight: BTreeMap::new(),
             clients: BTreeMap::new(),
@@ -123,13 +124,20 @@ where
         completions: UnboundedReceiver<ResourceAnswer>,
     ) -> DriverExit {
         let exit = self.serve(commands, completions).await;
-        let mut writes = self.writes.as_slice();
-        while matches!(exit, DriverExit::Stopped | DriverExit::TransportClosed) && !writes.is_empty() {
+        if matches!(exit, DriverExit::Stopped | DriverExit::TransportClosed) {
             // Writing the remaining records saves inquiries after the next start.
-            let (batch, rest) = writes.split_at(batch_len(writes));
-            writes = if self.log.commit(batch).is_ok() { rest } else { &[] };
+            let mut writes = self.writes.as_slice();
+            while !writes.is_empty() {
+                let (batch, rest) = writes.split_at(batch_len(writes));
+                if self.log.commit(batch).is_err() {
+                    break;
+                }
+                writes = rest;
+            }
         }
-        if let (DriverExit::Stopped | DriverExit::TransportClosed, Err(error)) = (&exit, self.log.close()) {
+
+        let closed = self.log.close();
+        if let (DriverExit::Stopped | DriverExit::TransportClosed, Err(error)) = (&exit, closed) {
             tracing::warn!(%error, "cannot close the log cleanly");
         }
         exit
@@ -148,6 +156,7 @@ where
             if let Err(error) = self.turn() {
                 return self.on_log_failed(error);
             }
+
             let pause = self.pause();
             tokio::select! {
                 biased;
@@ -165,6 +174,7 @@ where
                 }
                 () = pause => {}
             }
+
             // Queued commands share this turn's sync.
             while let Ok(command) = commands.try_recv() {
                 asked.push(command);
@@ -172,8 +182,13 @@ where
                     break;
                 }
             }
-            done.drain(..).for_each(|answer| self.on_answered(answer));
-            frames.drain(..).for_each(|event| self.on_arrived(event));
+
+            for answer in done.drain(..) {
+                self.on_answered(answer);
+            }
+            for event in frames.drain(..) {
+                self.on_arrived(event);
+            }
             for command in asked.drain(..) {
                 if matches!(command, Command::Stop) {
                     return DriverExit::Stopped;
@@ -186,7 +201,7 @@ where
     /// Restores the resource's branches one at a time, and executes the other effects of recovery.
     ///
     /// # Errors
-    /// If the resource cannot confirm whether it holds a branch. Starting anyway could violate that branch's locks.
+    /// If the resource cannot confirm whether it has a branch. Starting anyway could violate that branch's locks.
     pub(super) async fn recover(&mut self) -> Result<(), StartError> {
         let limit = Duration::from(self.config.machine.resource_timeout);
         let roles: Vec<Role> = self.hosts.keys().copied().collect();
@@ -208,10 +223,13 @@ where
                 self.inputs.push_back((role, Input::Resource(answer)));
             }
         }
-        if let (Some(resource), true) = (self.resource.clone(), self.hosts.contains_key(&Role::Participant)) {
-            let held = tokio::spawn(async move { resource.held().await });
-            if let Ok(Ok(Ok(txns))) = tokio::time::timeout(limit, held).await {
-                self.inputs.push_back((Role::Participant, Input::Resource(ResourceAnswer::Holds { txns })));
+
+        if let Some(resource) = self.resource.clone()
+            && self.hosts.contains_key(&Role::Participant)
+        {
+            let listing = tokio::spawn(async move { resource.list_prepared().await });
+            if let Ok(Ok(Ok(txns))) = tokio::time::timeout(limit, listing).await {
+                self.inputs.push_back((Role::Participant, Input::Resource(ResourceAnswer::Listed { txns })));
             }
         }
         Ok(())
@@ -223,8 +241,11 @@ where
         self.step_all(now);
         let is_due = |host: &Host<P>| host.machine.next_deadline().is_some_and(|deadline| deadline <= now);
         let due: Vec<Role> = self.hosts.iter().filter(|(_, host)| is_due(host)).map(|(role, _)| *role).collect();
-        due.into_iter().for_each(|role| self.step(now, role, Input::Timeout));
+        for role in due {
+            self.step(now, role, Input::Timeout);
+        }
         self.step_all(now);
+
         while self.write_by.is_some_and(|by| by <= now) {
             self.write(now)?;
             self.step_all(now);
@@ -243,7 +264,9 @@ where
         host.machine.step(now, input, &mut self.out);
         let mut released = std::mem::take(&mut self.released);
         host.gate.admit(&mut self.out, &mut released);
-        released.drain(..).for_each(|effect| self.perform(role, effect));
+        for effect in released.drain(..) {
+            self.perform(role, effect);
+        }
         self.released = released;
     }
 
@@ -254,8 +277,8 @@ where
         match self.log.commit(batch) {
             Ok(()) => {}
             Err(LogError::NoSpace) => {
-                if self.held_back.is_none() {
-                    self.held_back = Some(0);
+                if self.backlog_bytes.is_none() {
+                    self.backlog_bytes = Some(0);
                     self.inputs.extend(self.hosts.keys().map(|role| (*role, Input::NoSpace)));
                 }
                 self.write_by = Some(now.after(SPACE_RETRY));
@@ -263,20 +286,24 @@ where
             }
             Err(error) => return Err(error),
         }
+
         // A checkpoint may fit where other writes do not. Requesting another one would free nothing.
         if rest.is_empty() || !batch.iter().any(|(_, write)| write.replaces) {
-            self.held_back = None;
+            self.backlog_bytes = None;
         }
         self.write_by = (!rest.is_empty()).then_some(now);
         self.stats.syncs.fetch_add(1, Ordering::Relaxed);
         self.stats.writes.fetch_add(count as u64, Ordering::Relaxed);
+
         let upto: BTreeMap<Role, IoSeq> = self.writes.drain(..count).map(|(role, write)| (role, write.seq)).collect();
         for (role, seq) in upto {
             let Some(host) = self.hosts.get_mut(&role) else { continue };
             let mut released = Vec::new();
             host.gate.persisted(seq, &mut released);
             self.inputs.push_back((role, Input::Persisted(seq)));
-            released.into_iter().for_each(|effect| self.perform(role, effect));
+            for effect in released {
+                self.perform(role, effect);
+            }
         }
         Ok(())
     }
@@ -304,15 +331,16 @@ where
                     (false, _) => (self.config.clock)().after(self.config.lazy_flush),
                 };
                 self.write_by = Some(self.write_by.map_or(by, |sooner| sooner.min(by)));
-                if let Some(bytes) = &mut self.held_back {
+                if let Some(bytes) = &mut self.backlog_bytes {
                     *bytes += bytes_of(&write);
                 }
                 if write.replaces {
                     // The checkpoint supersedes this role's queued writes.
                     self.writes.retain(|(whose, _)| *whose != role);
-                    return self.writes.insert(0, (role, write));
+                    self.writes.insert(0, (role, write));
+                } else {
+                    self.writes.push((role, write));
                 }
-                self.writes.push((role, write));
             }
             Effect::Send { to, msg, .. } => self.send(role, to, msg),
             Effect::Resource { op, .. } => self.on_resource_op(op),
@@ -325,7 +353,8 @@ where
     fn send(&mut self, role: Role, to: Address, msg: P::Msg) {
         let from = Address { node: self.transport.local(), role };
         if to.node == from.node {
-            return self.inputs.push_back((to.role, Input::Message { from, msg }));
+            self.inputs.push_back((to.role, Input::Message { from, msg }));
+            return;
         }
         let frame = Frame { from, to: to.role, msg }.encode::<P>();
         self.stats.sends.fetch_add(1, Ordering::Relaxed);
@@ -335,6 +364,7 @@ where
         }
     }
 
+    /// Answers the first group of clients of `txn`, and submits the request of the next group.
     fn on_reply(&mut self, txn: TxnId, result: &Result<Outcome, CommitError>) {
         let Some(pending_requests) = self.clients.get_mut(&txn) else { return };
         for client in pending_requests.pop_front().into_iter().flat_map(|pending_request| pending_request.clients) {
@@ -345,7 +375,9 @@ where
                 let request = Request { txn, branches: branches.clone() };
                 self.inputs.push_back((Role::Coordinator, Input::Commit(request)));
             }
-            None => drop(self.clients.remove(&txn)),
+            None => {
+                self.clients.remove(&txn);
+            }
         }
     }
 
@@ -370,7 +402,9 @@ where
     fn on_log_failed(&mut self, error: LogError) -> DriverExit {
         let now = (self.config.clock)();
         let roles: Vec<Role> = self.hosts.keys().copied().collect();
-        roles.into_iter().for_each(|role| self.step(now, role, Input::IoFailed));
+        for role in roles {
+            self.step(now, role, Input::IoFailed);
+        }
         let pending_requests = std::mem::take(&mut self.clients).into_values().flatten();
         for client in pending_requests.flat_map(|pending_request| pending_request.clients) {
             let _ = client.send(Err(CommitError::Stopped));
@@ -401,15 +435,15 @@ where
             let _ = reply.send(Err(CommitError::Busy { count_max: self.config.machine.limits.transactions_max }));
             return;
         }
+
         let pending_requests = self.clients.entry(request.txn).or_default();
         if pending_requests.iter().map(|pending_request| pending_request.clients.len()).sum::<usize>() >= WAITERS_MAX {
             let _ = reply.send(Err(CommitError::Busy { count_max: WAITERS_MAX }));
             return;
         }
-        if let Some(pending_request) =
-            pending_requests.iter_mut().find(|pending_request| pending_request.branches == request.branches)
-        {
-            return pending_request.clients.push(reply);
+        if let Some(same) = pending_requests.iter_mut().find(|pending| pending.branches == request.branches) {
+            same.clients.push(reply);
+            return;
         }
         pending_requests.push_back(PendingRequest { branches: request.branches.clone(), clients: vec![reply] });
         if pending_requests.len() == 1 {
@@ -426,7 +460,7 @@ where
         self.inputs.push_back((role, input));
     }
 
-    /// One operation on a transaction at a time.
+    /// Starts `op`, or queues it behind the call in progress for its transaction.
     fn on_resource_op(&mut self, op: ResourceOp) {
         let txn = op.txn();
         if let Some(behind) = self.in_flight.get_mut(&txn) {
@@ -437,11 +471,12 @@ where
             return;
         }
         // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
-        let is_busy = self.in_flight.len() >= self.in_flight_max() || self.holds_back(self.held_back_max());
-        if let (ResourceOp::Prepare { txn, .. }, true) = (&op, is_busy) {
+        let is_busy = self.in_flight.len() >= self.in_flight_max() || self.has_backlog_of(self.backlog_bytes_max());
+        if is_busy && let ResourceOp::Prepare { txn, .. } = &op {
             let busy = panicked(&op);
             tracing::debug!(%txn, "too much is under way at the resource, or waits for the log: votes no");
-            return self.inputs.push_back((Role::Participant, Input::Resource(busy)));
+            self.inputs.push_back((Role::Participant, Input::Resource(busy)));
+            return;
         }
         self.start(op);
     }
@@ -452,23 +487,25 @@ where
 
     /// Whether the backlog for a full disk is too large even to add refusals.
     fn is_backlog_full(&self) -> bool {
-        self.holds_back(self.held_back_max() * 2)
+        self.has_backlog_of(self.backlog_bytes_max() * 2)
     }
 
-    fn holds_back(&self, bytes: usize) -> bool {
-        self.held_back.is_some_and(|held_back| held_back >= bytes)
+    fn has_backlog_of(&self, bytes: usize) -> bool {
+        self.backlog_bytes.is_some_and(|backlog| backlog >= bytes)
     }
 
-    /// Enough for the machines to ask for a flush and a checkpoint, which may free the log.
-    fn held_back_max(&self) -> usize {
-        self.config.machine.limits.held_bytes_max
+    /// The backlog at which the node votes no. It lets the machines ask for a flush and a checkpoint first.
+    fn backlog_bytes_max(&self) -> usize {
+        self.config.machine.limits.redo_bytes_max
     }
 
+    /// Calls the resource. Only a call that is not ready at once becomes a task.
     fn start(&mut self, op: ResourceOp) {
         let Some(resource) = self.resource.clone() else { return };
         let mut asked = ask(resource, op.clone());
         if let Some(answer) = poll_once(&mut asked, &op) {
-            return self.inputs.push_back((Role::Participant, Input::Resource(answer)));
+            self.inputs.push_back((Role::Participant, Input::Resource(answer)));
+            return;
         }
         self.in_flight.insert(op.txn(), VecDeque::new());
         let completed = self.completed.clone();
@@ -483,22 +520,28 @@ where
             ResourceAnswer::Prepared { txn, .. }
             | ResourceAnswer::Finished { txn, .. }
             | ResourceAnswer::Recovered { txn, .. } => Some(*txn),
-            ResourceAnswer::Holds { .. } | ResourceAnswer::Flushed { .. } => None,
+            ResourceAnswer::Listed { .. } | ResourceAnswer::Flushed { .. } => None,
         };
         self.inputs.push_back((Role::Participant, Input::Resource(answer)));
         let behind = self.in_flight.remove(&txn).unwrap_or_default();
-        behind.into_iter().for_each(|op| self.on_resource_op(op));
+        for op in behind {
+            self.on_resource_op(op);
+        }
     }
 }
 
 /// The number of writes in the next batch. A checkpoint goes alone, because the log may have room only for it.
 fn batch_len(writes: &[(Role, LogWrite)]) -> usize {
     let mut bytes = 0;
-    let shared = writes.iter().take_while(|(_, write)| {
+    let mut count = 0;
+    for (_, write) in writes {
         bytes += bytes_of(write);
-        !write.replaces && bytes <= BATCH_BYTES_MAX
-    });
-    shared.count().max(1).min(writes.len())
+        if write.replaces || bytes > BATCH_BYTES_MAX {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1).min(writes.len())
 }
 
 fn bytes_of(write: &LogWrite) -> usize {
@@ -522,7 +565,7 @@ async fn recover_branch(
     limit: Duration,
 ) -> Result<ResourceAnswer, StartError> {
     let asked = tokio::spawn(async move { resource.recover(txn, redo).await });
-    let is_held = match tokio::time::timeout(limit, asked).await {
+    let is_restored = match tokio::time::timeout(limit, asked).await {
         Ok(Ok(Ok(()))) => true,
         Ok(Ok(Err(error @ ResourceError::Refused { .. }))) => {
             tracing::error!(%txn, %error, "the resource has lost a branch it had prepared");
@@ -537,7 +580,7 @@ async fn recover_branch(
             return Err(StartError::Resource { txn, source: ResourceError::Failed { why } });
         }
     };
-    Ok(ResourceAnswer::Recovered { txn, is_held })
+    Ok(ResourceAnswer::Recovered { txn, is_restored })
 }
 
 /// All messages share one channel, so that no kind has priority over another.

@@ -21,11 +21,14 @@ use crate::commit::{LogWrite, Recovered, Role};
 
 /// A log on disk.
 pub struct WalLog {
+    /// `None` once the log is closed.
     wal: Option<Wal>,
+    /// What opening the log found in each stream.
     found: BTreeMap<StreamId, RecoveredStream>,
     /// The last entry of each stream.
     last: BTreeMap<StreamId, Index>,
     boot: u64,
+    /// Whether opening the log could not rule out that a whole stream is lost.
     is_in_doubt: bool,
 }
 
@@ -84,6 +87,7 @@ impl DecisionLog for WalLog {
             };
             return Err(LogError::Damaged { what });
         }
+
         let mut records = Vec::new();
         let mut upto = found.base.index;
         if let Some(state) = &found.state {
@@ -117,16 +121,20 @@ impl DecisionLog for WalLog {
                 batch.entries.push(Entry { position, head: record.clone(), ..Entry::default() });
             }
         }
+
         let batches: Vec<StreamBatch> = batches.into_values().collect();
         let wal = self.wal.as_mut().ok_or_else(poisoned)?;
         let appended = if released.is_empty() { wal.append(&batches) } else { wal.append_reserved(&batches) };
-        appended.and_then(|_| wal.sync()).map_err(failed)?;
+        appended.map_err(failed)?;
+        wal.sync().map_err(failed)?;
         self.last = last;
         if released.is_empty() {
             return Ok(());
         }
         // Release immediately, because the next write may need the space.
-        released.into_iter().for_each(|(stream, upto)| wal.release(stream, upto));
+        for (stream, upto) in released {
+            wal.release(stream, upto);
+        }
         match wal.append_reserved(&[]).and_then(|_| wal.sync()) {
             // The checkpoint is durable. The next write records the release.
             Ok(()) | Err(WalError::NoSpace) => Ok(()),

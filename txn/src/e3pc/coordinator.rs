@@ -13,6 +13,8 @@
 //! | decided | `inquire` passed | `Collect` | decided |
 //! | decided | `Done` of all | write *ended* | ended |
 //!
+//!
+//! The states are W (wait), PC (pre-commit) and PA (pre-abort). `site.rs` has the rules that all sites share.
 //! 1. Nothing is sent before *begun* is durable, so a crash loses no transaction.
 //! 2. The coordinator may abort unilaterally only before its first move. No site can be in PC then, and it never leads
 //!    attempt 1 after a crash. It stops collecting votes when it elects another site.
@@ -28,10 +30,10 @@ use super::message::{Msg, State};
 use super::recovery::{self, Sites};
 use super::site::{FIRST, Site};
 use crate::commit::codec::Fields;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Mark, Outcome, Phase, RecoverError,
-    Recovered, Request, Role, TxnId, View, WireError,
+    Recovered, Request, Role, TxnId, Urgency, View, WireError,
 };
 
 /// The coordinator's machine.
@@ -46,7 +48,7 @@ pub struct Coordinator {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct OpenTxn {
     site: Site,
-    /// While votes are collected.
+    /// Set while the coordinator collects the votes.
     voting: Option<Voting>,
 }
 
@@ -62,7 +64,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -77,7 +79,7 @@ impl Coordinator {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
@@ -98,32 +100,29 @@ impl Coordinator {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.ledger.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let txns = self.ledger.views();
         let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
-        for branch_status in self.ledger.txn_states() {
-            branch_status.site.check_invariants();
-            if branch_status.voting.is_some() {
-                assert_eq!(
-                    branch_status.site,
-                    Site { after: branch_status.site.after, ..Site::new(branch_status.site.elected) }
-                );
+        for open in self.ledger.txn_states() {
+            open.site.check_invariants();
+            if open.voting.is_some() {
+                assert_eq!(open.site, Site { after: open.site.after, ..Site::new(open.site.elected) });
             }
         }
     }
@@ -134,9 +133,11 @@ impl Coordinator {
                 self.ledger.on_done(from.node, &txns, out);
                 return;
             }
-            Msg::Base(Base::Forgotten { .. }) => return, // nobody's mark is above our own: it is late
+            // No site's mark is above the coordinator's own, so this message is late.
+            Msg::Base(Base::Forgotten { .. }) => return,
             _ => {}
         }
+
         let Some(txn) = msg.txn() else { return };
         if self.ledger.is_unheard(txn) {
             if txn.coordinator == self.ledger.config.node && self.ledger.is_forgotten(txn) {
@@ -148,13 +149,15 @@ impl Coordinator {
             super::misbehaved(from, &msg, out);
             return;
         }
+
         match msg {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
             Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
             Msg::Base(Base::Decide { outcome, .. }) => {
                 // The leader forwards the outcome.
                 let is_leading = self.site(txn).is_some_and(|site| site.lead.is_some());
-                self.ledger.learn(now, from, txn, outcome, is_leading, out);
+                let tell = if is_leading { Tell::Participants } else { Tell::Nobody };
+                self.ledger.learn(now, from, txn, outcome, tell, out);
             }
             Msg::Moved { attempt, .. } => recovery::on_moved(self, now, from, txn, attempt, out),
             Msg::Report { attempt, state, last_attempt, .. } => {
@@ -168,7 +171,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a site in doubt, if the outcome is known.
+    /// Answers a site in doubt with the outcome, or else takes part in its attempt.
     fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         if let Some((outcome, after)) = self.ledger.outcome(txn) {
             let mark = self.ledger.mark();
@@ -180,10 +183,11 @@ impl Coordinator {
             Msg::Move { attempt, state, .. } => recovery::on_move(self, now, from, txn, (attempt, state), out),
             _ => return,
         }
-        if let Some(branch_status) = self.ledger.txn_state(txn)
-            && branch_status.site.last_elected > FIRST
+        // Invariant 2: once another site is elected, the coordinator must not start attempt 1.
+        if let Some(open) = self.ledger.txn_state(txn)
+            && open.site.last_elected > FIRST
         {
-            branch_status.voting = None;
+            open.voting = None;
         }
     }
 
@@ -196,9 +200,10 @@ impl Coordinator {
             Admission::New => {
                 let site = Site::new(self.me());
                 let voting = Voting { branches: request.branches.clone(), attempts: 0, voted: BTreeSet::new() };
-                let after = self.ledger.open(now, &request, OpenTxn { site, voting: Some(voting) }, true, out);
-                if let Some(branch_status) = self.ledger.txn_state(txn) {
-                    branch_status.site.after = after;
+                let after =
+                    self.ledger.open(now, &request, OpenTxn { site, voting: Some(voting) }, Urgency::Forced, out);
+                if let Some(open) = self.ledger.txn_state(txn) {
+                    open.site.after = after;
                 }
                 self.prepare(now, txn, out);
             }
@@ -223,11 +228,12 @@ impl Coordinator {
         if voted.len() < count {
             return;
         }
+
         *voting = None;
         site.first_attempt(me);
         let after = self.force(txn, out);
-        if let Some(branch_status) = self.ledger.txn_state(txn) {
-            branch_status.site.after = after;
+        if let Some(open) = self.ledger.txn_state(txn) {
+            open.site.after = after;
         }
         recovery::send_stage(self, txn, out);
         self.arm(txn, now.after(resend));
@@ -236,7 +242,7 @@ impl Coordinator {
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can reach PC.
-            self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
+            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
@@ -264,13 +270,11 @@ impl Coordinator {
                 self.ledger.on_collection_timeout(now, out);
                 continue;
             }
-            let attempts =
-                self.ledger.txn_state(txn).map(|branch_status| branch_status.voting.as_ref().map(|v| v.attempts));
-            match attempts {
-                None => {}
-                Some(None) => recovery::on_timeout(self, now, txn, out),
-                Some(Some(attempts)) if attempts < attempts_max => self.prepare(now, txn, out),
-                Some(Some(_)) => self.ledger.decide(now, txn, Outcome::Abort, false, true, out),
+            let Some(open) = self.ledger.txn_state(txn) else { continue };
+            match open.voting.as_ref().map(|voting| voting.attempts) {
+                None => recovery::on_timeout(self, now, txn, out),
+                Some(attempts) if attempts < attempts_max => self.prepare(now, txn, out),
+                Some(_) => self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out),
             }
         }
     }
@@ -302,7 +306,7 @@ impl Sites for Coordinator {
     }
 
     fn site(&mut self, txn: TxnId) -> Option<&mut Site> {
-        self.ledger.txn_state(txn).map(|branch_status| &mut branch_status.site)
+        self.ledger.txn_state(txn).map(|open| &mut open.site)
     }
 
     fn participants(&mut self, txn: TxnId) -> Vec<Address> {
@@ -314,13 +318,13 @@ impl Sites for Coordinator {
     }
 
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq {
-        let after = self.ledger.write(txn, true, out);
+        let after = self.ledger.write(txn, Urgency::Forced, out);
         self.own_writes.push((after, txn));
         after
     }
 
     fn decided(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
-        self.ledger.decide(now, txn, outcome, false, true, out);
+        self.ledger.decide(now, txn, outcome, Urgency::Lazy, Tell::Participants, out);
     }
 
     fn arm(&mut self, txn: TxnId, deadline: Nanos) {

@@ -1,4 +1,4 @@
-//! The messages of E3PC.
+//! The messages of E3PC, and their encoding. `mod.rs` shows their order.
 
 use bytes::{Bytes, BytesMut};
 
@@ -45,7 +45,7 @@ pub enum Msg {
     /// Site → recovering site: grants the election and reports its state.
     Report {
         txn: TxnId,
-        /// The attempt it is elected for.
+        /// The attempt for which the receiver is elected.
         attempt: Attempt,
         /// The state of the site.
         state: State,

@@ -14,6 +14,8 @@
 //! | finished | `Prepare` | aborted: `Refused` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
+//! The states are W (wait), PC (pre-commit) and PA (pre-abort). `site.rs` has the rules that all sites share.
+//!
 //! 1. Votes, elections and moves are durable before they are sent.
 //! 2. The outcome is not forced, because it follows from the state of a quorum.
 //! 3. A late `Prepare` never restarts a finished transaction (see `cohort`).
@@ -54,7 +56,7 @@ impl Participant {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -69,7 +71,7 @@ impl Participant {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
         }
@@ -80,20 +82,7 @@ impl Participant {
                     self.on_doubt(now, txn, out);
                 }
             }
-            Input::Persisted(seq) => {
-                self.cohort.on_persisted(seq);
-                let durable = self.own_writes.partition_point(|(write, _)| *write <= seq);
-                let durable: Vec<TxnId> = self.own_writes.drain(..durable).map(|(_, txn)| txn).collect();
-                for txn in durable {
-                    let is_durable = self
-                        .site(txn)
-                        .map(|site| site.after)
-                        .is_some_and(|after| self.cohort.journal.is_durable(after));
-                    if is_durable {
-                        recovery::on_durable(self, now, txn, out);
-                    }
-                }
-            }
+            Input::Persisted(seq) => self.on_persisted(now, seq, out),
             Input::Resource(answer) => {
                 if let Some((txn, after)) = self.cohort.on_resource(now, answer, out) {
                     if let Some(site) = self.site(txn) {
@@ -112,25 +101,40 @@ impl Participant {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.cohort.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
-        self.cohort.promises().for_each(|promise| promise.site.check_invariants());
+        for promise in self.cohort.promises() {
+            promise.site.check_invariants();
+        }
+    }
+
+    /// Counts this site's own answer in each attempt that it leads and whose state is now durable.
+    fn on_persisted(&mut self, now: Nanos, seq: IoSeq, out: &mut Effects<Msg>) {
+        self.cohort.on_persisted(seq);
+        let durable = self.own_writes.partition_point(|(write, _)| *write <= seq);
+        let durable: Vec<TxnId> = self.own_writes.drain(..durable).map(|(_, txn)| txn).collect();
+        for txn in durable {
+            let after = self.site(txn).map(|site| site.after);
+            if after.is_some_and(|after| self.cohort.journal.is_durable(after)) {
+                recovery::on_durable(self, now, txn, out);
+            }
+        }
     }
 
     fn on_message(&mut self, now: Nanos, from: Address, msg: Msg, out: &mut Effects<Msg>) {
@@ -216,14 +220,15 @@ impl Participant {
         }
     }
 
-    /// In doubt: asks the coordinator once, then recovers.
+    /// Handles the timeout of a prepared branch: asks the coordinator once, then starts recovery.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(promise) = self.cohort.promised(txn) else { return };
-        if std::mem::replace(&mut promise.has_asked, true) {
+        if promise.has_asked {
             recovery::on_timeout(self, now, txn, out);
             return;
         }
+        promise.has_asked = true;
         let after = promise.site.after;
         out.event(Event::InDoubt { txn });
         out.send(txn, Address::coordinator(txn.coordinator), Base::Inquire { txn }.into(), after);

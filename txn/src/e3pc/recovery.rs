@@ -6,6 +6,8 @@
 //!        ╰── overtaken: wait the longer the higher the number and the place, then higher ◀── or a quorum Moved: decided
 //! ```
 //!
+//! An *attempt* is one site's numbered try to move a quorum to PC (pre-commit) or PA (pre-abort).
+//!
 //! 1. `Elect` is sent only after this site's own election is durable, so a crash cannot cause an attempt to be reused.
 //! 2. `Move` need not wait for this site's own move, because an attempt has only one target state.
 //! 3. A decided site answers every message with the outcome, and an unprepared site first refuses durably. The first
@@ -24,11 +26,11 @@ pub(super) trait Sites {
     fn me(&self) -> Address;
     fn site(&mut self, txn: TxnId) -> Option<&mut Site>;
     fn participants(&mut self, txn: TxnId) -> Vec<Address>;
-    /// The low-water mark of its coordinator as far as it is known here.
+    /// Returns the low-water mark of the coordinator of `txn`, as far as it is known here.
     fn mark(&self, txn: TxnId) -> Mark;
     /// Force-writes this site's state and returns the write's number.
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) -> IoSeq;
-    /// This site led the attempt that decided.
+    /// Records and announces the outcome of an attempt that this site has led.
     fn decided(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>);
     fn arm(&mut self, txn: TxnId, deadline: Nanos);
 }
@@ -59,7 +61,7 @@ pub(super) fn on_elect<S: Sites>(
     out.send(txn, from, Msg::Report { txn, attempt, state, last_attempt }, after);
 }
 
-/// The coordinator or a recovering site moves this one.
+/// Handles a request to move this site to PC or PA.
 pub(super) fn on_move<S: Sites>(
     sites: &mut S,
     now: Nanos,
@@ -86,7 +88,7 @@ pub(super) fn on_move<S: Sites>(
     out.send(txn, from, Msg::Moved { txn, attempt }, after);
 }
 
-/// A site answers `Elect`.
+/// Handles a site's answer to `Elect`.
 pub(super) fn on_report<S: Sites>(
     sites: &mut S,
     now: Nanos,
@@ -101,7 +103,7 @@ pub(super) fn on_report<S: Sites>(
     advance_termination(sites, now, txn, next, out);
 }
 
-/// A site answers `Move`.
+/// Handles a site's answer to `Move`.
 pub(super) fn on_moved<S: Sites>(
     sites: &mut S,
     now: Nanos,
@@ -116,14 +118,14 @@ pub(super) fn on_moved<S: Sites>(
     advance_termination(sites, now, txn, next, out);
 }
 
-/// A site has elected a rival, so the next attempt needs a higher number.
+/// Notes that a site has elected a rival, so the next attempt needs a higher number.
 pub(super) fn on_outdated<S: Sites>(sites: &mut S, txn: TxnId, attempt: Attempt, last_elected: Attempt) {
     if let Some(site) = sites.site(txn) {
         site.on_outdated(attempt, last_elected);
     }
 }
 
-/// This site's write for `txn` is durable.
+/// Counts this site's own answer, now that its write for `txn` is durable.
 pub(super) fn on_durable<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
     let me = sites.me();
     let quorum = quorum_of(sites.participants(txn).len());
@@ -183,6 +185,7 @@ fn advance_termination<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, next: Ne
     }
 }
 
+/// Force-writes this site's state, and makes its later messages wait for that write.
 fn write<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     let after = sites.force(txn, out);
     if let Some(site) = sites.site(txn) {
@@ -190,7 +193,7 @@ fn write<S: Sites>(sites: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     }
 }
 
-/// The backoff grows with the site's rank and the attempt number, so that one of several rivals succeeds.
+/// Arms the timer. The backoff grows with the site's rank and the attempt number, so that one of several rivals wins.
 fn wait<S: Sites>(sites: &mut S, now: Nanos, txn: TxnId, number: u32) {
     let me = sites.me();
     let place = sites.participants(txn).iter().position(|site| *site == me).map_or(0, |place| place as u64 + 1);

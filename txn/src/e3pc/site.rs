@@ -1,6 +1,8 @@
 //! One site's state in E3PC: its last election, its last attempt and any attempt that it leads (Keidar, Dolev 1998, 5,
 //! figure 6; the decision rule is figure 7).
 //!
+//! The states are W (wait), PC (pre-commit) and PA (pre-abort). `recovery.rs` sends the messages and writes the log.
+//!
 //! | the site | on | does |
 //! |--|--|--|
 //! | any | `Elect` above what it elected | `last_elected` := it, forced, then `Report` |
@@ -34,7 +36,7 @@ pub(super) const NEVER: Attempt = Attempt(0);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) last_elected: Attempt,
-    /// The site elected for that attempt.
+    /// The site elected for `last_elected`.
     pub(super) elected: Address,
     /// The attempt that set `state`. `NEVER` exactly in state W.
     pub(super) last_attempt: Attempt,
@@ -129,7 +131,7 @@ impl Site {
         self.lead = Some(Lead { attempt: FIRST, stage, is_refused: false });
     }
 
-    /// A site has elected this one.
+    /// Counts a site that has elected this one. A quorum of them decides the target state.
     pub(super) fn on_report(
         &mut self,
         from: Address,
@@ -154,7 +156,7 @@ impl Site {
         self.lead = Some(Lead { attempt, stage: Stage::Moving(state, BTreeSet::new()), is_refused: false });
     }
 
-    /// A site has moved.
+    /// Counts a site that has moved. A quorum of them decides the transaction.
     pub(super) fn on_moved(&mut self, from: Address, attempt: Attempt, quorum: usize) -> Next {
         let Some(Lead { attempt: mine, stage: Stage::Moving(state, moved), .. }) = &mut self.lead else {
             return Next::Nothing;
@@ -196,7 +198,7 @@ impl Site {
         }
     }
 
-    /// A site rejected `attempt`, because it has elected a rival for `last_elected`.
+    /// Notes that a site rejected `attempt`, because it has elected a rival for `last_elected`.
     pub(super) fn on_outdated(&mut self, attempt: Attempt, last_elected: Attempt) {
         self.heard = self.heard.max(last_elected);
         if let Some(lead) = &mut self.lead {
@@ -226,10 +228,7 @@ impl Site {
         if last_attempt > last_elected || (last_attempt == NEVER) != (state == State::Wait) {
             return Err(WireError::Malformed { field: "attempt" });
         }
-        let after = IoSeq::NONE;
-        let lead = None;
-        let heard = last_elected;
-        Ok(Self { last_elected, elected, last_attempt, state, after, lead, heard })
+        Ok(Self { last_elected, elected, last_attempt, state, after: IoSeq::NONE, lead: None, heard: last_elected })
     }
 
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {

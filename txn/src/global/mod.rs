@@ -30,7 +30,7 @@
 //! phase 2         ├─ commit, or abort ────────────────────▶ run the branch, release the keys
 //! (completion)    ◀─ results ──────────────────────────────┘
 //! ```
-//! The [`Coordinator`] runs at the member that the client called, and keeps nothing. Its log is the store
+//! The coordinator runs at the member that the client called, and keeps nothing. Its log is the store
 //! [`Decisions`]. Group 0 votes and decides in one entry, like the *last agent* of Samaras et al. ("Two-Phase Commit
 //! Optimizations in a Commercial Distributed Environment", 1995), so its own keys are never locked.
 //!
@@ -55,6 +55,7 @@
 //! consensus instance for each vote (Gray and Lamport, "Consensus on Transaction Commit", 2006). This module does not
 //! use the machines of `two_phase` either: they bring their own log, retries and recovery, which a group provides.
 
+#[cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "only that feature exports it"))]
 mod coordinator;
 mod cursors;
 mod decisions;
@@ -70,6 +71,7 @@ use triune_member::store::Op;
 use triune_member::users::Principal;
 use triune_transport::Nanos;
 
+#[cfg(feature = "testing")]
 pub use self::coordinator::{Coordinator, Next, Now};
 pub use self::cursors::{CursorGuard, CursorStep, CursorTxn, Cursors, NoResponse};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};

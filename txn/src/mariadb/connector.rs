@@ -62,6 +62,7 @@ impl Connector {
             .tcp_keepalive(Some(KEEPALIVE))
             // The driver would otherwise move to the server's Unix socket, and lose TLS.
             .prefer_socket(false);
+
         let tls = match &self.tls {
             Tls::Disable => None,
             Tls::Prefer | Tls::Require => Some(SslOpts::default().with_danger_accept_invalid_certs(true)),
@@ -75,6 +76,7 @@ impl Connector {
             }
             connection => connection?,
         };
+
         // No procedure may leave a transaction open, or wait long for a reader that has been replaced.
         connection.query_drop("SET autocommit = 1, completion_type = NO_CHAIN, innodb_lock_wait_timeout = 5").await?;
         for row in connection.query::<mysql_async::Row, _>("CALL triune.check_server()").await? {

@@ -20,7 +20,7 @@ pub struct MariadbOutbox {
     connection: Option<Connection>,
 }
 
-/// The driver's `Debug` shows the password.
+/// A connection with its own `Debug`, because the driver's shows the password.
 struct Connection(Conn);
 
 impl std::fmt::Debug for Connection {
@@ -30,7 +30,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl MariadbOutbox {
-    /// It connects at the first call.
+    /// Creates the outbox. It connects at the first call.
     pub fn new(connector: Connector) -> Self {
         Self { connector, connection: None }
     }
@@ -52,7 +52,8 @@ impl MariadbOutbox {
         };
         let mut rows = in_time(self.connector.reply_timeout, all_rows).await?;
         self.connection = Some(Connection(connection));
-        Ok((columns(rows.pop().ok_or_else(unexpected)?)?, rows))
+        let last = rows.pop().ok_or_else(unexpected)?;
+        Ok((columns(last)?, rows))
     }
 }
 
@@ -97,6 +98,7 @@ fn calls(commands: &[u8]) -> Vec<Call> {
     calls.unwrap_or_else(|| vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false }])
 }
 
+/// Decodes one command. A number before its name selects the cache's database.
 fn call(command: &[&RawValue]) -> Option<Call> {
     let (first, rest) = command.split_first()?;
     let (db, args) = first.get().parse().map_or((0, command), |db| (db, rest));

@@ -1,5 +1,7 @@
 //! An acceptor stores votes and promises (Gray, Lamport 2006, 4.1, 4.2; Lamport 2001, 2.5).
 //!
+//! Each participant has its own *instance* of consensus. It proposes in ballot 0, and a leader in the higher ones.
+//!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | –, COLLECTING | `Prepared` of some | notes the vote, in memory | COLLECTING |
@@ -66,7 +68,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(config: Arc<Config>, now: Nanos, from: &Recovered) -> Result<Self, RecoverError> {
+    pub(super) fn recover(config: Arc<Config>, now: Nanos, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let journal = Journal::recovered(from, config.checkpoint_records);
         let marks = Marks::default();
@@ -81,7 +83,7 @@ impl Acceptor {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.is_stopped {
             return;
         }
@@ -97,12 +99,12 @@ impl Acceptor {
     }
 
     /// Always `None`, because acceptors have no timers.
-    pub const fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) const fn next_deadline(&self) -> Option<Nanos> {
         None
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let view = |(txn, entry): (&TxnId, &Entry)| {
             let phase = if entry.is_complete() || entry.accepted.is_some() { Phase::Prepared } else { Phase::Voting };
             let waits_for = if phase == Phase::Prepared || entry.promised.round > 0 {
@@ -126,7 +128,7 @@ impl Acceptor {
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         digest_journal(&self.journal, to);
         self.marks.digest(to);
@@ -141,7 +143,7 @@ impl Acceptor {
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         for (coordinator, count) in &self.counts {
             let first = TxnId::new(*coordinator, 0, 0);
             let last = TxnId::new(*coordinator, u64::MAX, u64::MAX);
@@ -172,7 +174,7 @@ impl Acceptor {
         }
     }
 
-    /// Phase 2a of ballot 0, of the sender's own instance.
+    /// Handles a participant's yes vote, which is phase 2a of ballot 0 in its own instance.
     fn on_prepared(
         &mut self,
         now: Nanos,
@@ -195,11 +197,13 @@ impl Acceptor {
         if entry.promised.round > 0 && !takes_late {
             return;
         }
+
         let is_again = entry.is_complete();
         entry.prepared.insert(from.node);
         if !entry.is_complete() {
             return;
         }
+        // In faster Paxos Commit the participants hear of the result directly. A repeated vote answers only its sender.
         let told = if !is_faster {
             vec![]
         } else if is_again {
@@ -228,6 +232,7 @@ impl Acceptor {
             out.send(txn, from, Msg::Preempted { txn, ballot, promised }, IoSeq::NONE);
             return;
         }
+
         let after = if ballot == promised {
             entry.after
         } else {
@@ -256,6 +261,7 @@ impl Acceptor {
             out.send(txn, from, Msg::Preempted { txn, ballot, promised }, IoSeq::NONE);
             return;
         }
+
         let vote = Some((ballot, outcome));
         let after = if entry.accepted == vote {
             entry.after
@@ -284,11 +290,13 @@ impl Acceptor {
             out.event(Event::Misbehaved { from, txn, what: "listed too many participants" });
             return None;
         }
+
         if !self.entries.contains_key(&txn) {
             let count = self.counts.get(&txn.coordinator).copied().unwrap_or_default();
-            // Only a rising mark frees room, so the transaction that holds the mark back must always get in.
+            // Only a rising mark frees room, so the transaction that keeps the mark down must always get in.
             if count >= entries_max(&self.config.limits) && txn.mark() != self.marks.of(txn.coordinator) {
-                return None; // the sender retries
+                // The sender retries.
+                return None;
             }
             let fresh = Entry {
                 participants: Vec::new(),
@@ -300,6 +308,7 @@ impl Acceptor {
             };
             self.insert(txn, fresh);
         }
+
         let entry = self.entries.get_mut(&txn)?;
         if entry.participants.is_empty() {
             entry.participants = participants;
@@ -315,9 +324,9 @@ impl Acceptor {
             let first = TxnId::new(coordinator, 0, 0);
             let end = TxnId::new(coordinator, mark.incarnation, mark.seq);
             let over: Vec<TxnId> = self.entries.range(first..end).map(|(txn, _)| *txn).collect();
-            over.iter().for_each(|txn| {
+            for txn in &over {
                 self.entries.remove(txn);
-            });
+            }
             if let Some(count) = self.counts.get_mut(&coordinator) {
                 *count -= over.len();
             }
@@ -349,12 +358,9 @@ impl Acceptor {
         let mut records: Vec<Bytes> = self.marks.iter().map(|(node, mark)| mark_record(node, mark)).collect();
         // An entry that was never written was never announced, so it need not survive.
         let is_written = |entry: &Entry| entry.after > IoSeq::NONE || entry.is_complete() || entry.promised.round > 0;
-        records.extend(
-            self.entries
-                .iter()
-                .filter(|(_, e)| is_written(e))
-                .map(|(txn, e)| e.record(*txn, self.marks.of(txn.coordinator))),
-        );
+        for (txn, entry) in self.entries.iter().filter(|(_, entry)| is_written(entry)) {
+            records.push(entry.record(*txn, self.marks.of(txn.coordinator)));
+        }
         self.journal.checkpoint(records, out);
     }
 
@@ -387,7 +393,7 @@ impl Entry {
         !self.participants.is_empty() && self.participants.iter().all(|node| self.prepared.contains(node))
     }
 
-    /// Includes the mark, so that recovery does not restore dropped entries.
+    /// Encodes the entry for the log. The record includes the mark, so that recovery does not restore dropped entries.
     fn record(&self, txn: TxnId, mark: Mark) -> Bytes {
         let fields = Fields { promised: self.promised.encode(), ..Fields::about(0, txn).with_mark(mark) };
         with_accepted(fields.with_participants(&self.participants).with_subset(&self.prepared), self.accepted)
@@ -400,6 +406,7 @@ const fn entries_max(limits: &Limits) -> usize {
     limits.remembered_max.saturating_add(limits.transactions_max.saturating_mul(2))
 }
 
+/// Whether `ballot` is a leader's ballot, and `from` is that leader.
 fn is_of(ballot: Ballot, from: Address) -> bool {
     ballot.round > 0 && from == Address::leader(ballot.leader)
 }

@@ -15,7 +15,7 @@
 //! | – | request of an earlier boot, unknown, not to be closed (2) | answer *abort*: it never was, or was closed so | – |
 //! | recovered | – | what is begun and undecided: `Resolve`; what may have been begun: *close* it (2) | RESOLVING |
 //!
-//! 1. No write is forced on the critical path, because the acceptors hold the outcome. A crash may lose the begin
+//! 1. No write is forced on the critical path, because the acceptors store the outcome. A crash may lose the begin
 //!    record.
 //! 2. Ids are therefore reserved in advance, `PaxosOptions::reserve` per forced write. After a crash, a leader resolves
 //!    (*closes*) every reserved id without a record, and aborts it if no acceptor knows it. The oldest are closed first
@@ -33,10 +33,10 @@ use triune_transport::{Nanos, NodeId};
 use super::message::Msg;
 use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
-    Request, Role, TxnId, View, WireError,
+    Request, Role, TxnId, Urgency, View, WireError,
 };
 
 /// The coordinator's machine.
@@ -47,10 +47,11 @@ pub struct Coordinator {
     reserved: BTreeMap<u64, IoSeq>,
     /// Ids of earlier boots that may have been begun. Invariant: none has an entry in the ledger, which knows the first.
     closing: BTreeSet<TxnId>,
-    /// Those ids, plus the closed ones above the mark, which acceptors still store.
+    /// The ids of `closing`, plus the closed ones above the mark, which acceptors still store.
     recovery_scan: VecDeque<TxnId>,
-    /// The last id sent for resolution, and the leader to ask.
+    /// The last id sent for resolution.
     asked: Option<TxnId>,
+    /// The index of the leader to ask.
     turn: usize,
 }
 
@@ -59,10 +60,10 @@ pub struct Coordinator {
 struct Voting {
     /// The work, to be sent again; none after a crash.
     branches: Vec<Branch>,
-    /// The reservation of its id.
+    /// The write that reserves the transaction's id.
     after: IoSeq,
     attempts: u32,
-    /// Whether a leader was asked, and which is next.
+    /// The index of the next leader to ask. `None` until one was asked.
     resolving: Option<usize>,
     accepted: BTreeSet<NodeId>,
 }
@@ -72,7 +73,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -92,7 +93,7 @@ impl Coordinator {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
@@ -114,19 +115,19 @@ impl Coordinator {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.ledger.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let txns = self.ledger.views();
         let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
         to.ordered(self.reserved.keys(), |to, block| to.u64(*block));
         to.ordered(&self.closing, |to, txn| to.txn(*txn));
@@ -136,7 +137,7 @@ impl Coordinator {
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
         assert!(self.closing.iter().all(|txn| self.ledger.is_unheard(*txn)), "what is closed has no entry");
         assert_eq!(self.ledger.unknown(), self.closing.first().copied(), "the mark waits for what is closed");
@@ -162,7 +163,9 @@ impl Coordinator {
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
                     let upto: Vec<TxnId> = self.closing.range(..=txn).copied().collect();
-                    upto.into_iter().for_each(|txn| self.closed(txn));
+                    for txn in upto {
+                        self.closed(txn);
+                    }
                 }
             }
             msg => super::misbehaved(from, &msg, out),
@@ -176,24 +179,24 @@ impl Coordinator {
             Admission::Answered => {}
             Admission::New => {
                 let after = self.reserve_for(txn.seq, out);
-                self.ledger.open(now, &request, txn_state(after), false, out);
+                self.ledger.open(now, &request, txn_state(after), Urgency::Lazy, out);
                 self.prepare(now, txn, out);
             }
             // Every id that an earlier boot may have used is known, closed or being closed. This one was never used.
             Admission::Lost if !self.closing.contains(&txn) => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::Lost => {
-                self.ledger.open(now, &request, Voting::default(), false, out);
+                self.ledger.open(now, &request, Voting::default(), Urgency::Lazy, out);
                 self.closed(txn);
                 self.resolve(now, txn, out);
             }
         }
     }
 
-    /// Phase 2b of ballot 0, all instances in one. With F+1 of them everything is chosen.
+    /// Counts an acceptor's phase 2b of ballot 0, for all instances in one. F+1 of them commit the transaction.
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let config = Arc::clone(&self.ledger.config);
         let majority = config.paxos.acceptors.len() / 2 + 1;
-        let tell = !config.paxos.faster;
+        let tell = if config.paxos.faster { Tell::Nobody } else { Tell::Participants };
         let Some(voting) = self.ledger.txn_state(txn) else { return };
         #[cfg(feature = "mutants")]
         let is_twice = config.has(crate::commit::Mutant::VoteCountedTwice) && voting.accepted.contains(&from.node);
@@ -201,18 +204,19 @@ impl Coordinator {
         let majority = if is_twice { 0 } else { majority };
         voting.accepted.insert(from.node);
         if voting.accepted.len() >= majority {
-            self.ledger.decide(now, txn, Outcome::Commit, false, tell, out);
+            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, tell, out);
         }
     }
 
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if !self.ledger.is_participant(txn, from) {
-            return; // ended and forgotten, or lost in a crash: then it is being closed
+            // The transaction has ended and is forgotten, or a crash lost it and it is being closed.
+            return;
         }
         match self.ledger.outcome(txn) {
             Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Refused { txn }.into(), out),
             _ => {
-                self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
+                self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
                 self.ledger.on_done(from.node, &[txn], out);
             }
         }
@@ -234,7 +238,7 @@ impl Coordinator {
             self.closed(txn);
         }
         if !self.ledger.is_unheard(txn) {
-            self.ledger.learn(now, from, txn, outcome, false, out);
+            self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out);
         }
     }
 
@@ -333,7 +337,7 @@ impl Coordinator {
         }
     }
 
-    /// Acceptors drop ids below the mark, which makes room to close more.
+    /// Drops the ids that the mark has passed. Acceptors drop them too, which makes room to close more.
     fn pass(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         if self.recovery_scan.front().is_none_or(|txn| txn.mark() >= mark) {
@@ -367,7 +371,7 @@ impl Coordinator {
         after
     }
 
-    /// Blocks are counted from 0, ids from 1.
+    /// Reserves a block of ids unless it is reserved, and returns its write. Blocks are counted from 0, and ids from 1.
     fn reserve(&mut self, block: u64, out: &mut Effects<Msg>) -> IoSeq {
         if let Some(after) = self.reserved.get(&block) {
             return *after;

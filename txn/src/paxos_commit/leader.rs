@@ -50,6 +50,7 @@ pub struct Leader {
     is_stopped: bool,
 }
 
+/// This leader's work on one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Run {
     /// Empty while the participants are unknown.
@@ -57,6 +58,7 @@ struct Run {
     round: u32,
     /// The highest round an acceptor has promised to another.
     preempted: u32,
+    /// The sites that have asked for the outcome.
     askers: BTreeSet<Address>,
     /// The run has timed out since the last request, so it may be evicted.
     is_idle: bool,
@@ -82,7 +84,7 @@ impl Leader {
     ///
     /// # Errors
     /// If the configuration is invalid.
-    pub fn recover(config: Arc<Config>, from: &Recovered) -> Result<Self, RecoverError> {
+    pub(super) fn recover(config: Arc<Config>, from: &Recovered) -> Result<Self, RecoverError> {
         config.validate()?;
         let timers = Timers::default();
         let marks = Marks::default();
@@ -91,7 +93,7 @@ impl Leader {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.is_stopped {
             return;
         }
@@ -109,12 +111,12 @@ impl Leader {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let view = |(txn, run): (&TxnId, &Run)| {
             let silent = |heard: &dyn Fn(&NodeId) -> bool| {
                 let acceptors = self.config.paxos.acceptors.iter();
@@ -140,7 +142,7 @@ impl Leader {
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.u64(self.boot);
         to.u64(u64::from(self.rounds_used));
@@ -173,7 +175,7 @@ impl Leader {
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         let is_decided = |run: &&Run| matches!(run.stage, Stage::Decided(_));
         assert_eq!(self.runs.values().filter(is_decided).count(), self.decided, "decided runs are counted");
         for (txn, run) in &self.runs {
@@ -214,6 +216,7 @@ impl Leader {
             out.event(Event::Misbehaved { from, txn, what: "listed too many participants" });
             return;
         }
+
         if let Some(run) = self.runs.get_mut(&txn) {
             if run.participants.is_empty() {
                 run.participants = participants;
@@ -225,8 +228,12 @@ impl Leader {
             }
             return;
         }
-        if self.runs.len() - self.decided >= self.config.limits.transactions_max && !self.displace() {
-            return; // it asks again
+        if self.runs.len() - self.decided >= self.config.limits.transactions_max {
+            let has_room = self.displace();
+            if !has_room {
+                // The sender asks again.
+                return;
+            }
         }
         let run = Run {
             participants,
@@ -313,7 +320,8 @@ impl Leader {
 
     /// Sends the current stage's message to the acceptors that have not answered.
     fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        let (Some(ballot), mark) = (self.ballot(txn), self.marks.of(txn.coordinator)) else { return };
+        let mark = self.marks.of(txn.coordinator);
+        let Some(ballot) = self.ballot(txn) else { return };
         let Some(run) = self.runs.get(&txn) else { return };
         for node in &self.config.paxos.acceptors {
             let participants = run.participants.clone();
@@ -328,6 +336,7 @@ impl Leader {
             };
             out.send(txn, Address::acceptor(*node), msg, IoSeq::NONE);
         }
+
         let place = self.config.paxos.leaders.iter().position(|node| *node == self.config.node).unwrap_or(0);
         let backoff = u64::from(run.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
         self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(backoff))));
@@ -359,17 +368,18 @@ impl Leader {
             let first = TxnId::new(coordinator, 0, 0);
             let end = TxnId::new(coordinator, mark.incarnation, mark.seq);
             let over: Vec<TxnId> = self.runs.range(first..end).map(|(txn, _)| *txn).collect();
-            over.into_iter().for_each(|txn| {
+            for txn in over {
                 self.forget(txn);
-            });
+            }
         }
     }
 
-    /// Evicts an idle run. A later request restarts it.
+    /// Evicts an idle run, and returns whether there was one. A later request restarts it.
     fn displace(&mut self) -> bool {
         let is_idle = |(_, run): &(&TxnId, &Run)| run.is_idle && !matches!(run.stage, Stage::Decided(_));
-        let idle = self.runs.iter().find(is_idle).map(|(txn, _)| *txn);
-        idle.and_then(|txn| self.forget(txn)).is_some()
+        let Some(txn) = self.runs.iter().find(is_idle).map(|(txn, _)| *txn) else { return false };
+        self.forget(txn);
+        true
     }
 
     /// Forgets the oldest decisions beyond the limit; the acceptors still know them.
@@ -384,7 +394,9 @@ impl Leader {
     fn forget(&mut self, txn: TxnId) -> Option<Run> {
         let run = self.runs.remove(&txn)?;
         self.timers.disarm(txn);
-        self.decided -= usize::from(matches!(run.stage, Stage::Decided(_)));
+        if matches!(run.stage, Stage::Decided(_)) {
+            self.decided -= 1;
+        }
         self.rounds_used = self.rounds_used.max(run.round);
         Some(run)
     }

@@ -36,7 +36,9 @@ impl Ballot {
         let read =
             |id: IdFields| Some(Self { round: id.number.try_into().ok()?, leader: NodeId(id.node), boot: id.boot });
         let ballot = id.and_then(read).ok_or(WireError::Malformed { field: "ballot" })?;
-        if (ballot.round == 0) != (ballot == Self::ZERO) || (ballot.leader.0 == 0) != (ballot.round == 0) {
+        // Round 0 has exactly one ballot, and every other round names a leader.
+        let is_valid = if ballot.round == 0 { ballot == Self::ZERO } else { ballot.leader.0 != 0 };
+        if !is_valid {
             return Err(WireError::Malformed { field: "ballot" });
         }
         Ok(ballot)
@@ -94,9 +96,9 @@ pub enum Msg {
         ballot: Ballot,
         /// All participants; empty if the acceptor does not know them.
         participants: Vec<NodeId>,
-        /// Instances in which it voted *prepared* in ballot 0.
+        /// The instances in which the acceptor voted *prepared* in ballot 0.
         prepared: Vec<NodeId>,
-        /// Its vote in a later ballot.
+        /// The acceptor's vote in a later ballot.
         accepted: Option<(Ballot, Outcome)>,
     },
     /// Leader → acceptors, all instances in one.
@@ -115,7 +117,7 @@ pub enum Msg {
         txn: TxnId,
         /// The rejected ballot.
         ballot: Ballot,
-        /// The one it has promised.
+        /// The ballot that the acceptor has promised.
         promised: Ballot,
     },
 }

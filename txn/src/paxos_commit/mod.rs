@@ -8,7 +8,7 @@
 //!      │                 ├── Prepared (2a) ────────▶│ of all N: force                  │
 //!      │◀──────────────────────── Accepted (2b) ────┤                                  │
 //!      ├── Decide ──────▶│ resource: commit         │◀─── Phase1a, Phase2a ────────────┤◀── Resolve, from
-//!      │                                            ├──── Phase1b, Phase2b ───────────▶│    whoever is in doubt
+//!      │                                            ├──── Phase1b, Phase2b ───────────▶│    any site in doubt
 //! ```
 //!
 //! **Cost of a failure-free commit** until the last participant releases its locks, with each role in a separate

@@ -58,7 +58,7 @@ impl Participant {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -73,7 +73,7 @@ impl Participant {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
         }
@@ -100,23 +100,23 @@ impl Participant {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.cohort.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
     }
 
@@ -154,7 +154,7 @@ impl Participant {
         }
     }
 
-    /// Phase 2a of ballot 0, to the first `count` acceptors.
+    /// Sends the yes vote, which is phase 2a of ballot 0, to the first `count` acceptors.
     fn propose(&mut self, txn: TxnId, count: usize, out: &mut Effects<Msg>) {
         let mark = self.cohort.marks.of(txn.coordinator);
         let config = Arc::clone(&self.cohort.config);
@@ -167,7 +167,7 @@ impl Participant {
         }
     }
 
-    /// Phase 2b of ballot 0, all instances in one. With F+1 of them everything is chosen.
+    /// Counts an acceptor's phase 2b of ballot 0, for all instances in one. F+1 of them commit the transaction.
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let majority = self.cohort.config.paxos.acceptors.len() / 2 + 1;
         match self.cohort.branch_status(txn) {

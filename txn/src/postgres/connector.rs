@@ -180,17 +180,17 @@ impl Session {
     }
 
     /// Whether the connection is known to have ended.
-    pub fn is_closed(&self) -> bool {
+    pub(super) fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
 
     /// Whether a wait for a synchronous standby was ever cancelled. The server then reports success with a warning.
-    pub fn skipped_standby(&self) -> bool {
+    pub(super) fn skipped_standby(&self) -> bool {
         self.skipped_standby.load(Ordering::SeqCst)
     }
 
     /// How long a statement may take before [`Error::TimedOut`].
-    pub fn reply_timeout(&self) -> Duration {
+    pub(super) fn reply_timeout(&self) -> Duration {
         self.reply_timeout
     }
 

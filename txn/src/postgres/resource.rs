@@ -41,10 +41,11 @@ use crate::driver::{Promise, Resource, ResourceError};
 #[derive(Debug)]
 pub struct PostgresResource {
     connector: Connector,
-    /// Begins the id of each of our prepared transactions.
+    /// The start of the id of each prepared transaction of this resource.
     prefix: String,
+    /// Open sessions that are outside a transaction.
     idle: Mutex<Vec<Session>>,
-    /// Branches that wait for row locks must leave connections for the outcomes that release those locks.
+    /// Limits the prepares in progress. They may wait for row locks, and must leave connections for the outcomes.
     working: Semaphore,
     prepared: Mutex<BTreeMap<TxnId, Evidence>>,
 }
@@ -68,9 +69,9 @@ struct Evidence {
 /// What the server knows about a branch that it does not list.
 enum Fate {
     Finished(Outcome),
-    /// It finished so long ago that the outcome is no longer recorded.
+    /// The branch finished so long ago that the outcome is no longer recorded.
     Forgotten,
-    /// This server may never have had it.
+    /// This server may never have had the branch.
     Lost,
 }
 
@@ -101,11 +102,17 @@ impl PostgresResource {
     }
 
     async fn take_session(&self) -> Result<Session, Error> {
-        let idle = std::iter::from_fn(|| lock(&self.idle).pop()).find(|session| !session.is_closed());
-        if let Some(session) = idle { Ok(session) } else { self.connector.connect().await }
+        loop {
+            let idle = lock(&self.idle).pop();
+            match idle {
+                Some(session) if session.is_closed() => {}
+                Some(session) => return Ok(session),
+                None => return self.connector.connect().await,
+            }
+        }
     }
 
-    /// Only for a session that is outside a transaction and has had all its replies.
+    /// Keeps a session for later use. It must be outside a transaction, and have had all its replies.
     fn return_session(&self, session: Session) {
         let mut idle = lock(&self.idle);
         if idle.len() < SESSIONS_MAX {
@@ -120,6 +127,7 @@ impl PostgresResource {
         let timeout_ms = session.reply_timeout().as_millis();
         let begin = format!("BEGIN; SET LOCAL triune.branch = '{id}'; SET LOCAL statement_timeout = {timeout_ms}");
         session.execute(&format!("{begin}; {body}")).await?;
+
         // The advisory lock shows others which session works on the branch. It is shared, so it never waits.
         let check = format!(
             "SELECT {SERVER}, pg_current_xact_id_if_assigned()::text, current_setting('triune.branch') = $2,
@@ -131,13 +139,14 @@ impl PostgresResource {
         if !row.try_get::<_, bool>(3)? {
             return Err(Error::Driver("the statements ended the transaction; remove COMMIT and ROLLBACK".into()));
         }
+
         let system = row.try_get(0)?;
         let timeline = row.try_get(1)?;
         let is_replicated = row.try_get(4)?;
         Ok(row.try_get::<_, Option<String>>(2)?.map(|xid| Evidence { xid, system, timeline, is_replicated }))
     }
 
-    /// Returns only when the branch is certain not to be prepared. After a no vote nobody would try again.
+    /// Rolls the branch back, and tries until it succeeds. After a no vote, nothing else would try again.
     async fn withdraw(&self, txn: TxnId) {
         while let Err(error) = self.abort(txn).await {
             tracing::warn!(%txn, %error, "cannot yet roll back a branch that may be prepared");
@@ -158,13 +167,16 @@ impl PostgresResource {
         Ok(())
     }
 
+    /// Commits or rolls back the prepared transaction of `txn`. It is safe to repeat.
     async fn finish(&self, txn: TxnId, outcome: Outcome) -> Result<(), ResourceError> {
         let session = self.take_session().await?;
         let id = self.id(txn);
         let evidence = lock(&self.prepared).get(&txn).cloned();
+        // Without evidence the `PREPARE` never reported success, and a session may still be running it.
         if evidence.is_none() {
             self.end_sessions(&session, Some(txn)).await?;
         }
+
         let verb = if outcome == Outcome::Commit { "COMMIT" } else { "ROLLBACK" };
         match (session.execute(&format!("{verb} PREPARED '{id}'")).await, evidence) {
             (Ok(()), _) => {}
@@ -182,6 +194,7 @@ impl PostgresResource {
             }
             (Err(error), _) => return Err(error.into()),
         }
+
         if session.skipped_standby() {
             return Err(failed(format!("the outcome of {id} has not reached a standby")));
         }
@@ -190,6 +203,7 @@ impl PostgresResource {
         Ok(())
     }
 
+    /// Lists this resource's branches in `pg_prepared_xacts`.
     async fn list(&self, session: &Session) -> Result<Vec<TxnId>, Error> {
         let ids = session.query("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()", &[]).await?;
         Ok(ids.iter().filter_map(|row| parse_id(row.try_get::<_, &str>(0).ok()?.strip_prefix(&self.prefix)?)).collect())
@@ -203,9 +217,10 @@ impl Resource for PostgresResource {
         let body = str::from_utf8(&body).map_err(|_| refused("the statements are not UTF-8"))?;
         let _turn = self.working.acquire().await;
         let session = self.take_session().await.map_err(refused)?;
+
         let evidence = match self.work(&session, txn, body).await {
             Ok(Some(evidence)) => evidence,
-            // It would take one of the server's slots for nothing.
+            // Preparing a branch without writes would take one of the server's slots for nothing.
             Ok(None) => {
                 session.execute("COMMIT").await.map_err(refused)?;
                 self.return_session(session);
@@ -218,6 +233,7 @@ impl Resource for PostgresResource {
                 return Err(refused(error));
             }
         };
+
         let why = match session.execute(&format!("PREPARE TRANSACTION '{}'", self.id(txn))).await {
             Ok(()) if !session.skipped_standby() => {
                 let redo = evidence.encode_to_vec().into();
@@ -236,6 +252,7 @@ impl Resource for PostgresResource {
             }
             Err(error) => refused(error),
         };
+
         drop(session);
         self.withdraw(txn).await;
         Err(why)
@@ -244,7 +261,7 @@ impl Resource for PostgresResource {
     async fn recover(&self, txn: TxnId, redo: Redo) -> Result<(), ResourceError> {
         let evidence = Evidence::decode(redo).map_err(|error| failed(format!("the log is not ours: {error}")))?;
         let session = self.take_session().await?;
-        // One that is finished is in order: our log can lack an outcome that was applied just before a crash.
+        // A finished branch is fine: the log can lack an outcome that was applied just before a crash.
         if !self.list(&session).await?.contains(&txn) && matches!(fate(&session, &evidence).await?, Fate::Lost) {
             return Err(refused(format!("{} {LOST}", self.id(txn))));
         }
@@ -261,16 +278,17 @@ impl Resource for PostgresResource {
         self.finish(txn, Outcome::Abort).await
     }
 
-    async fn held(&self) -> Result<Vec<TxnId>, ResourceError> {
+    async fn list_prepared(&self) -> Result<Vec<TxnId>, ResourceError> {
         let session = self.take_session().await?;
         // A PREPARE of our previous process could otherwise complete after the list is made.
         self.end_sessions(&session, None).await?;
-        let held = self.list(&session).await?;
+        let txns = self.list(&session).await?;
         self.return_session(session);
-        Ok(held)
+        Ok(txns)
     }
 }
 
+/// Asks the server what became of a branch that is not in `pg_prepared_xacts`.
 async fn fate(session: &Session, evidence: &Evidence) -> Result<Fate, Error> {
     // `pg_xact_status` fails for an xid that has not been issued.
     let ask = format!(

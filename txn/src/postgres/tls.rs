@@ -15,6 +15,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::url::UrlError;
 
+/// The TLS settings of a connection string.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Tls {
     pub(super) mode: SslMode,
@@ -41,7 +42,7 @@ impl Tls {
         Ok(Self { mode, roots, checks_name: sslmode == Some("verify-full") })
     }
 
-    /// Reads the file each time, so that replacing it needs no restart.
+    /// Builds the TLS connector. It reads the file each time, so that replacing the file needs no restart.
     pub(super) fn load(&self) -> Result<MakeRustlsConnect, String> {
         #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
         let provider = rustls::crypto::ring::default_provider();
@@ -56,14 +57,13 @@ impl Tls {
         let Some(path) = &self.roots else { return Ok(None) };
         let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(
-            certificates.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
-        );
+        let certificates = certificates.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        roots.add_parsable_certificates(certificates);
         if roots.is_empty() { Err(format!("{} contains no certificate", path.display())) } else { Ok(Some(roots)) }
     }
 }
 
-/// The verifier of rustls always checks both the issuer and the name.
+/// Checks the issuer and the host name, each only if asked to. The verifier of rustls always checks both.
 #[derive(Debug)]
 struct Verifier {
     roots: Option<RootCertStore>,

@@ -25,10 +25,10 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
-    Request, Role, TxnId, View, WireError,
+    Request, Role, TxnId, Urgency, View, WireError,
 };
 
 /// The coordinator's machine.
@@ -49,11 +49,11 @@ struct Undecided {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Stage {
-    /// State w.
+    /// State w: the coordinator waits for the votes.
     Voting { branches: Vec<Branch>, voted: BTreeSet<NodeId> },
-    /// State p.
+    /// State p: the coordinator waits for the acknowledgements of the pre-commit.
     PreCommitting { done: BTreeSet<NodeId> },
-    /// After a crash.
+    /// The coordinator has crashed since it began, so it only waits for the participants to decide.
     Recovered { recovered_states: BTreeMap<Address, State> },
 }
 
@@ -62,7 +62,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -77,7 +77,7 @@ impl Coordinator {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
@@ -98,24 +98,24 @@ impl Coordinator {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.ledger.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let txns = self.ledger.views();
         let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
         for undecided in self.ledger.txn_states() {
             if let Stage::Voting { branches, voted } = &undecided.stage {
@@ -130,9 +130,11 @@ impl Coordinator {
                 self.ledger.on_done(from.node, &txns, out);
                 return;
             }
-            Msg::Base(Base::Forgotten { .. }) => return, // nobody's mark is above our own: it is late
+            // No site's mark is above the coordinator's own, so this message is late.
+            Msg::Base(Base::Forgotten { .. }) => return,
             _ => {}
         }
+
         let Some(txn) = msg.txn() else { return };
         if self.ledger.is_unheard(txn) {
             if txn.coordinator == self.ledger.config.node && self.ledger.is_forgotten(txn) {
@@ -144,10 +146,11 @@ impl Coordinator {
             super::misbehaved(from, &msg, out);
             return;
         }
+
         match msg {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
             Msg::Base(Base::Refused { .. }) => self.on_refused(now, from, txn, out),
-            Msg::Base(Base::Decide { outcome, .. }) => self.ledger.learn(now, from, txn, outcome, false, out),
+            Msg::Base(Base::Decide { outcome, .. }) => self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out),
             Msg::PreCommitted { rank: Rank(0), .. } => self.on_pre_committed(now, from, txn, out),
             Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, (state, asks), out),
             Msg::Base(Base::Inquire { .. }) => self.on_inquire(now, from, txn, out),
@@ -164,7 +167,7 @@ impl Coordinator {
             Admission::New => {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
                 let undecided = Undecided { stage, attempts: 0, after: IoSeq::NONE };
-                let after = self.ledger.open(now, &request, undecided, true, out);
+                let after = self.ledger.open(now, &request, undecided, Urgency::Forced, out);
                 if let Some(undecided) = self.ledger.txn_state(txn) {
                     undecided.after = after;
                 }
@@ -196,7 +199,7 @@ impl Coordinator {
     fn on_refused(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can pre-commit.
-            self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
+            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
@@ -210,11 +213,11 @@ impl Coordinator {
         let Stage::PreCommitting { done } = &mut undecided.stage else { return };
         done.insert(from.node);
         if done.len() == count {
-            self.ledger.decide(now, txn, Outcome::Commit, false, true, out);
+            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, Tell::Participants, out);
         }
     }
 
-    /// A participant has crashed and come back.
+    /// Handles the report of a participant that has restarted.
     fn on_recovered(
         &mut self,
         now: Nanos,
@@ -256,11 +259,12 @@ impl Coordinator {
             match self.ledger.txn_state(txn) {
                 None => {}
                 Some(Undecided { stage: Stage::Voting { .. }, attempts, .. }) if *attempts >= attempts_max => {
-                    self.ledger.decide(now, txn, Outcome::Abort, false, true, out);
+                    self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
                 }
                 Some(Undecided { stage: Stage::PreCommitting { done }, attempts, .. }) if *attempts >= attempts_max => {
-                    let is_held_elsewhere = !done.is_empty();
-                    self.ledger.decide(now, txn, Outcome::Commit, !is_held_elsewhere, true, out);
+                    // Invariant 3: if no participant has pre-committed, only this record proves the commit.
+                    let urgency = if done.is_empty() { Urgency::Forced } else { Urgency::Lazy };
+                    self.ledger.decide(now, txn, Outcome::Commit, urgency, Tell::Participants, out);
                 }
                 Some(_) => self.send_stage(now, txn, None, out),
             }
@@ -279,6 +283,7 @@ impl Coordinator {
             // All were undecided when they answered. One may have decided since, and its message may be lost.
             silent.clone_from(&participants);
         }
+
         for node in silent.into_iter().filter(|node| only.is_none_or(|only| only == *node)) {
             let msg = match &undecided.stage {
                 Stage::Voting { branches, .. } => {
@@ -291,6 +296,7 @@ impl Coordinator {
             };
             out.send(txn, Address::participant(node), msg, after);
         }
+
         if only.is_none() {
             let is_recovered = matches!(undecided.stage, Stage::Recovered { .. });
             undecided.attempts = if is_recovered { 0 } else { undecided.attempts + 1 };
@@ -317,7 +323,7 @@ impl CoordinatorState for Undecided {
         record
     }
 
-    /// Used only by crash recovery.
+    /// Only recovery decodes a record, so the result is in the stage after a crash.
     fn decode(_: &Fields) -> Result<Self, WireError> {
         Ok(Self { stage: Stage::Recovered { recovered_states: BTreeMap::new() }, attempts: 0, after: IoSeq::NONE })
     }

@@ -1,4 +1,4 @@
-//! The messages of three-phase commit.
+//! The messages of three-phase commit, and their encoding. `mod.rs` shows their order.
 
 use bytes::{Bytes, BytesMut};
 

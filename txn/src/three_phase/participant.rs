@@ -24,7 +24,7 @@ use std::sync::Arc;
 use triune_transport::{Nanos, NodeId};
 
 use super::message::{Msg, Rank, State};
-use super::termination::{Lead, Rule, Stage, Termination, leader_of};
+use super::termination::{Lead, Rule, Silent, Stage, Termination, leader_of};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, PrepareResult};
 use crate::commit::{
@@ -52,7 +52,7 @@ impl Participant {
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -67,7 +67,7 @@ impl Participant {
     }
 
     /// Processes one input.
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
         }
@@ -97,23 +97,23 @@ impl Participant {
     }
 
     /// When to call `step(Timeout)` next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         self.cohort.timers.next_deadline()
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let is_stopped = self.cohort.is_stopped;
         View { role: Role::Participant, txns: self.cohort.views(), mark: None, is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
         for promise in self.cohort.promises() {
             let Termination { has_crashed, lead, .. } = &promise.termination;
@@ -258,15 +258,15 @@ impl Participant {
         }
     }
 
+    /// Decides once every site has reported a restart (invariant 3 of `termination`).
     fn on_total_failure(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
-        match promise.termination.total_failure(promise.participants.len() + 1) {
-            Some(true) => self.decide(now, txn, Outcome::Commit, out),
-            Some(false) => self.decide(now, txn, Outcome::Abort, out),
-            None => {}
+        if let Some(outcome) = promise.termination.total_failure(promise.participants.len() + 1) {
+            self.decide(now, txn, outcome, out);
         }
     }
 
+    /// Handles a participant's state, which is `None` if that participant has crashed since it voted.
     fn on_report(
         &mut self,
         now: Nanos,
@@ -289,7 +289,7 @@ impl Participant {
         }
         if let Some(Lead { stage: Stage::Asking(all), .. }) = &mut promise.termination.lead {
             all.insert(from.node, reported);
-            self.advance_termination(now, txn, false, out);
+            self.advance_termination(now, txn, Silent::Awaited, out);
         }
     }
 
@@ -300,7 +300,7 @@ impl Participant {
         }
         if let Some(Lead { stage: Stage::PreCommitting(waiting), .. }) = &mut promise.termination.lead {
             waiting.remove(&from.node);
-            self.advance_termination(now, txn, false, out);
+            self.advance_termination(now, txn, Silent::Awaited, out);
         }
     }
 
@@ -314,7 +314,7 @@ impl Participant {
         }
     }
 
-    /// In doubt for too long.
+    /// Handles the timeout of a prepared branch: asks the leader once, then elects the next one.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let attempts_max = self.cohort.config.vote_attempts;
@@ -325,11 +325,12 @@ impl Participant {
         if termination.has_crashed {
             self.announce_recovery(now, txn, out);
         } else if let Some(lead) = &termination.lead {
-            let are_dead = lead.attempts >= attempts_max;
-            self.advance_termination(now, txn, are_dead, out);
-        } else if std::mem::replace(&mut termination.has_asked, true) {
+            let silent = if lead.attempts >= attempts_max { Silent::Dead } else { Silent::Awaited };
+            self.advance_termination(now, txn, silent, out);
+        } else if termination.has_asked {
             self.suspect(now, txn, out);
         } else {
+            termination.has_asked = true;
             out.event(Event::InDoubt { txn });
             out.send(txn, leader, Base::Inquire { txn }.into(), after);
             self.cohort.timers.arm(txn, now.after(inquire));
@@ -357,27 +358,29 @@ impl Participant {
     fn lead(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         if let Some(promise) = self.cohort.promised(txn) {
             promise.termination.begin();
-            self.advance_termination(now, txn, false, out);
+            self.advance_termination(now, txn, Silent::Awaited, out);
         }
     }
 
-    /// Advances the termination protocol, or retransmits. With `are_dead`, silent sites count as dead.
-    fn advance_termination(&mut self, now: Nanos, txn: TxnId, are_dead: bool, out: &mut Effects<Msg>) {
+    /// Advances the termination protocol that this site leads, or retransmits.
+    fn advance_termination(&mut self, now: Nanos, txn: TxnId, silent: Silent, out: &mut Effects<Msg>) {
         let resend = self.cohort.config.resend;
         #[cfg(feature = "mutants")]
         let is_reversed = self.cohort.config.has(crate::commit::Mutant::PresumptionReversed);
         let Some(promise) = self.cohort.promised(txn).filter(|promise| promise.termination.lead.is_some()) else {
             return;
         };
+
         let awaited = promise.termination.awaited(promise.me, &promise.participants);
         let is_new = promise.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
-        if !awaited.is_empty() && !are_dead {
+        if !awaited.is_empty() && silent == Silent::Awaited {
             if is_new || !self.cohort.timers.is_armed(txn) {
                 self.send_stage(txn, None, out);
                 self.cohort.timers.arm(txn, now.after(resend));
             }
             return;
         }
+
         match promise.termination.rule() {
             #[cfg(feature = "mutants")]
             Some(Rule::Abort) if is_reversed => {
@@ -387,8 +390,9 @@ impl Participant {
             Some(Rule::PreCommit(waiting)) => {
                 promise.termination.lead = Some(Lead { attempts: 0, stage: Stage::PreCommitting(waiting) });
                 self.pre_commit(txn, out);
-                self.advance_termination(now, txn, false, out);
+                self.advance_termination(now, txn, Silent::Awaited, out);
             }
+            // The rule was applied earlier, and the pre-commit is now complete.
             None => self.decide(now, txn, Outcome::Commit, out),
         }
     }
@@ -400,7 +404,9 @@ impl Participant {
         let rank = promise.termination.rank;
         let after = promise.termination.after;
         let Some(lead) = &mut promise.termination.lead else { return };
-        lead.attempts += u32::from(only.is_none());
+        if only.is_none() {
+            lead.attempts += 1;
+        }
         for node in awaited.into_iter().filter(|node| only.is_none_or(|only| only == *node)) {
             let msg = match lead.stage {
                 Stage::Asking(_) => Msg::StateReq { txn, rank },
@@ -410,7 +416,7 @@ impl Participant {
         }
     }
 
-    /// Moves to p, if it is not there.
+    /// Moves the branch to state p with a forced write, unless it is there already.
     fn pre_commit(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
         let Some(promise) = self.cohort.promised(txn) else { return };
         if promise.termination.state == State::PreCommit {
@@ -483,6 +489,7 @@ impl Promise {
             || from.role == Role::Participant && self.participants.binary_search(&from.node).is_ok()
     }
 
+    /// Sends this site's state to the leader of `rank`.
     fn reported(&self, txn: TxnId, to: Address, rank: Rank, out: &mut Effects<Msg>) {
         let Termination { state, has_crashed, after, .. } = self.termination;
         out.send(txn, to, Msg::Report { txn, rank, state, has_crashed }, after);
@@ -500,7 +507,7 @@ impl BranchState for Promise {
         Fields { node: self.me.0, state: self.termination.state as u32, ..record.with_participants(&self.participants) }
     }
 
-    /// Used only by crash recovery.
+    /// Only recovery decodes a record, so the result is marked as having crashed.
     fn decode(record: &Fields) -> Result<Self, WireError> {
         let coordinator = record.txn()?.coordinator;
         let me = record.node()?;

@@ -29,21 +29,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::{Rank, State};
 use crate::commit::cohort::digest_write;
-use crate::commit::{Address, Digest, IoSeq, Journal};
+use crate::commit::{Address, Digest, IoSeq, Journal, Outcome};
 use triune_transport::NodeId;
 
 /// A participant's state in the termination protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Termination {
     pub(super) state: State,
-    /// The leader that it follows. Never decreases.
+    /// The rank of the leader that this participant follows. It never decreases.
     pub(super) rank: Rank,
-    /// An inquiry to that leader is unanswered.
+    /// Whether an inquiry to the leader is unanswered.
     pub(super) has_asked: bool,
-    /// Whether it has crashed since its promise.
+    /// Whether this participant has crashed since it voted yes.
     pub(super) has_crashed: bool,
     /// The states reported by other restarted sites.
     pub(super) recovered_states: BTreeMap<Address, State>,
+    /// Set while this participant is the backup coordinator.
     pub(super) lead: Option<Lead>,
     /// The write that makes this state durable.
     pub(super) after: IoSeq,
@@ -65,10 +66,18 @@ pub(super) enum Stage {
     PreCommitting(BTreeSet<NodeId>),
 }
 
+/// How a backup coordinator treats the participants that have not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Silent {
+    Awaited,
+    /// They were asked `Config::vote_attempts` times, so the protocol goes on without them.
+    Dead,
+}
+
 /// The result of the termination rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// TR3.
+    /// TR3: all operational participants wait.
     Abort,
     /// TR4: pre-commit these participants first.
     PreCommit(BTreeSet<NodeId>),
@@ -100,7 +109,7 @@ impl Termination {
         true
     }
 
-    /// Leads in its own rank.
+    /// Makes this participant the backup coordinator of the rank that it follows.
     pub(super) fn begin(&mut self) {
         assert!(!self.has_crashed, "a restarted participant must not lead");
         self.lead = Some(Lead { attempts: 0, stage: Stage::Asking(BTreeMap::new()) });
@@ -129,12 +138,12 @@ impl Termination {
         Some(Rule::PreCommit(operational().filter(|(_, s)| *s == State::Wait).map(|(node, _)| node).collect()))
     }
 
-    /// If all other sites have reported a restart, returns whether any site had pre-committed.
-    pub(super) fn total_failure(&self, sites: usize) -> Option<bool> {
+    /// Returns the outcome if all `sites` have restarted: commit if any of them had pre-committed.
+    pub(super) fn total_failure(&self, sites: usize) -> Option<Outcome> {
         let is_total = self.has_crashed && self.recovered_states.len() + 1 == sites;
         let is_committable =
             self.state == State::PreCommit || self.recovered_states.values().any(|s| *s == State::PreCommit);
-        is_total.then_some(is_committable)
+        is_total.then_some(Outcome::commit_if(is_committable))
     }
 
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -210,6 +219,6 @@ mod tests {
         termination.recovered_states.insert(Address::participant(NodeId(2)), State::PreCommit);
         assert_eq!(termination.total_failure(3), None);
         termination.recovered_states.insert(Address::coordinator(NodeId(9)), State::Wait);
-        assert_eq!(termination.total_failure(3), Some(true));
+        assert_eq!(termination.total_failure(3), Some(Outcome::Commit));
     }
 }

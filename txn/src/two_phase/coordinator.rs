@@ -42,7 +42,7 @@ use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Decision, Ledger};
 use crate::commit::{
     Address, Branch, Config, Digest, Effect, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, Presumption,
-    RecoverError, Recovered, Request, Role, SettleError, TxnId, View, Vote, WireError,
+    RecoverError, Recovered, Request, Role, SettleError, TxnId, Urgency, View, Vote, WireError,
 };
 
 /// The coordinator's machine.
@@ -74,7 +74,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// As [`Protocol::recover`](crate::commit::Protocol::recover).
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -95,7 +95,7 @@ impl Coordinator {
     }
 
     /// As [`Protocol::step`](crate::commit::Protocol::step).
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
@@ -117,24 +117,24 @@ impl Coordinator {
     }
 
     /// When to step with [`Input::Timeout`] next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         if self.ledger.is_stopped { None } else { self.ledger.timers.next_deadline() }
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let txns = self.ledger.views();
         let mark = Some(self.ledger.mark());
         View { role: Role::Coordinator, txns, mark, is_stopped: self.ledger.is_stopped }
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.ledger.digest(to);
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
         for Undecided { voters, missing, agent, .. } in self.ledger.txn_states() {
             assert!(!missing.is_empty() || agent.is_some(), "all have voted, and it still waits");
@@ -157,7 +157,8 @@ impl Coordinator {
             }
             Admission::Lost => out.reply(txn, Ok(self.presume(txn, presumption)), IoSeq::NONE),
             Admission::New => {
-                let agent = last.filter(|_| if is_lone { options.one_phase } else { options.last_agent });
+                let may_delegate = if is_lone { options.one_phase } else { options.last_agent };
+                let agent = last.filter(|_| may_delegate);
                 let voters = request.branches.iter().map(|branch| branch.node).filter(|node| Some(*node) != agent);
                 let mut undecided = Undecided::new(presumption, voters.collect(), agent);
                 undecided.branches = request.branches.clone();
@@ -175,7 +176,7 @@ impl Coordinator {
 
     /// Logs an undecided transaction. Its next `Prepare` waits for this write.
     fn force(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
-        let after = self.ledger.write(txn, true, out);
+        let after = self.ledger.write(txn, Urgency::Forced, out);
         if let Some(undecided) = self.ledger.txn_state(txn) {
             undecided.after = after;
         }
@@ -192,6 +193,7 @@ impl Coordinator {
         let read_only = config.two_phase.read_only;
         let cooperative = config.two_phase.cooperative;
         let mode = Mode { presumption, read_only, cooperative, decides };
+
         undecided.attempts = if decides { 0 } else { undecided.attempts + 1 };
         for node in undecided.awaited() {
             let msg = match undecided.branches.iter().find(|branch| branch.node == node) {
@@ -230,6 +232,7 @@ impl Coordinator {
         if !is_new {
             return;
         }
+
         if vote != Vote::Yes {
             undecided.voters.remove(&from);
         }
@@ -329,6 +332,7 @@ impl Coordinator {
         if self.delegate(txn) != Some(from) {
             return;
         }
+        // A lone participant of an earlier boot is only assumed to be the agent. It may have been a plain voter.
         let is_inferred = txn.incarnation < self.ledger.boot && self.ledger.participants(txn) == [from];
         match answer {
             TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, false, out),

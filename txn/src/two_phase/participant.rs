@@ -70,7 +70,7 @@ impl Participant {
     ///
     /// # Errors
     /// As [`Protocol::recover`](crate::commit::Protocol::recover).
-    pub fn recover(
+    pub(super) fn recover(
         config: Arc<Config>,
         now: Nanos,
         from: &Recovered,
@@ -86,7 +86,7 @@ impl Participant {
     }
 
     /// As [`Protocol::step`](crate::commit::Protocol::step).
-    pub fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
+    pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.cohort.is_stopped {
             return;
         }
@@ -109,12 +109,12 @@ impl Participant {
     }
 
     /// When to step with [`Input::Timeout`] next.
-    pub fn next_deadline(&self) -> Option<Nanos> {
+    pub(super) fn next_deadline(&self) -> Option<Nanos> {
         if self.cohort.is_stopped { None } else { self.cohort.timers.next_deadline() }
     }
 
     /// Returns the status of each transaction.
-    pub fn view(&self) -> View {
+    pub(super) fn view(&self) -> View {
         let mut txns = self.cohort.views();
         txns.extend(self.dropped_out.iter().map(|txn| TxnView {
             txn: *txn,
@@ -130,7 +130,7 @@ impl Participant {
     }
 
     /// Hashes all state that affects future behaviour.
-    pub fn digest(&self, to: &mut Digest<'_>) {
+    pub(super) fn digest(&self, to: &mut Digest<'_>) {
         self.cohort.digest(to);
         to.ordered(&self.dropped_out, |to, txn| to.txn(*txn));
         to.bool(self.cohort.journal.is_durable(self.reserved_after));
@@ -138,7 +138,7 @@ impl Participant {
     }
 
     /// Panics if an invariant does not hold.
-    pub fn check_invariants(&self) {
+    pub(super) fn check_invariants(&self) {
         self.cohort.check_invariants();
         assert!(self.dropped_out.iter().all(|txn| self.cohort.reserved.covers(*txn)), "read-only votes are reserved");
     }
@@ -191,7 +191,7 @@ impl Participant {
         let coordinator = Address::coordinator(txn.coordinator);
         let decides = promise.mode.decides;
         match self.cohort.branch_status(txn) {
-            // It may have voted read-only before a crash. A deciding participant never does.
+            // The branch may have voted read-only before a crash. A deciding participant never does.
             BranchStatus::Unheard if !decides && self.sealed.covers(txn) => vote(txn, Vote::No, IoSeq::NONE, out),
             BranchStatus::Finished(Outcome::Commit, _) if decides => self.on_inquire(now, coordinator, txn, out),
             _ => {
@@ -212,7 +212,9 @@ impl Participant {
         if let ResourceAnswer::Prepared { txn, vote: Vote::ReadOnly, .. } = answer
             && matches!(self.cohort.branch_status(txn), BranchStatus::Working(promise) if promise.may_drop_out())
         {
-            self.reserved_after = self.cohort.drop_out(txn, out).unwrap_or(self.reserved_after);
+            if let Some(write) = self.cohort.drop_out(txn, out) {
+                self.reserved_after = write;
+            }
             self.dropped_out.insert(txn);
             return vote(txn, Vote::ReadOnly, self.reserved_after, out);
         }
@@ -221,7 +223,7 @@ impl Participant {
             promise.after = after;
             vote(txn, Vote::Yes, after, out);
         } else {
-            // It decides, so its yes has committed the transaction.
+            // This participant decides, so its yes has committed the transaction.
             let msg = Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Commit) };
             out.send(txn, Address::coordinator(txn.coordinator), msg, after);
         }
@@ -234,7 +236,7 @@ impl Participant {
         let is_read_only = self.may_have_dropped_out(txn);
         let mut acknowledges = ack;
         match self.cohort.branch_status(txn) {
-            // It holds nothing and will never prepare, so there is nothing to write.
+            // The branch has no locks and will never prepare, so there is nothing to write.
             BranchStatus::Unheard if is_read_only => {}
             BranchStatus::Finished(before, _) if before != outcome => {
                 return out.event(Event::Misbehaved { from, txn, what: "sent an impossible decision" });
@@ -289,12 +291,14 @@ impl Participant {
         self.dropped_out.contains(&txn) || self.sealed.covers(txn)
     }
 
-    /// The outcome of a prepared branch is overdue.
+    /// Handles a prepared branch whose outcome is overdue: reports it, applies the heuristic if due, and asks again.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let heuristic = self.cohort.config.heuristic;
         let is_settled = self.cohort.heuristic(txn).is_some();
         if let Some(promise) = self.cohort.promised(txn).filter(|_| !is_settled) {
-            promise.inquiries = promise.inquiries.saturating_add(1).min(heuristic.map_or(2, |h| h.inquiries.max(2)));
+            // The second inquiry is reported. Counting further than needed would only add states to the model.
+            let inquiries_max = heuristic.map_or(2, |heuristic| heuristic.inquiries.max(2));
+            promise.inquiries = promise.inquiries.saturating_add(1).min(inquiries_max);
             if promise.inquiries == 2 {
                 out.event(Event::InDoubt { txn });
             }

@@ -18,7 +18,7 @@ use crate::commit::{Mark, Outcome, Presumption, TxnId, Vote, Wire, WireError};
 /// The options that the coordinator chose for a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mode {
-    /// What its coordinator presumes.
+    /// What the coordinator presumes.
     pub presumption: Presumption,
     /// Whether a participant without changes may drop out at the vote.
     pub read_only: bool,
@@ -33,7 +33,7 @@ pub struct Mode {
 pub enum TxnStatus {
     /// The outcome is known.
     Decided(Outcome),
-    /// It is in doubt here too, or not yet decided.
+    /// The transaction is in doubt here too, or not yet decided.
     Undecided,
     /// Nothing is known here, and nothing can be concluded from that.
     Unknown,
@@ -47,7 +47,7 @@ pub enum Msg {
     /// Delivers the work and requests a vote.
     Prepare {
         txn: TxnId,
-        /// Its coordinator's low-water mark.
+        /// The coordinator's low-water mark.
         mark: Mark,
         mode: Mode,
         /// Every participant, the receiver included, by node id.
@@ -64,7 +64,7 @@ pub enum Msg {
     /// Announces the outcome.
     Decision {
         txn: TxnId,
-        /// Its coordinator's low-water mark.
+        /// The coordinator's low-water mark.
         mark: Mark,
         outcome: Outcome,
         /// Whether the coordinator waits for the acknowledgement.
@@ -83,8 +83,8 @@ pub enum Msg {
 }
 
 impl Msg {
-    /// The transaction it is about.
-    pub const fn txn(&self) -> TxnId {
+    /// Returns the message's transaction.
+    pub(super) const fn txn(&self) -> TxnId {
         match self {
             Self::Prepare { txn, .. }
             | Self::Vote { txn, .. }

@@ -339,7 +339,7 @@ fn a_held_branch_without_a_vote_is_refused() {
     let mut world = world();
     world.commit(request(txn(1), 3));
     world.sync(c());
-    world.input(p(1), Input::Resource(ResourceAnswer::Holds { txns: vec![txn(1)] }));
+    world.input(p(1), Input::Resource(ResourceAnswer::Listed { txns: vec![txn(1)] }));
     world.run();
     assert_eq!(world.replies[&txn(1)], vec![Ok(Outcome::Abort)]);
     assert_eq!(world.told(1, txn(1)), Some(Outcome::Abort));
@@ -351,7 +351,7 @@ fn a_held_branch_without_a_vote_is_refused() {
 fn redo_is_bounded_and_a_flush_makes_room() {
     let small = |at| {
         let mut config = Config::new(at);
-        (config.limits.request_bytes_max, config.limits.held_bytes_max) = (30, 30);
+        (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (30, 30);
         config
     };
     let mut world = World::<E3pc>::new([c(), p(1), p(2), p(3)], small);
@@ -493,7 +493,7 @@ fn seeds() -> u64 {
 fn a_forgotten_heuristic_outcome_is_redone_after_a_checkpoint_and_a_crash() {
     let mut world = World::<E3pc>::new([c(), p(1), p(2), p(3)], |at| {
         let mut config = Config::new(at);
-        (config.limits.request_bytes_max, config.limits.held_bytes_max) = (32, 32);
+        (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (32, 32);
         config
     });
     (world.is_atomic, world.holds_flushes) = (false, true);

@@ -130,7 +130,7 @@ impl World {
                 site.done.insert(txn, outcome);
                 ResourceAnswer::Finished { txn, is_done: true }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_held: true },
+            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_restored: true },
             ResourceOp::Flush if site.holds_flush => return,
             ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
             other => panic!("{other:?}"),
@@ -461,7 +461,7 @@ fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
     let me = Address::participant(NodeId(1));
     let mut world = World::new(2, |config| {
         config.two_phase.cooperative = false;
-        (config.limits.request_bytes_max, config.limits.held_bytes_max) = (10, 16);
+        (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (10, 16);
     });
     // The first makes a flush due, which does not cover the second.
     world.at(1).holds_flush = true;
@@ -541,7 +541,7 @@ fn a_lost_branch_keeps_the_outcome_that_an_operator_gave_it() {
     world.down.push(Address::coordinator(COORDINATOR));
     world.settle_down();
     world.step(me, Input::Settle { txn, outcome: Outcome::Commit, by: "anna".into() });
-    world.step(me, Input::Resource(ResourceAnswer::Recovered { txn, is_held: false }));
+    world.step(me, Input::Resource(ResourceAnswer::Recovered { txn, is_restored: false }));
     assert_eq!(world.at(1).machine.view().txn(txn).unwrap().heuristic, Some(Outcome::Commit));
 }
 
@@ -656,7 +656,7 @@ fn questions_about_an_earlier_boot_are_bounded() {
 #[test]
 fn redo_is_bounded_and_a_flush_makes_room() {
     let mut world = World::new(2, |config| {
-        (config.limits.request_bytes_max, config.limits.held_bytes_max) = (100, 100);
+        (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (100, 100);
     });
     let ask = |world: &mut World, seq, bytes| {
         let branch = |n| Branch { node: NodeId(n), body: Bytes::from(vec![0; bytes]) };

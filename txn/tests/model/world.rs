@@ -1117,7 +1117,7 @@ impl<'a, P: Protocol> Run<'a, P> {
             ResourceOp::Prepare { txn, .. } => {
                 ResourceAnswer::Prepared { txn: *txn, vote: self.site.vote, redo: Bytes::new() }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_held: true },
+            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_restored: true },
             ResourceOp::Finish { txn, outcome } => {
                 self.site.ever |= bit(*outcome);
                 ResourceAnswer::Finished { txn: *txn, is_done: true }

@@ -98,7 +98,7 @@ async fn branches_survive_a_crash_of_both_sides_and_only_ours_are_listed() {
     for (seq, redo) in (1..=3).zip(redo) {
         after.recover(txn(seq), redo).await.unwrap();
     }
-    let mut held = after.held().await.unwrap();
+    let mut held = after.list_prepared().await.unwrap();
     held.sort();
     assert_eq!(held, [txn(3), txn(4)]);
     for seq in [1, 3] {
@@ -139,7 +139,7 @@ async fn a_prepare_that_outlasts_our_patience_never_completes() {
         tokio::time::timeout(Duration::from_millis(20), &mut abandoned).await.unwrap_err();
     }
     drop(abandoned);
-    assert_eq!(resource.held().await.unwrap(), []);
+    assert_eq!(resource.list_prepared().await.unwrap(), []);
     assert_eq!(server.sql(preparing), "0");
     other.execute("ROLLBACK").await.unwrap();
     assert_eq!(server.sql(COUNTS), "0|0");

@@ -147,7 +147,7 @@ impl Audit {
                 let mut work = branches.iter().filter(|(at, _)| *at == node).flat_map(|(_, work)| work);
                 applied.contains(&node) && work.any(|(of, _)| usize::from(*of) == key)
             };
-            store.held().any(|txn| is_again(&txn))
+            store.list_prepared().any(|txn| is_again(&txn))
         };
         for (key, (value, expected)) in store.values.iter().zip(expected).enumerate() {
             let is_right = *value == expected || is_open(key);
@@ -172,7 +172,7 @@ impl Audit {
     /// Returns the transactions, those that heuristics mixed, and how many of these the coordinator heard of.
     pub fn finish(&self, stores: &BTreeMap<NodeId, &Store>) -> (u64, u64, u64) {
         for (node, store) in stores {
-            assert_eq!(store.held().next(), None, "violation: {node:?} still holds a transaction");
+            assert_eq!(store.list_prepared().next(), None, "violation: {node:?} still holds a transaction");
             self.check(*node, store);
         }
         let (mut damaged, mut heard) = (0, 0);

@@ -249,7 +249,7 @@ impl<P: Protocol> World<P> {
         config.limits.transactions_max = if is_tight { 3 } else { 10_000 };
         config.checkpoint_records = *rng.pick(&[8, 64, 4_096]).unwrap();
         if rng.below(4) == 0 {
-            (config.limits.request_bytes_max, config.limits.held_bytes_max) = (64, 96);
+            (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (64, 96);
         }
         if self.traits.is_hasty {
             let millis = |rng: &mut Rng, choices: &[u64]| Nanos::from_millis(*rng.pick(choices).unwrap());
@@ -581,11 +581,11 @@ impl<P: Protocol> World<P> {
         }
         if let Some(store) = &self.members[ix].store {
             self.audit.check(id, store);
-            for txn in store.held() {
+            for txn in store.list_prepared() {
                 self.in_doubt.insert((txn, id), ());
                 self.counters.hit("in doubt after a restart");
             }
-            answers.push(ResourceAnswer::Holds { txns: store.holds() });
+            answers.push(ResourceAnswer::Listed { txns: store.holds() });
         }
         answers.into_iter().for_each(|answer| self.step(ix, Role::Participant, Input::Resource(answer)));
         self.arm(ix);
@@ -723,7 +723,9 @@ impl<P: Protocol> World<P> {
                 }
                 ResourceAnswer::Prepared { txn, vote, redo }
             }
-            ResourceOp::Recover { txn, redo } => ResourceAnswer::Recovered { txn, is_held: store.recover(txn, &redo) },
+            ResourceOp::Recover { txn, redo } => {
+                ResourceAnswer::Recovered { txn, is_restored: store.recover(txn, &redo) }
+            }
             ResourceOp::Finish { txn, .. } if fails && !is_recovery => ResourceAnswer::Finished { txn, is_done: false },
             ResourceOp::Finish { txn, outcome } => {
                 let ended = match outcome {
@@ -989,7 +991,7 @@ impl<P: Protocol> World<P> {
             // Acceptors wait for nothing. The mark removes their entries.
             let asked = member.hosts.iter().filter(|host| host.machine.role() != Role::Acceptor);
             let machines = asked.map(|host| host.machine.view());
-            let holds = member.store.as_ref().is_some_and(|store| store.held().next().is_some());
+            let holds = member.store.as_ref().is_some_and(|store| store.list_prepared().next().is_some());
             !holds
                 && member.busy.is_empty()
                 && machines.flat_map(|view| view.txns).all(|txn| {

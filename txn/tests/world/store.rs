@@ -158,7 +158,7 @@ impl Store {
         }
     }
 
-    pub fn held(&self) -> impl Iterator<Item = TxnId> + '_ {
+    pub fn list_prepared(&self) -> impl Iterator<Item = TxnId> + '_ {
         self.held.keys().copied()
     }
 }

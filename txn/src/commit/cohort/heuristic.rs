@@ -1,4 +1,7 @@
 //! Heuristic decisions: outcomes that a participant applies without its coordinator.
+//!
+//! An operator or `Config::heuristic` *settles* a branch that is in doubt. If the real outcome differs, that is
+//! *damage*. The decision is kept with its author until an operator clears it.
 
 use bytes::Bytes;
 use triune_transport::Nanos;
@@ -50,11 +53,12 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         let Some(branch) = self.branches.get_mut(&txn) else { return };
-        let Stage::Prepared { redo, holds, by_hand: by_hand @ None, .. } = &mut branch.stage else { return };
-        let completion = Completion::new(outcome, holds.then(|| redo.clone()));
+        let Stage::Prepared { redo, has_locks, by_hand: by_hand @ None, .. } = &mut branch.stage else { return };
+        let completion = Completion::new(outcome, has_locks.then(|| redo.clone()));
         let is_applied = completion.is_applied;
         *by_hand = Some(completion);
         branch.since = now;
+
         let record = Record::<S>::Settled { txn, outcome, by: by.clone(), is_flushed: false };
         let after = self.journal.force(record.to_bytes(), out);
         self.by_hand.insert(txn, by.clone());
@@ -64,7 +68,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// The operator has cleared the heuristic outcome.
+    /// Clears the heuristic outcome of a finished branch, at an operator's request.
     pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let (result, after) = match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
             Some(Stage::Finished(finished)) if finished.is_by_hand => {

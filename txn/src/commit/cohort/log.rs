@@ -1,4 +1,7 @@
 //! The participant's log: its records, checkpoints and recovery.
+//!
+//! Recovery replays the [`Record`]s to rebuild the branches. It then gives the resource every outcome that it may have
+//! lost, in the original order, and restores the branches that are still in doubt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,19 +37,20 @@ impl<S: BranchState> Cohort<S> {
             completion_count: 0,
             by_hand: BTreeMap::new(),
             live: 0,
-            held_bytes: 0,
+            redo_bytes: 0,
             applied_count: 0,
             applied_bytes: 0,
             is_short: false,
             is_flushing: false,
             is_stopped: false,
         };
+
         for (index, record) in from.records.iter().enumerate() {
             let record = Record::decode(record.clone()).map_err(|source| RecoverError::Record { index, source })?;
-            cohort.replay(now, record).ok_or(RecoverError::Contradiction { index })?;
+            cohort.replay(now, record).map_err(|Contradiction| RecoverError::Contradiction { index })?;
         }
         let prepared = cohort.resume(now, out);
-        cohort.held_bytes = cohort.count_held();
+        cohort.redo_bytes = cohort.count_redo();
         Ok((cohort, prepared))
     }
 
@@ -55,6 +59,7 @@ impl<S: BranchState> Cohort<S> {
         let mut records: Vec<Bytes> = Vec::with_capacity(self.branches.len() * 2);
         records.extend(self.marks.iter().map(|(node, mark)| Record::<S>::Mark { node, mark }.to_bytes()));
         records.extend(self.reserved.iter().map(|(node, mark)| Record::<S>::Reserved { node, mark }.to_bytes()));
+
         let number = |completion: Option<&Completion>| {
             completion.map(|completion| completion.number).filter(|number| *number > 0).unwrap_or(u64::MAX)
         };
@@ -62,21 +67,26 @@ impl<S: BranchState> Cohort<S> {
         let unflushed = self.unflushed.iter().map(|(txn, completion)| (number(Some(completion)), *txn));
         let mut order: Vec<(u64, TxnId)> = branches.chain(unflushed).collect();
         order.sort_unstable();
+
         for (_, txn) in order {
             if let Some(completion) = self.unflushed.get(&txn) {
-                records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                if let Some(redo) = &completion.redo {
+                    records.push(Record::<S>::Redo { txn, redo: redo.clone() }.to_bytes());
+                }
                 records.push(Record::<S>::Finished { txn, outcome: completion.outcome }.to_bytes());
             }
             let Some(branch) = self.branches.get(&txn) else { continue };
             match &branch.stage {
                 Stage::Working(_) => {}
-                Stage::Prepared { branch_state, redo, holds, .. } => {
+                Stage::Prepared { branch_state, redo, has_locks, .. } => {
                     let branch_state = branch_state.clone();
                     let redo = redo.clone();
-                    records.push(Record::Prepared { txn, redo, holds: *holds, branch_state }.to_bytes());
+                    records.push(Record::Prepared { txn, redo, has_locks: *has_locks, branch_state }.to_bytes());
                 }
                 Stage::Finished(Finished { outcome, completion, is_by_hand, .. }) => {
-                    records.extend(completion.redo.clone().map(|redo| Record::<S>::Held { txn, redo }.to_bytes()));
+                    if let Some(redo) = &completion.redo {
+                        records.push(Record::<S>::Redo { txn, redo: redo.clone() }.to_bytes());
+                    }
                     records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
                     if !is_by_hand && completion.outcome != *outcome && completion.redo.is_some() {
                         // The operator has cleared this manual decision, but recovery must still replay it at the
@@ -100,22 +110,23 @@ impl<S: BranchState> Cohort<S> {
         records
     }
 
-    /// Replays one record. Returns `None` if it contradicts earlier records.
-    fn replay(&mut self, now: Nanos, record: Record<S>) -> Option<()> {
+    /// Applies one record to the branches.
+    fn replay(&mut self, now: Nanos, record: Record<S>) -> Result<(), Contradiction> {
         match record {
-            Record::Prepared { txn, redo, holds, branch_state } => {
+            Record::Prepared { txn, redo, has_locks, branch_state } => {
                 if self.branches.contains_key(&txn) {
-                    return None;
+                    return Err(Contradiction);
                 }
-                let stage = Stage::Prepared { branch_state, redo, holds, by_hand: None };
+                let stage = Stage::Prepared { branch_state, redo, has_locks, by_hand: None };
                 self.branches.insert(txn, Branch { stage, since: now });
                 self.live += 1;
             }
-            Record::Moved { txn, branch_state } => match &mut self.branches.get_mut(&txn)?.stage {
+            Record::Moved { txn, branch_state } => match &mut self.branches.get_mut(&txn).ok_or(Contradiction)?.stage {
                 Stage::Prepared { branch_state: before, .. } => *before = branch_state,
-                _ => return None,
+                _ => return Err(Contradiction),
             },
-            Record::Held { txn, redo } => {
+            Record::Redo { txn, redo } => {
+                // The outcome is a placeholder. The `Finished` record that follows replaces it, and keeps the redo.
                 let outcome = Outcome::Abort;
                 let completion = Completion::new(Outcome::Abort, Some(redo));
                 let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand: false };
@@ -125,13 +136,13 @@ impl<S: BranchState> Cohort<S> {
                 let mut by_hand = None;
                 let redo = match self.branches.remove(&txn).map(|branch| branch.stage) {
                     None => None,
-                    Some(Stage::Prepared { redo, holds, by_hand: completion, .. }) => {
+                    Some(Stage::Prepared { redo, has_locks, by_hand: completion, .. }) => {
                         self.live -= 1;
                         by_hand = completion;
-                        holds.then_some(redo)
+                        has_locks.then_some(redo)
                     }
                     Some(Stage::Finished(finished)) => finished.completion.redo,
-                    Some(Stage::Working(_)) => return None,
+                    Some(Stage::Working(_)) => return Err(Contradiction),
                 };
                 #[cfg(feature = "mutants")]
                 let redo = redo.filter(|_| !self.config.has(crate::commit::Mutant::RedoForgottenBeforeFlush));
@@ -142,10 +153,10 @@ impl<S: BranchState> Cohort<S> {
                 self.number(txn);
             }
             Record::Settled { txn, outcome, by, is_flushed } => {
-                match &mut self.branches.get_mut(&txn)?.stage {
-                    Stage::Working(_) => return None,
-                    Stage::Prepared { redo, holds, by_hand, .. } => {
-                        *by_hand = Some(Completion::new(outcome, (*holds && !is_flushed).then(|| redo.clone())));
+                match &mut self.branches.get_mut(&txn).ok_or(Contradiction)?.stage {
+                    Stage::Working(_) => return Err(Contradiction),
+                    Stage::Prepared { redo, has_locks, by_hand, .. } => {
+                        *by_hand = Some(Completion::new(outcome, (*has_locks && !is_flushed).then(|| redo.clone())));
                     }
                     Stage::Finished(finished) => {
                         finished.is_by_hand = true;
@@ -156,7 +167,7 @@ impl<S: BranchState> Cohort<S> {
                 self.number(txn);
             }
             Record::Forgotten { txn } => {
-                self.by_hand.remove(&txn)?;
+                self.by_hand.remove(&txn).ok_or(Contradiction)?;
                 if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
                     finished.is_by_hand = false;
                 }
@@ -168,7 +179,7 @@ impl<S: BranchState> Cohort<S> {
                 self.reserved.raise(node, mark);
             }
         }
-        Some(())
+        Ok(())
     }
 
     /// Assigns an outcome its position in the replay order.
@@ -200,11 +211,12 @@ impl<S: BranchState> Cohort<S> {
             out.resource(ResourceOp::Finish { txn, outcome }, IoSeq::NONE);
             self.timers.arm(txn, now.after(self.config.resource_timeout));
         }
+
         let mut prepared = Vec::new();
         for (txn, branch) in &self.branches {
-            let Stage::Prepared { redo, holds, by_hand, .. } = &branch.stage else { continue };
+            let Stage::Prepared { redo, has_locks, by_hand, .. } = &branch.stage else { continue };
             prepared.push(*txn);
-            if *holds && by_hand.is_none() {
+            if *has_locks && by_hand.is_none() {
                 out.resource(ResourceOp::Recover { txn: *txn, redo: redo.clone() }, IoSeq::NONE);
             }
         }
@@ -212,15 +224,18 @@ impl<S: BranchState> Cohort<S> {
     }
 }
 
+/// A record does not fit the records before it.
+struct Contradiction;
+
 /// A record of a participant's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record<S> {
-    /// Voted yes.
-    Prepared { txn: TxnId, redo: Redo, holds: bool, branch_state: S },
+    /// The participant voted yes.
+    Prepared { txn: TxnId, redo: Redo, has_locks: bool, branch_state: S },
     /// The protocol state of a prepared branch changed.
     Moved { txn: TxnId, branch_state: S },
     /// Redo data of an unflushed outcome. In checkpoints only, before `Finished`.
-    Held { txn: TxnId, redo: Redo },
+    Redo { txn: TxnId, redo: Redo },
     /// The branch has an outcome.
     Finished { txn: TxnId, outcome: Outcome },
     /// An operator's decision. `is_flushed`: the resource has made that durable (checkpoints only).
@@ -229,18 +244,18 @@ pub(super) enum Record<S> {
     Forgotten { txn: TxnId },
     /// A coordinator's low-water mark. In checkpoints only.
     Mark { node: NodeId, mark: Mark },
-    /// This coordinator's transactions below `mark` may have unlogged read-only votes.
+    /// The transactions of coordinator `node` below `mark` may have unlogged read-only votes.
     Reserved { node: NodeId, mark: Mark },
 }
 
 impl<S: BranchState> Record<S> {
     pub(super) fn to_bytes(&self) -> Bytes {
         let fields = match self {
-            Self::Prepared { txn, redo, holds, branch_state } => {
-                branch_state.encode(Fields { body: redo.clone(), flag: *holds, ..Fields::about(0, *txn) })
+            Self::Prepared { txn, redo, has_locks, branch_state } => {
+                branch_state.encode(Fields { body: redo.clone(), flag: *has_locks, ..Fields::about(0, *txn) })
             }
             Self::Moved { txn, branch_state } => branch_state.encode(Fields::about(1, *txn)),
-            Self::Held { txn, redo } => Fields { body: redo.clone(), ..Fields::about(2, *txn) },
+            Self::Redo { txn, redo } => Fields { body: redo.clone(), ..Fields::about(2, *txn) },
             Self::Finished { txn, outcome } => Fields::about(3, *txn).with_outcome(*outcome),
             Self::Settled { txn, outcome, by, is_flushed } => {
                 Fields { body: by.clone(), flag: *is_flushed, ..Fields::about(4, *txn).with_outcome(*outcome) }
@@ -255,9 +270,9 @@ impl<S: BranchState> Record<S> {
     fn decode(bytes: Bytes) -> Result<Self, WireError> {
         let f = Fields::read(bytes)?;
         Ok(match f.kind {
-            0 => Self::Prepared { txn: f.txn()?, branch_state: S::decode(&f)?, redo: f.body, holds: f.flag },
+            0 => Self::Prepared { txn: f.txn()?, branch_state: S::decode(&f)?, redo: f.body, has_locks: f.flag },
             1 => Self::Moved { txn: f.txn()?, branch_state: S::decode(&f)? },
-            2 => Self::Held { txn: f.txn()?, redo: f.body },
+            2 => Self::Redo { txn: f.txn()?, redo: f.body },
             3 => Self::Finished { txn: f.txn()?, outcome: f.outcome()? },
             4 => Self::Settled { txn: f.txn()?, outcome: f.outcome()?, by: f.body, is_flushed: f.flag },
             5 => Self::Forgotten { txn: f.txn()? },

@@ -1,13 +1,16 @@
 //! The participant logic that all protocols share: resource calls, logging and finished branches. The protocol's
 //! [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
+//! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after a
+//! crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
+//!
 //! ```text
 //!            yes, forced          told, asked, or agreed
 //! WORKING ───────────────▶ PREPARED ───────────────────▶ FINISHED ── resource done ──▶ carried out
 //!    ╰── no, too late, asked before the promise: a refusal ────────────────▲
 //! ```
 //!
-//! 1. A yes vote is sent only after *prepared* is durable. The same record holds the resource's redo data.
+//! 1. A yes vote is sent only after *prepared* is durable. The same record contains the resource's redo data.
 //! 2. A refusal is durable before it is sent, if other sites treat it as final ([`BranchState::refusal`]).
 //! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
 //!    below the mark is prepared.
@@ -74,12 +77,12 @@ pub(crate) struct Cohort<S> {
     by_hand: BTreeMap<TxnId, Bytes>,
     /// The number of unfinished branches.
     live: usize,
-    /// An upper bound on the redo bytes held: the last exact count plus all bytes added since.
-    held_bytes: usize,
+    /// An upper bound on the redo bytes kept: the last exact count plus all bytes added since.
+    redo_bytes: usize,
     /// Outcomes applied since the last flush request, and their redo bytes.
     applied_count: usize,
     applied_bytes: usize,
-    /// The flush was triggered by a lack of room for redo data, so a checkpoint follows it.
+    /// Whether room for redo data is short. A flush is then due, and a checkpoint follows it.
     is_short: bool,
     /// Whether the resource was asked to flush.
     is_flushing: bool,
@@ -94,12 +97,15 @@ struct Branch<S> {
 
 #[derive(Clone, Debug)]
 enum Stage<S> {
+    /// The resource is preparing the branch.
     Working(S),
-    /// `by_hand` is an operator's decision. It goes to the resource but does not affect the protocol.
+    /// The participant has voted yes.
     Prepared {
         branch_state: S,
         redo: Redo,
-        holds: bool,
+        /// False if the resource voted read-only, so that it needs no outcome.
+        has_locks: bool,
+        /// An operator's decision. It goes to the resource but does not affect the protocol.
         by_hand: Option<Completion>,
     },
     Finished(Finished),
@@ -120,12 +126,12 @@ struct Finished {
 #[derive(Clone, Debug)]
 struct Completion {
     outcome: Outcome,
-    /// The data needed to replay it. `None` if it is durable or the resource held nothing.
+    /// The data needed to replay the outcome. `None` if it is durable, or if the resource had nothing prepared.
     redo: Option<Redo>,
     is_applied: bool,
-    /// Whether the flush in progress covers it.
+    /// Whether the flush in progress covers the outcome.
     is_covered: bool,
-    /// Its position in the order of application, or 0 if not applied yet.
+    /// The position in the order of application, or 0 if the outcome is not applied yet.
     number: u64,
 }
 
@@ -162,15 +168,24 @@ impl<S> Stage<S> {
     }
 }
 
+/// What the resource may have of a branch that ends without a vote.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AtResource {
+    /// The resource may have done work, so it must get the outcome.
+    MayHaveLocks,
+    Nothing,
+}
+
+/// What this participant knows about a branch.
 #[derive(Debug)]
 pub(crate) enum BranchStatus<'a, S> {
     /// Unknown, but its `Prepare` may still arrive.
     Unheard,
     /// Unknown and below the low-water mark.
     Forgotten,
-    /// The resource is preparing it.
+    /// The resource is preparing the branch.
     Working(&'a S),
-    /// Voted yes.
+    /// The participant has voted yes.
     Prepared(&'a mut S),
     /// The outcome and the write that records it.
     Finished(Outcome, IoSeq),
@@ -214,7 +229,7 @@ impl<S: BranchState> Cohort<S> {
         })
     }
 
-    /// Work comes from the coordinator. `branch_state` is what the branch begins with.
+    /// Handles a `Prepare`: starts the work, refuses it, or repeats an earlier answer. A new branch gets `branch_state`.
     pub(crate) fn on_prepare(
         &mut self,
         now: Nanos,
@@ -227,6 +242,7 @@ impl<S: BranchState> Cohort<S> {
             out.event(Event::Misbehaved { from, txn, what: "sent Prepare for another coordinator's transaction" });
             return PrepareResult::Nothing;
         }
+
         self.raise_mark(txn.coordinator, mark);
         #[cfg(feature = "mutants")]
         if self.config.has(crate::commit::Mutant::LatePrepareJoins)
@@ -236,6 +252,7 @@ impl<S: BranchState> Cohort<S> {
             self.begin(now, txn, body, branch_state, out);
             return PrepareResult::Nothing;
         }
+
         match self.branch_status(txn) {
             BranchStatus::Working(_) | BranchStatus::Forgotten | BranchStatus::Finished(Outcome::Commit, _) => {
                 PrepareResult::Nothing
@@ -255,7 +272,7 @@ impl<S: BranchState> Cohort<S> {
                 }
                 // Silence is not enough: a coordinator that has delegated its decision never times out.
                 if is_invalid || is_full || !self.has_room(body.len()) {
-                    self.refuse_with(now, txn, branch_state.refusal(txn), true, out);
+                    self.refuse_with(now, txn, branch_state.refusal(txn), AtResource::MayHaveLocks, out);
                 } else {
                     self.begin(now, txn, body, branch_state, out);
                 }
@@ -279,19 +296,19 @@ impl<S: BranchState> Cohort<S> {
 
     /// Permanently refuses an unprepared branch, because another site asks about it.
     pub(crate) fn refuse<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
-        self.refuse_with(now, txn, (Base::Refused { txn }.into(), Urgency::Forced), true, out);
+        self.refuse_with(now, txn, (Base::Refused { txn }.into(), Urgency::Forced), AtResource::MayHaveLocks, out);
     }
 
-    /// Ends an unprepared branch and tells the coordinator. The resource is told too, if it `may_hold` something.
+    /// Ends an unprepared branch and tells the coordinator.
     fn refuse_with<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
         (refusal, urgency): (M, Urgency),
-        may_hold: bool,
+        at_resource: AtResource,
         out: &mut Effects<M>,
     ) {
-        let write = self.settle(now, txn, (Outcome::Abort, urgency), may_hold, out);
+        let write = self.settle(now, txn, (Outcome::Abort, urgency), at_resource, out);
         let after = if urgency == Urgency::Lazy { IoSeq::NONE } else { write };
         out.send(txn, Address::coordinator(txn.coordinator), refusal, after);
     }
@@ -328,7 +345,7 @@ impl<S: BranchState> Cohort<S> {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
             BranchStatus::Unheard | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
-                self.settle(now, txn, (outcome, urgency), true, out);
+                self.settle(now, txn, (outcome, urgency), AtResource::MayHaveLocks, out);
             }
         }
     }
@@ -343,6 +360,7 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         self.raise_mark(from.node, mark);
+
         let mut txns = Vec::new();
         let mut after = IoSeq::NONE;
         for (txn, outcome) in outcomes {
@@ -409,7 +427,7 @@ impl<S: BranchState> Cohort<S> {
         to.bool(self.is_flushing);
         to.bool(self.is_short);
         to.u64(self.applied_count as u64);
-        to.u64(self.held_bytes as u64);
+        to.u64(self.redo_bytes as u64);
         to.u64(self.applied_bytes as u64);
         digest_journal(&self.journal, to);
         self.timers.digest(to);
@@ -426,11 +444,11 @@ impl<S: BranchState> Cohort<S> {
                     to.u64(0);
                     branch_state.digest(&self.journal, to);
                 }
-                Stage::Prepared { branch_state, redo, holds, .. } => {
+                Stage::Prepared { branch_state, redo, has_locks, .. } => {
                     to.u64(1);
                     branch_state.digest(&self.journal, to);
                     to.bytes(redo);
-                    to.bool(*holds);
+                    to.bool(*has_locks);
                 }
                 Stage::Finished(finished) => {
                     to.u64(2);
@@ -451,7 +469,7 @@ impl<S: BranchState> Cohort<S> {
     pub(crate) fn check_invariants(&self) {
         let live = self.branches.values().filter(|b| !matches!(b.stage, Stage::Finished(_))).count();
         assert_eq!(live, self.live, "live branches are counted");
-        assert!(self.count_held() <= self.held_bytes, "what is kept is counted");
+        assert!(self.count_redo() <= self.redo_bytes, "what is kept is counted");
         for (txn, branch) in &self.branches {
             let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.completion.is_applied);
             assert_eq!(is_over, !self.timers.is_armed(*txn), "what is not over has a timer: {txn:?}");
@@ -469,35 +487,37 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// Logs the end of a branch, and returns the write. A working branch is aborted at the resource if that `may_hold`
-    /// something.
+    /// Logs the end of a branch, passes the outcome to the resource if that needs it, and returns the write.
     fn settle<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
         (outcome, urgency): (Outcome, Urgency),
-        may_hold: bool,
+        at_resource: AtResource,
         out: &mut Effects<M>,
     ) -> IoSeq {
         let mut records = Vec::new();
         let mut by_hand = None;
         let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
             None => None,
-            Some(Stage::Working(_)) => may_hold.then(Bytes::new),
-            Some(Stage::Prepared { branch_state, redo, holds, by_hand: completion }) => {
+            Some(Stage::Working(_)) => (at_resource == AtResource::MayHaveLocks).then(Bytes::new),
+            Some(Stage::Prepared { branch_state, redo, has_locks, by_hand: completion }) => {
                 // A deciding branch must never be in doubt, so its promise and its outcome are one atomic write.
                 if branch_state.decides() {
                     let redo = redo.clone();
-                    let holds = *holds;
+                    let has_locks = *has_locks;
                     let branch_state = branch_state.clone();
-                    records.push(Record::Prepared { txn, redo, holds, branch_state }.to_bytes());
+                    records.push(Record::Prepared { txn, redo, has_locks, branch_state }.to_bytes());
                 }
                 by_hand.clone_from(completion);
-                holds.then(|| redo.clone())
+                has_locks.then(|| redo.clone())
             }
             Some(Stage::Finished(finished)) => return finished.after,
         };
-        self.live -= usize::from(self.branches.contains_key(&txn));
+        if self.branches.contains_key(&txn) {
+            self.live -= 1;
+        }
+
         records.push(Record::<S>::Finished { txn, outcome }.to_bytes());
         #[cfg(feature = "mutants")]
         let skips_sync = self.config.has(crate::commit::Mutant::RefusalNotForced) && self.promised(txn).is_none();
@@ -506,6 +526,7 @@ impl<S: BranchState> Cohort<S> {
         let after = self.journal.append(records, urgency, out);
         #[cfg(feature = "mutants")]
         let after = if skips_sync { IoSeq::NONE } else { after };
+
         let is_by_hand = by_hand.is_some();
         let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
         if completion.outcome != outcome {
@@ -516,6 +537,7 @@ impl<S: BranchState> Cohort<S> {
         let finished = Finished { outcome, after, completion, is_by_hand };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
+
         if !is_applied {
             let after = if urgency == Urgency::Forced { after } else { IoSeq::NONE };
             out.resource(ResourceOp::Finish { txn, outcome: tell }, after);
@@ -529,7 +551,10 @@ impl<S: BranchState> Cohort<S> {
         let Mark { incarnation, seq } = self.marks.of(coordinator);
         let first = TxnId::new(coordinator, 0, 0);
         let end = TxnId::new(coordinator, incarnation, seq);
-        let is_over = |branch: &Branch<S>| matches!(&branch.stage, Stage::Finished(f) if f.completion.is_applied && !f.is_by_hand);
+        let is_over = |branch: &Branch<S>| match &branch.stage {
+            Stage::Finished(finished) => finished.completion.is_applied && !finished.is_by_hand,
+            _ => false,
+        };
         let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);
         for txn in over.collect::<Vec<_>>() {
             let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.remove(&txn) else { continue };

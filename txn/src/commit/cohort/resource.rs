@@ -1,10 +1,13 @@
 //! The participant's dealings with its resource: votes, applied outcomes, timeouts and flushes.
+//!
+//! The log keeps the redo of an applied outcome until a *flush* has made it durable at the resource. A checkpoint then
+//! drops it. `Limits::redo_bytes_max` bounds what is kept, and the participant votes no above it.
 
 use bytes::Bytes;
 use triune_transport::Nanos;
 
 use super::log::Record;
-use super::{Branch, BranchState, BranchStatus, Cohort, Completion, Stage};
+use super::{AtResource, Branch, BranchState, BranchStatus, Cohort, Completion, Stage};
 use crate::commit::{Effects, Event, IoSeq, Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Urgency, Vote};
 
 impl<S: BranchState> Cohort<S> {
@@ -18,18 +21,19 @@ impl<S: BranchState> Cohort<S> {
         match answer {
             ResourceAnswer::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
             ResourceAnswer::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
-            ResourceAnswer::Recovered { txn, is_held: false } => {
+            ResourceAnswer::Recovered { txn, is_restored: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
                 // Treat it as a heuristic abort, so that a conflicting outcome is reported.
                 self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
             }
             ResourceAnswer::Recovered { .. } => {}
             ResourceAnswer::Flushed { is_done } => self.on_flushed(is_done, out),
-            ResourceAnswer::Holds { txns } => self.on_holds(now, &txns, out),
+            ResourceAnswer::Listed { txns } => self.on_listed(now, &txns, out),
         }
         None
     }
 
+    /// Handles the resource's vote. For a yes, returns the branch and the write that the vote waits for.
     fn on_vote(
         &mut self,
         now: Nanos,
@@ -48,26 +52,34 @@ impl<S: BranchState> Cohort<S> {
             if matches!(branch.stage, Stage::Prepared { .. }) {
                 out.event(Event::Resource { txn, what: "prepared twice" });
             }
-            return None; // finished: it was too late, and has been told to abort
+            // A finished branch timed out before this vote, and the resource was already told to abort it.
+            return None;
         };
+
         let branch_state = branch_state.clone();
-        let holds = vote == Vote::Yes;
-        let is_too_large = holds && !self.has_room(redo.len());
+        let has_locks = vote == Vote::Yes;
+        let is_too_large = has_locks && !self.has_room(redo.len());
         if is_too_large {
             out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
         }
         if vote == Vote::No || is_too_large {
-            self.refuse_with(now, txn, branch_state.refusal(txn), holds, out);
+            let at_resource = if has_locks { AtResource::MayHaveLocks } else { AtResource::Nothing };
+            self.refuse_with(now, txn, branch_state.refusal(txn), at_resource, out);
             return None;
         }
-        self.held_bytes += if holds { redo.len() } else { 0 };
+
+        if has_locks {
+            self.redo_bytes += redo.len();
+        }
         let branch = self.branches.get_mut(&txn)?;
-        branch.stage = Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), holds, by_hand: None };
+        branch.stage =
+            Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), has_locks, by_hand: None };
         branch.since = now;
         if branch_state.decides() {
-            return Some((txn, self.settle(now, txn, (Outcome::Commit, Urgency::Forced), true, out)));
+            let after = self.settle(now, txn, (Outcome::Commit, Urgency::Forced), AtResource::MayHaveLocks, out);
+            return Some((txn, after));
         }
-        let after = self.journal.force(Record::Prepared { txn, redo, holds, branch_state }.to_bytes(), out);
+        let after = self.journal.force(Record::Prepared { txn, redo, has_locks, branch_state }.to_bytes(), out);
         self.timers.arm(txn, now.after(self.config.inquire));
         #[cfg(feature = "mutants")]
         let after = if self.config.has(crate::commit::Mutant::VoteBeforeDurable) { IoSeq::NONE } else { after };
@@ -80,7 +92,7 @@ impl<S: BranchState> Cohort<S> {
             match self.branches.get(&txn).map(|branch| &branch.stage) {
                 #[cfg(feature = "mutants")]
                 Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
-                    self.settle(now, txn, (Outcome::Abort, Urgency::Lazy), true, out);
+                    self.settle(now, txn, (Outcome::Abort, Urgency::Lazy), AtResource::MayHaveLocks, out);
                 }
                 Some(Stage::Prepared { by_hand, .. }) => {
                     if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
@@ -90,7 +102,7 @@ impl<S: BranchState> Cohort<S> {
                 }
                 Some(Stage::Working(branch_state)) => {
                     out.event(Event::Resource { txn, what: "did not prepare in time" });
-                    self.refuse_with(now, txn, branch_state.refusal(txn), true, out);
+                    self.refuse_with(now, txn, branch_state.refusal(txn), AtResource::MayHaveLocks, out);
                 }
                 Some(Stage::Finished(finished)) if !finished.completion.is_applied => {
                     let outcome = finished.completion.outcome;
@@ -107,16 +119,19 @@ impl<S: BranchState> Cohort<S> {
 
     /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
-        self.is_short |= self.applied_bytes >= self.config.limits.held_bytes_max.div_ceil(4);
+        self.is_short |= self.applied_bytes >= self.config.limits.redo_bytes_max.div_ceil(4);
         // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
         let is_due = self.is_short || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
         if self.is_flushing || !is_due {
             return;
         }
+
         self.is_flushing = true;
         self.applied_count = 0;
         self.applied_bytes = 0;
-        self.unflushed.values_mut().for_each(|completion| completion.is_covered = true);
+        for completion in self.unflushed.values_mut() {
+            completion.is_covered = true;
+        }
         for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
             completion.is_covered = completion.is_applied;
         }
@@ -129,15 +144,15 @@ impl<S: BranchState> Cohort<S> {
         self.journal.is_checkpoint_due((self.branches.len() + self.unflushed.len()) * 3 + marks)
     }
 
-    /// Whether this much additional redo data fits.
+    /// Returns whether `bytes` more of redo data fit. If not, it also makes a flush due.
     pub(super) fn has_room(&mut self, bytes: usize) -> bool {
-        let has_room = self.held_bytes.saturating_add(bytes) <= self.config.limits.held_bytes_max;
+        let has_room = self.redo_bytes.saturating_add(bytes) <= self.config.limits.redo_bytes_max;
         self.is_short |= !has_room;
         has_room
     }
 
-    /// Bytes of redo that are kept.
-    pub(super) fn count_held(&self) -> usize {
+    /// Counts the bytes of redo that are kept.
+    pub(super) fn count_redo(&self) -> usize {
         let redo = |branch: &Branch<S>| match &branch.stage {
             Stage::Working(_) => 0,
             Stage::Prepared { redo, .. } => redo.len(),
@@ -148,7 +163,8 @@ impl<S: BranchState> Cohort<S> {
     }
 
     fn on_applied<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
-        let Some(branch) = self.branches.get_mut(&txn) else { return }; // one it held by itself
+        // Without a branch, this was the abort of work that nobody had requested.
+        let Some(branch) = self.branches.get_mut(&txn) else { return };
         let is_finished = matches!(branch.stage, Stage::Finished(_));
         let Some(completion) = branch.stage.completion_mut() else { return };
         if !is_done {
@@ -158,6 +174,7 @@ impl<S: BranchState> Cohort<S> {
             }
             return;
         }
+
         if !completion.is_applied {
             self.applied_count += 1;
             self.applied_bytes += completion.redo.as_ref().map_or(0, Bytes::len);
@@ -177,12 +194,12 @@ impl<S: BranchState> Cohort<S> {
 
     /// Handles the resource's list of prepared branches. One without a durable *prepared* record never voted yes. It is
     /// refused and aborted, so that a late `Prepare` cannot revive it.
-    fn on_holds<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
+    fn on_listed<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
             match self.branch_status(txn) {
                 BranchStatus::Working(_) | BranchStatus::Prepared(_) => continue,
                 BranchStatus::Unheard | BranchStatus::Forgotten => {
-                    self.settle(now, txn, (Outcome::Abort, Urgency::Forced), false, out);
+                    self.settle(now, txn, (Outcome::Abort, Urgency::Forced), AtResource::Nothing, out);
                 }
                 BranchStatus::Finished(..) => {}
             }
@@ -198,18 +215,25 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
+    /// Drops the redo of the outcomes that a successful flush has covered, and writes a checkpoint if one is due.
     fn on_flushed<M>(&mut self, is_done: bool, out: &mut Effects<M>) {
         if !std::mem::take(&mut self.is_flushing) {
             return;
         }
         for completion in self.branches.values_mut().filter_map(|branch| branch.stage.completion_mut()) {
-            if std::mem::take(&mut completion.is_covered) && is_done {
+            if completion.is_covered && is_done {
                 completion.redo = None;
             }
+            completion.is_covered = false;
         }
-        self.unflushed.retain(|_, completion| !(std::mem::take(&mut completion.is_covered) && is_done));
-        self.held_bytes = self.count_held();
-        let shrinks = std::mem::take(&mut self.is_short) && is_done;
+
+        self.unflushed.retain(|_, completion| !(completion.is_covered && is_done));
+        for completion in self.unflushed.values_mut() {
+            completion.is_covered = false;
+        }
+        self.redo_bytes = self.count_redo();
+        let shrinks = self.is_short && is_done;
+        self.is_short = false;
         // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
         if shrinks || self.is_checkpoint_due() {
             let records = self.records();

@@ -38,7 +38,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.journal.force(Record::<C>::Reported { txn, report }.to_bytes(), out);
     }
 
-    /// The operator has cleared the transaction's heuristic decisions.
+    /// Clears the transaction's heuristic decisions, at an operator's request.
     pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let (result, after) = match self.reports.remove(&txn) {
             Some(_) => (Ok(()), self.journal.force(Record::<C>::Cleared { txn }.to_bytes(), out)),

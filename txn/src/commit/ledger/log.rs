@@ -1,4 +1,7 @@
 //! The coordinator's log: its records, checkpoints and recovery.
+//!
+//! Each [`Record::Entry`] has the whole state of one transaction, so recovery keeps only the last. The *floor* bounds
+//! the outcomes that were evicted from memory and from the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,11 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
-use super::{CoordinatorState, Entry, Ledger, Report, Stage};
+use super::{CoordinatorState, Entry, Ledger, Report, Reservation, Stage};
 use crate::commit::codec::Fields;
 use crate::commit::config::RESERVE_BOUND;
 use crate::commit::{
-    Config, Effects, IoSeq, Journal, Mark, Outcome, RecoverError, Recovered, Timers, TxnId, WireError,
+    Config, Effects, IoSeq, Journal, Mark, Outcome, RecoverError, Recovered, Timers, TxnId, Urgency, WireError,
 };
 
 impl<C: CoordinatorState> Ledger<C> {
@@ -38,8 +41,10 @@ impl<C: CoordinatorState> Ledger<C> {
             reports: BTreeMap::new(),
             is_stopped: false,
         };
+
         for (index, record) in from.records.iter().enumerate() {
             let record = Record::decode(record.clone()).map_err(|source| RecoverError::Record { index, source })?;
+            // A decision is final, so no later record may reopen or change it.
             if let Record::Entry { txn, stage, .. } = &record
                 && let Some(Stage::Decided { outcome: before, .. }) = ledger.entries.get(txn).map(|entry| &entry.stage)
                 && !matches!(stage, Stage::Decided { outcome, .. } if outcome == before)
@@ -48,12 +53,13 @@ impl<C: CoordinatorState> Ledger<C> {
             }
             ledger.replay(now, record);
         }
+
         ledger.live = ledger.unfinished();
         for (txn, entry) in &ledger.entries {
             if let Stage::Decided { missing, .. } = &entry.stage {
-                missing.iter().for_each(|node| {
+                for node in missing {
                     ledger.unacked_by_node.entry(*node).or_default().insert(*txn);
-                });
+                }
             }
         }
         ledger.arm_collection(now);
@@ -63,11 +69,11 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// Logs the state of a transaction.
-    pub(crate) fn write<M>(&mut self, txn: TxnId, force: bool, out: &mut Effects<M>) -> IoSeq {
+    pub(crate) fn write<M>(&mut self, txn: TxnId, urgency: Urgency, out: &mut Effects<M>) -> IoSeq {
         let Some(entry) = self.entries.get_mut(&txn) else { return IoSeq::NONE };
         entry.is_logged = true;
         let record = entry.record(txn);
-        if force { self.journal.force(record, out) } else { self.journal.lazy(record, out) }
+        self.journal.append(vec![record], urgency, out)
     }
 
     /// Writes a checkpoint if it is worthwhile. Called at the end of each step.
@@ -77,18 +83,19 @@ impl<C: CoordinatorState> Ledger<C> {
         if !self.journal.is_checkpoint_due(self.entries.len() + self.reserved.len() + self.reports.len() + 1) {
             return;
         }
+
         let floor = self.floor;
-        self.reserved.retain(|(of, first, count)| {
-            let end = Mark { incarnation: *of, seq: first.saturating_add(*count) };
+        self.reserved.retain(|block| {
+            let end = Mark { incarnation: block.boot, seq: block.first.saturating_add(block.count) };
             end > floor
         });
         let mut records = vec![Record::<C>::Floor { mark: floor }.to_bytes()];
-        let reserved = self.reserved.iter();
-        records.extend(reserved.map(|&(boot, first, count)| Record::<C>::Reserved { boot, first, count }.to_bytes()));
+        records.extend(self.reserved.iter().map(|block| Record::<C>::Reserved(*block).to_bytes()));
         records.extend(self.entries.iter().filter(|(_, entry)| entry.is_logged).map(|(txn, entry)| entry.record(*txn)));
         for (&txn, reports) in &self.reports {
-            records
-                .extend(reports.iter().map(|report| Record::<C>::Reported { txn, report: report.clone() }.to_bytes()));
+            for report in reports {
+                records.push(Record::<C>::Reported { txn, report: report.clone() }.to_bytes());
+            }
         }
         self.journal.checkpoint(records, out);
     }
@@ -100,14 +107,16 @@ impl<C: CoordinatorState> Ledger<C> {
     fn replay(&mut self, now: Nanos, record: Record<C>) {
         match record {
             Record::Floor { mark } => self.floor = self.floor.max(mark),
-            Record::Reserved { boot, first, count } => self.reserved.push((boot, first, count)),
-            Record::Closed { boot } => self.reserved.retain(|(of, _, _)| *of >= boot),
+            Record::Reserved(block) => self.reserved.push(block),
+            Record::Closed { boot } => self.reserved.retain(|block| block.boot >= boot),
             Record::Entry { txn, request, participants, stage } => {
                 let entry = Entry { request, participants, stage, is_awaited: false, is_logged: true, since: now };
                 self.entries.insert(txn, entry);
             }
             Record::Reported { txn, report } => self.reports.entry(txn).or_default().push(report),
-            Record::Cleared { txn } => drop(self.reports.remove(&txn)),
+            Record::Cleared { txn } => {
+                self.reports.remove(&txn);
+            }
         }
     }
 }
@@ -124,10 +133,10 @@ impl<C: CoordinatorState> Entry<C> {
 pub(super) enum Record<C> {
     /// A transaction's state.
     Entry { txn: TxnId, request: u64, participants: Vec<NodeId>, stage: Stage<C> },
-    /// Outcomes below this were evicted.
+    /// The outcomes below `mark` were evicted.
     Floor { mark: Mark },
-    /// These ids may be used without a record of their own.
-    Reserved { boot: u64, first: u64, count: u64 },
+    /// A block of ids that may be used without a record of their own.
+    Reserved(Reservation),
     /// All ids reserved by earlier boots are resolved and below the mark.
     Closed { boot: u64 },
     /// A heuristic decision, made here or by a participant.
@@ -147,7 +156,7 @@ impl<C: CoordinatorState> Record<C> {
                 }
             }
             Self::Floor { mark } => Fields::new(1).with_mark(*mark),
-            Self::Reserved { boot, first, count } => {
+            Self::Reserved(Reservation { boot, first, count }) => {
                 Fields { count: *count, ..Fields::new(2).with_mark(Mark { incarnation: *boot, seq: *first }) }
             }
             Self::Closed { boot } => Fields::new(3).with_mark(Mark { incarnation: *boot, seq: 0 }),
@@ -173,7 +182,7 @@ impl<C: CoordinatorState> Record<C> {
             1 => Self::Floor { mark: f.mark()? },
             // Recovery tracks each reserved id.
             2 if f.count > RESERVE_BOUND => return Err(WireError::Malformed { field: "count" }),
-            2 => Self::Reserved { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count },
+            2 => Self::Reserved(Reservation { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count }),
             3 => Self::Closed { boot: f.mark()?.incarnation },
             4 => {
                 let txn = f.txn()?;

@@ -1,6 +1,9 @@
 //! The coordinator logic that all protocols share: admission, remembered outcomes, acknowledgements and the low-water
 //! mark. Each protocol makes its own decisions.
 //!
+//! The *mark* is the coordinator's low-water mark: every site may forget the transactions below it. A *boot* is one
+//! run of the coordinator, and is part of each id.
+//!
 //! ```text
 //!             decided, told        all acknowledged        beyond `remembered_max`
 //! OPEN ─────────────────▶ DECIDED ─────────────────▶ ENDED ──────────────────────▶ below the mark
@@ -27,9 +30,10 @@ use super::codec::Fields;
 use super::cohort::{digest_journal, digest_write};
 use super::{
     Address, CommitError, Config, Digest, Effects, Event, IoSeq, Journal, Mark, Outcome, Phase, Request, Timers, TxnId,
-    TxnView, WireError,
+    TxnView, Urgency, WireError,
 };
 
+/// Protocol-specific state of an undecided transaction.
 pub(crate) trait CoordinatorState: Clone + fmt::Debug + Eq {
     /// Adds the durable part to a record, in fields that the record does not use itself.
     fn encode(&self, record: Fields) -> Fields;
@@ -55,18 +59,26 @@ pub(crate) struct Ledger<C> {
     unsynced_outcomes: BTreeMap<TxnId, IoSeq>,
     /// Outstanding acknowledgements by participant. Mirrors the entries' `missing`; no set is empty.
     unacked_by_node: BTreeMap<NodeId, BTreeSet<TxnId>>,
-    /// Ids that may have been given out: boot, first, how many. Only for protocols that begin without a forced write.
-    reserved: Vec<(u64, u64, u64)>,
-    /// Every evicted outcome is below this. Never decreases.
+    /// Ids that may have been given out. Only for protocols that begin without a forced write.
+    reserved: Vec<Reservation>,
+    /// Every evicted outcome is below this mark, which never decreases.
     floor: Mark,
     /// The oldest unresolved id that an earlier boot may have used. Only for protocols that begin without a forced
     /// write. It never decreases, and the mark does not pass it.
     unknown: Option<TxnId>,
-    /// The number of such ids. They count towards the limit, because each may occupy a slot at another site.
+    /// The number of unresolved ids of earlier boots. They count towards the limit, as each may occupy another site.
     lost: usize,
     /// Heuristic decisions that an operator has not cleared. They outlive their entries.
     reports: BTreeMap<TxnId, Vec<Report>>,
     pub(crate) is_stopped: bool,
+}
+
+/// A block of ids of one boot: `count` sequence numbers from `first` on.
+#[derive(Clone, Copy, Debug)]
+struct Reservation {
+    boot: u64,
+    first: u64,
+    count: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -77,7 +89,7 @@ struct Entry<C> {
     stage: Stage<C>,
     /// Whether a client waits for the answer.
     is_awaited: bool,
-    /// Whether the log has a record of it. Later states must then supersede that record.
+    /// Whether the log has a record of the transaction. Later states must then supersede that record.
     is_logged: bool,
     since: Nanos,
 }
@@ -85,7 +97,7 @@ struct Entry<C> {
 #[derive(Clone, Debug)]
 enum Stage<C> {
     Open(C),
-    /// It has ended when no acknowledgement is `missing`. Announcements wait for the write `after`.
+    /// The transaction has ended when no acknowledgement is `missing`. Announcements wait for the write `after`.
     Decided {
         outcome: Outcome,
         after: IoSeq,
@@ -102,7 +114,7 @@ impl<C> Stage<C> {
 /// A heuristic decision that the coordinator knows of. It is damage if `taken` differs from `decided`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Report {
-    /// Where it was made.
+    /// The node that made the decision.
     node: NodeId,
     taken: Outcome,
     decided: Outcome,
@@ -113,10 +125,18 @@ struct Report {
 /// An outcome, and what the coordinator must do about it.
 pub(crate) struct Decision {
     pub(crate) outcome: Outcome,
-    /// Whether it must be durable before it is announced.
+    /// Whether the outcome must be durable before it is announced.
     pub(crate) force: bool,
-    /// The participants that must acknowledge it.
+    /// The participants that must acknowledge the outcome.
     pub(crate) missing: BTreeSet<NodeId>,
+}
+
+/// Whom the coordinator tells about a decision, beside the client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tell {
+    Participants,
+    /// Another site tells the participants.
+    Nobody,
 }
 
 /// What to do about a request.
@@ -125,7 +145,7 @@ pub(crate) enum Admission {
     /// The request is answered, or will be.
     Answered,
     New,
-    /// It may have been begun by an earlier boot that did not write it.
+    /// An earlier boot may have begun the transaction without logging it.
     Lost,
 }
 
@@ -135,7 +155,7 @@ impl<C: CoordinatorState> Ledger<C> {
         TxnId::new(self.config.node, 0, 0)
     }
 
-    /// Every transaction below is finished everywhere.
+    /// Returns the low-water mark. Every transaction below it is finished everywhere.
     pub(crate) fn mark(&self) -> Mark {
         let known = Mark { incarnation: self.boot, seq: 1 }.max(self.floor);
         self.oldest().map_or(known, |txn| known.min(txn.mark()))
@@ -155,7 +175,7 @@ impl<C: CoordinatorState> Ledger<C> {
             .copied()
     }
 
-    /// Every write up to `seq` is durable.
+    /// Records that every write up to `seq` is durable.
     pub(crate) fn on_persisted(&mut self, seq: IoSeq) {
         self.journal.persisted(seq);
         self.unsynced_outcomes.retain(|_, write| *write > seq);
@@ -173,15 +193,20 @@ impl<C: CoordinatorState> Ledger<C> {
         Admission::Answered
     }
 
+    /// Returns the outcome of a decided request and its write, or `None` for a new or undecided one.
+    ///
+    /// An undecided transaction is marked as awaited, so that its decision is answered.
     fn judge(&mut self, request: &Request) -> Result<Option<(Outcome, IoSeq)>, CommitError> {
         let txn = request.txn;
         let limits = &self.config.limits;
         if self.is_stopped {
             return Err(CommitError::Stopped);
         }
-        if txn.coordinator != self.config.node || txn.incarnation == 0 || txn.incarnation > self.boot || txn.seq == 0 {
+        let is_ours = txn.coordinator == self.config.node && (1..=self.boot).contains(&txn.incarnation);
+        if !is_ours || txn.seq == 0 {
             return Err(CommitError::Foreign);
         }
+
         if let Some(entry) = self.entries.get_mut(&txn) {
             if entry.request != 0 && entry.request != hash_of(request) {
                 return Err(CommitError::Conflict);
@@ -194,6 +219,7 @@ impl<C: CoordinatorState> Ledger<C> {
                 Stage::Decided { outcome, after, .. } => Some((*outcome, *after)),
             });
         }
+
         if self.is_below_floor(txn) {
             return Err(CommitError::Forgotten);
         }
@@ -211,11 +237,11 @@ impl<C: CoordinatorState> Ledger<C> {
         now: Nanos,
         request: &Request,
         txn_state: C,
-        force: bool,
+        urgency: Urgency,
         out: &mut Effects<M>,
     ) -> IoSeq {
         self.begin(now, request, txn_state);
-        self.write(request.txn, force, out)
+        self.write(request.txn, urgency, out)
     }
 
     /// Adds a new transaction for which a client waits, without logging it.
@@ -248,7 +274,8 @@ impl<C: CoordinatorState> Ledger<C> {
         }
         self.timers.disarm(txn);
         self.live.remove(&txn);
-        if self.entries.remove(&txn).is_some_and(|entry| entry.is_awaited) {
+        let entry = self.entries.remove(&txn);
+        if entry.is_some_and(|entry| entry.is_awaited) {
             out.reply(txn, Err(CommitError::Forgotten), IoSeq::NONE);
         }
     }
@@ -297,25 +324,28 @@ impl<C: CoordinatorState> Ledger<C> {
         !self.entries.contains_key(&txn)
     }
 
-    /// Logs the outcome, answers the client and, with `tell`, notifies the participants. These messages wait for a
-    /// forced write.
+    /// Logs the outcome, answers the client and notifies those that `tell` names. With [`Urgency::Forced`], these
+    /// messages wait for the write.
     pub(crate) fn decide<M: From<Base>>(
         &mut self,
         now: Nanos,
         txn: TxnId,
         outcome: Outcome,
-        force: bool,
-        tell: bool,
+        urgency: Urgency,
+        tell: Tell,
         out: &mut Effects<M>,
     ) {
         let participants = self.participants(txn).to_vec();
+        let force = urgency == Urgency::Forced;
         let decision = Decision { outcome, force, missing: participants.iter().copied().collect() };
         let Some(after) = self.conclude(now, txn, decision, out) else { return };
+
         let mark = self.mark();
         for node in participants {
-            if tell {
+            if tell == Tell::Participants {
                 out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
             }
+            // A full batch of acknowledgements is requested at once, without waiting for the timer.
             if self.unacked_by_node.get(&node).is_some_and(|txns| txns.len().is_multiple_of(COLLECT_MAX)) {
                 self.collect_from(node, out);
             }
@@ -332,6 +362,7 @@ impl<C: CoordinatorState> Ledger<C> {
         out: &mut Effects<M>,
     ) -> Option<IoSeq> {
         let entry = self.entries.get_mut(&txn).filter(|entry| matches!(entry.stage, Stage::Open(_)))?;
+
         for node in &missing {
             self.unacked_by_node.entry(*node).or_default().insert(txn);
         }
@@ -341,10 +372,11 @@ impl<C: CoordinatorState> Ledger<C> {
         entry.stage = Stage::Decided { outcome, after: IoSeq::NONE, missing };
         entry.since = now;
         let is_awaited = std::mem::take(&mut entry.is_awaited);
+
         let mut write = IoSeq::NONE;
         // An unforced outcome can be presumed or asked for, so it is written only to supersede an earlier record.
         if force || entry.is_logged {
-            write = self.write(txn, force, out);
+            write = self.write(txn, if force { Urgency::Forced } else { Urgency::Lazy }, out);
             self.unsynced_outcomes.insert(txn, write);
         }
         let after = if force { write } else { IoSeq::NONE };
@@ -353,6 +385,7 @@ impl<C: CoordinatorState> Ledger<C> {
         if let Some(Entry { stage: Stage::Decided { after: waits, .. }, .. }) = self.entries.get_mut(&txn) {
             *waits = after;
         }
+
         if is_awaited {
             out.reply(txn, Ok(outcome), after);
         }
@@ -381,7 +414,7 @@ impl<C: CoordinatorState> Ledger<C> {
         from: Address,
         txn: TxnId,
         outcome: Outcome,
-        tell: bool,
+        tell: Tell,
         out: &mut Effects<M>,
     ) {
         match self.outcome(txn) {
@@ -389,11 +422,11 @@ impl<C: CoordinatorState> Ledger<C> {
                 out.event(Event::Damage { txn, node: from.node, taken: outcome, decided: ours });
             }
             Some(_) => {}
-            None => self.decide(now, txn, outcome, false, tell, out),
+            None => self.decide(now, txn, outcome, Urgency::Lazy, tell, out),
         }
     }
 
-    /// Outcomes are durable at `from`.
+    /// Records that the outcomes of `txns` are durable at the participant `from`.
     pub(crate) fn on_done<M>(&mut self, from: NodeId, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns {
             let Some(entry) = self.entries.get_mut(txn) else { continue };
@@ -404,22 +437,23 @@ impl<C: CoordinatorState> Ledger<C> {
             #[cfg(feature = "mutants")]
             if self.config.has(crate::commit::Mutant::ForgottenBeforeAcks) {
                 missing.clear();
-                self.unacked_by_node.values_mut().for_each(|unacked_by_node| {
-                    unacked_by_node.remove(txn);
-                });
-                self.unacked_by_node.retain(|node, unacked_by_node| *node == from || !unacked_by_node.is_empty());
+                for unacked in self.unacked_by_node.values_mut() {
+                    unacked.remove(txn);
+                }
+                self.unacked_by_node.retain(|node, unacked| *node == from || !unacked.is_empty());
             }
-            if let Some(unacked_by_node) = self.unacked_by_node.get_mut(&from) {
-                unacked_by_node.remove(txn);
-                if unacked_by_node.is_empty() {
+            if let Some(unacked) = self.unacked_by_node.get_mut(&from) {
+                unacked.remove(txn);
+                if unacked.is_empty() {
                     self.unacked_by_node.remove(&from);
                 }
             }
             if missing.is_empty() {
                 self.live.remove(txn);
-                self.write(*txn, false, out);
+                self.write(*txn, Urgency::Lazy, out);
             }
         }
+
         if self.unacked_by_node.is_empty() {
             let collection = self.collection();
             self.timers.disarm(collection);
@@ -436,14 +470,17 @@ impl<C: CoordinatorState> Ledger<C> {
         self.arm_collection(now);
     }
 
+    /// Sends `node` one batch of the outcomes that it has not acknowledged.
     fn collect_from<M: From<Base>>(&mut self, node: NodeId, out: &mut Effects<M>) {
         let mark = self.mark();
-        let unacked_by_node: Vec<TxnId> =
-            self.unacked_by_node.get(&node).into_iter().flatten().take(COLLECT_MAX).copied().collect();
-        let known = |txn: &TxnId| self.outcome(*txn).map(|(outcome, after)| (*txn, outcome, after));
-        let outcomes: Vec<_> = unacked_by_node.iter().filter_map(known).collect();
-        let after = outcomes.iter().map(|(_, _, after)| *after).max().unwrap_or(IoSeq::NONE);
-        let outcomes: Vec<_> = outcomes.into_iter().map(|(txn, outcome, _)| (txn, outcome)).collect();
+        let mut outcomes = Vec::new();
+        let mut after = IoSeq::NONE;
+        for txn in self.unacked_by_node.get(&node).into_iter().flatten().take(COLLECT_MAX) {
+            if let Some((outcome, write)) = self.outcome(*txn) {
+                outcomes.push((*txn, outcome));
+                after = after.max(write);
+            }
+        }
         if let Some((first, _)) = outcomes.first().copied() {
             out.send(first, Address::participant(node), Base::Collect { mark, outcomes }.into(), after);
         }
@@ -453,6 +490,7 @@ impl<C: CoordinatorState> Ledger<C> {
     fn evict(&mut self) {
         while self.entries.len() > self.config.limits.remembered_max {
             let Some((txn, _)) = self.entries.first_key_value().filter(|(_, e)| e.stage.is_ended()) else { return };
+            // The floor moves the mark, which must not pass an outcome that a crash can lose, or an unresolved id.
             if self.unsynced_outcomes.contains_key(txn) || self.unknown.is_some_and(|unknown| unknown < *txn) {
                 return;
             }
@@ -539,7 +577,7 @@ impl<C: CoordinatorState> Ledger<C> {
             assert!(self.outcome(*txn).is_some(), "only an outcome is unsure: {txn:?}");
         }
         let mut live = 0;
-        let mut unacked_by_node = 0;
+        let mut unacked_count = 0;
         for (txn, entry) in &self.entries {
             assert!(is_set(&entry.participants), "participants are a set: {txn:?}");
             let is_open = matches!(entry.stage, Stage::Open(_));
@@ -549,19 +587,18 @@ impl<C: CoordinatorState> Ledger<C> {
             live += usize::from(is_live);
             let Stage::Decided { missing, .. } = &entry.stage else { continue };
             for node in missing {
-                let is_known =
-                    self.unacked_by_node.get(node).is_some_and(|unacked_by_node| unacked_by_node.contains(txn));
+                let is_known = self.unacked_by_node.get(node).is_some_and(|unacked| unacked.contains(txn));
                 assert!(is_known, "what is missing is indexed: {txn:?}");
             }
-            unacked_by_node += missing.len();
+            unacked_count += missing.len();
         }
         assert_eq!(live, self.live.len(), "nothing else is live");
         assert_eq!(
-            unacked_by_node,
+            unacked_count,
             self.unacked_by_node.values().map(BTreeSet::len).sum::<usize>(),
             "nothing else is missing"
         );
-        assert!(self.unacked_by_node.values().all(|unacked_by_node| !unacked_by_node.is_empty()), "no set is empty");
+        assert!(self.unacked_by_node.values().all(|unacked| !unacked.is_empty()), "no set is empty");
         assert!(
             self.unacked_by_node.is_empty() || self.timers.is_armed(self.collection()),
             "what is missing is asked for"

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use triune_transport::{Nanos, NodeId};
 
 use super::log::Record;
-use super::{CoordinatorState, Entry, Ledger, Stage};
+use super::{CoordinatorState, Entry, Ledger, Reservation, Stage};
 use crate::commit::base::is_set;
-use crate::commit::{Effects, IoSeq, Mark, TxnId};
+use crate::commit::{Effects, IoSeq, Mark, TxnId, Urgency};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// The timer key for resolving the ids of earlier boots. No transaction has this id.
@@ -33,7 +33,7 @@ impl<C: CoordinatorState> Ledger<C> {
         let entry = Entry { request: 0, participants, stage, is_awaited: false, is_logged: false, since: now };
         self.entries.insert(txn, entry);
         self.live.insert(txn);
-        self.write(txn, false, out);
+        self.write(txn, Urgency::Lazy, out);
     }
 
     /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
@@ -49,17 +49,17 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Reserves the ids of this boot from `first` on.
     pub(crate) fn reserve<M>(&mut self, first: u64, count: u64, out: &mut Effects<M>) -> IoSeq {
-        self.reserved.push((self.boot, first, count));
-        self.journal.force(Record::<C>::Reserved { boot: self.boot, first, count }.to_bytes(), out)
+        let block = Reservation { boot: self.boot, first, count };
+        self.reserved.push(block);
+        self.journal.force(Record::<C>::Reserved(block).to_bytes(), out)
     }
 
     /// The unresolved ids that earlier boots may have used, in order.
     pub(crate) fn lost(&self) -> BTreeSet<TxnId> {
         let node = self.config.node;
-        let before = self.reserved.iter().filter(|(boot, _, _)| *boot < self.boot);
-        let ids = |(boot, first, count): &(u64, u64, u64)| {
-            let boot = *boot;
-            (*first..first.saturating_add(*count)).map(move |seq| TxnId::new(node, boot, seq))
+        let before = self.reserved.iter().filter(|block| block.boot < self.boot);
+        let ids = |&Reservation { boot, first, count }: &Reservation| {
+            (first..first.saturating_add(count)).map(move |seq| TxnId::new(node, boot, seq))
         };
         let is_lost = |txn: &TxnId| !self.entries.contains_key(txn) && txn.mark() >= self.floor;
         before.flat_map(ids).filter(is_lost).collect()
@@ -79,7 +79,7 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Records that all ids reserved by earlier boots are resolved and below the mark.
     pub(crate) fn close<M>(&mut self, out: &mut Effects<M>) {
         let boot = self.boot;
-        self.reserved.retain(|(of, _, _)| *of >= boot);
+        self.reserved.retain(|block| block.boot >= boot);
         self.journal.lazy(Record::<C>::Closed { boot }.to_bytes(), out);
     }
 }

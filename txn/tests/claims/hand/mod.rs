@@ -407,7 +407,7 @@ impl<P: Protocol> World<P> {
                 let redo = if vote == Vote::Yes { Bytes::from_static(b"redo") } else { Bytes::new() };
                 ResourceAnswer::Prepared { txn, vote, redo }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_held: true },
+            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_restored: true },
             ResourceOp::Finish { txn, outcome } => {
                 self.trace.push(format!("{at:?} resource: {outcome:?}"));
                 self.ends.entry((txn, at.node)).or_default().insert(outcome);

@@ -33,15 +33,6 @@ impl Subject for Raft {
     const NEEDS_SESSIONS: bool = false;
     const SLEEPS: bool = true;
     const QUORUMS: bool = true;
-    const WIRE_VERSION: u16 = 3;
-
-    fn wire_version(msg: &RaftMsg) -> u16 {
-        match msg {
-            RaftMsg::Suffix { .. } | RaftMsg::SuffixAsk { .. } => 3,
-            RaftMsg::Sleep { .. } => 2,
-            _ => 1,
-        }
-    }
 
     fn check_invariants(&self) {
         Self::check_invariants(self);

@@ -61,15 +61,6 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// Whether clusters are also formed with quorum systems other than majorities ([`crate::QuorumSystem`]).
     const QUORUMS: bool = false;
 
-    /// The newest version of its messages. While a cluster is upgraded, some members know only the one before.
-    const WIRE_VERSION: u16 = 1;
-
-    /// The first version that has this kind of message.
-    fn wire_version(msg: &Self::Msg) -> u16 {
-        let _ = msg;
-        1
-    }
-
     /// Draws settings that only this protocol has, for a seeded world; `below(n)` is a random number below n.
     fn draw(cfg: &mut Config, below: impl FnMut(u64) -> u64) {
         let _ = (cfg, below);

@@ -33,14 +33,6 @@ impl Subject for Zab {
     const NEEDS_SESSIONS: bool = true;
     const SLEEPS: bool = false;
     const QUORUMS: bool = true;
-    const WIRE_VERSION: u16 = 2;
-
-    fn wire_version(msg: &ZabMsg) -> u16 {
-        match msg {
-            ZabMsg::AckEpoch { repairing, .. } if *repairing > Index::ZERO => 2,
-            _ => 1,
-        }
-    }
 
     fn draw(cfg: &mut Config, mut below: impl FnMut(u64) -> u64) {
         // Some seeds exercise counter rollover.

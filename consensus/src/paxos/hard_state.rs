@@ -11,7 +11,7 @@ use crate::{Configuration, RecoverError, WireError};
 
 /// Names Paxos in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 2;
-const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 1 };
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 1 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -36,10 +36,10 @@ impl HardState {
         FORMAT.decode(bytes, Self::decode_body)
     }
 
-    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
+    fn decode_body(cursor: &mut Cursor, layout: u8) -> Result<Self, WireError> {
         let (promised, accepted, decided) = (cursor.epoch()?, cursor.epoch()?, cursor.index()?);
         let silence = Nanos(cursor.u64()?);
-        let repair = FORMAT.repair(cursor, version)?;
+        let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
         if accepted > promised {
             return Err(WireError::Malformed { field: "accepted ballot" });

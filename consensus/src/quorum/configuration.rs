@@ -50,7 +50,7 @@ impl Configuration {
     }
 
     /// Appends the three sets, each as a little-endian `u16` count and ascending `u64` ids. If the top bit of the first
-    /// count is set, the quorum systems follow. It is clear for majorities, as in older versions.
+    /// count is set, the quorum systems follow. The bit is clear for majorities.
     pub(crate) fn put(&self, buf: &mut BytesMut) {
         let mut flag = if self.quorums.are_majorities() { 0 } else { QUORUMS_FOLLOW };
         for set in [&self.voters, &self.outgoing, &self.learners] {

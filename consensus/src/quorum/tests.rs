@@ -169,11 +169,11 @@ proptest! {
 }
 
 #[test]
-fn majorities_keep_their_old_encoding() {
+fn majorities_are_encoded_without_a_quorum_system() {
     let mut buf = BytesMut::new();
     Configuration { learners: nodes([9]), ..Configuration::of(nodes([1, 2])) }.put(&mut buf);
-    let old = [&[2, 0][..], &1_u64.to_le_bytes(), &2_u64.to_le_bytes(), &[0, 0, 1, 0], &9_u64.to_le_bytes()];
-    assert_eq!(buf, old.concat());
+    let expected = [&[2, 0][..], &1_u64.to_le_bytes(), &2_u64.to_le_bytes(), &[0, 0, 1, 0], &9_u64.to_le_bytes()];
+    assert_eq!(buf, expected.concat());
     assert!(Quorums::default().encode().is_empty());
 }
 

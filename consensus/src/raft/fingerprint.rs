@@ -129,7 +129,7 @@ pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
             hash.epoch(term);
             hash.option(vote, StateHash::node);
             hash.index(commit);
-            hash.option(silence, |hash, silence| hash.number(silence.0));
+            hash.number(silence.0);
             hash.configs(&configs);
         }
         Err(_) => hash.bytes(state),

@@ -21,7 +21,7 @@ pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: 
     force(group, from, node, context, known, |at, configs| {
         let (term, vote, commit) = (at.epoch, Some(node), at.index);
         // Promises to the old cluster's leader no longer apply.
-        HardState { term, vote, commit, silence: Some(Nanos::ZERO), repair: Index::ZERO, configs }.encode()
+        HardState { term, vote, commit, silence: Nanos::ZERO, repair: Index::ZERO, configs }.encode()
     })
 }
 
@@ -49,7 +49,7 @@ mod tests {
             term: Epoch(4),
             vote: Some(NodeId(2)),
             commit: Index(6),
-            silence: Some(Nanos::from_secs(1)),
+            silence: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs,
         };

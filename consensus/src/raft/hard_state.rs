@@ -1,9 +1,7 @@
-//! Raft's durable state (figure 2, "persistent state").
+//! Raft's hard state: the "persistent state" of the Raft paper's figure 2, without the log.
 //!
-//! The configurations above the log's base are kept with term and vote so that a start never scans the log for configurations.
-//!
-//! Its fields in the layout of `parts::hard_state`: term, vote (0: nobody), commit, and silence (nanoseconds; absent in
-//! version 1).
+//! The configurations above the log's base are stored with it, so that a restart need not scan the log for them. The
+//! fields, in the encoding of `parts::hard_state`, are term, vote (0 for none), commit, and vote delay in nanoseconds.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};
@@ -14,7 +12,7 @@ use crate::{Configuration, RecoverError, WireError};
 
 /// Names Raft in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 1;
-const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 2 };
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 2 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -22,8 +20,8 @@ pub(super) struct HardState {
     pub(super) vote: Option<NodeId>,
     /// A lower bound on the commit index.
     pub(super) commit: Index,
-    /// How long to withhold votes after a restart. `None` if an older version wrote the state.
-    pub(super) silence: Option<Nanos>,
+    /// How long to refuse votes after a restart, to protect a leader's lease.
+    pub(super) silence: Nanos,
     /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
@@ -31,21 +29,20 @@ pub(super) struct HardState {
 
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
-        let (vote, silence) = (self.vote.map_or(0, |node| node.0), self.silence.unwrap_or(Nanos::MAX));
-        FORMAT.encode(&[self.term.0, vote, self.commit.0, silence.0], self.repair, &self.configs)
+        let vote = self.vote.map_or(0, |node| node.0);
+        FORMAT.encode(&[self.term.0, vote, self.commit.0, self.silence.0], self.repair, &self.configs)
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
         FORMAT.decode(bytes, Self::decode_body)
     }
 
-    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
+    fn decode_body(cursor: &mut Cursor, layout: u8) -> Result<Self, WireError> {
         let term = cursor.epoch()?;
         let vote = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let commit = Index(cursor.u64()?);
-        let silence = if version == 1 { Nanos::MAX } else { Nanos(cursor.u64()?) };
-        let silence = Some(silence).filter(|silence| *silence != Nanos::MAX);
-        let repair = FORMAT.repair(cursor, version)?;
+        let silence = Nanos(cursor.u64()?);
+        let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
         Ok(Self { term, vote, commit, silence, repair, configs })
     }
@@ -66,7 +63,7 @@ mod tests {
             term: Epoch(7),
             vote: Some(NodeId(3)),
             commit: Index(40),
-            silence: Some(Nanos::from_secs(1)),
+            silence: Nanos::from_secs(1),
             repair: Index(0),
             configs: vec![(Index(0), Configuration::of([NodeId(1)])), (Index(41), joint)],
         }
@@ -78,10 +75,9 @@ mod tests {
     }
 
     #[test]
-    fn version_1_has_no_vote_delay() {
-        let new = state().encode();
-        let old = [&[PROTOCOL_TAG, 1], &new[2..26], &new[34..]].concat();
-        assert_eq!(HardState::decode(old.into()), Ok(HardState { silence: None, ..state() }));
+    fn an_unknown_layout_is_refused() {
+        let bytes = [&[PROTOCOL_TAG, 1], &state().encode()[2..]].concat();
+        assert_eq!(HardState::decode(bytes.into()), Err(RecoverError::BadState));
     }
 
     #[test]

@@ -168,9 +168,7 @@ impl Protocol for Raft {
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
         }
-        let HardState { term, vote, commit: hint, silence, repair, configs: stack } =
-            state.unwrap_or(HardState { silence: Some(Nanos::ZERO), ..HardState::default() });
-        let silence = silence.unwrap_or(cfg.election_min);
+        let HardState { term, vote, commit: hint, silence, repair, configs: stack } = state.unwrap_or_default();
         let (mut configs, batch) = recover_configs(&from, &mut log, stack)?;
         let repair = Repair::found(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
@@ -447,7 +445,7 @@ impl Raft {
         let Self { cfg, term, vote, commit, silence, configs, log, io, batch, repair, .. } = self;
         let repair = repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
-            let (configs, silence) = (configs.to_vec(), Some(*silence));
+            let (configs, silence) = (configs.to_vec(), *silence);
             HardState { term: *term, vote: *vote, commit: *commit, silence, repair, configs }.encode()
         };
         io.flush(batch, cfg.group, *term, log.last().index, state, out);

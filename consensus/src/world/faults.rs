@@ -132,9 +132,8 @@ impl<S: Subject> World<S> {
         self.boots += 1;
         let mut cfg = std::mem::replace(&mut member.node.cfg, Config::new(GroupId(0), NodeId(1), 1));
         self.differ(&mut cfg);
-        let version = self.version();
         let member = self.members.at_mut(id);
-        (member.node.cfg, member.version) = (cfg, version);
+        member.node.cfg = cfg;
         member.node.restart(member.clock.now_at(self.now), self.boots).expect("what it wrote it can read");
         self.observer.restarted(id, member.node.up());
         let explained = self.model.restarted(id, member.node.up(), &member.node.image);

@@ -15,7 +15,6 @@
 //! | `faults` | crashes, pauses, partitions, drift |
 //! | `sleep` | what keeps idle groups asleep and wakes them |
 //! | `settle` | the end: faults off, then progress |
-//! | `wire` | what happens to a message on its way |
 //! | `lab` | recovery time under partial partitions |
 //! | `talk` | a readable trace |
 //!
@@ -34,7 +33,6 @@ mod setup;
 mod sleep;
 mod step;
 mod talk;
-mod wire;
 
 use std::collections::BTreeMap;
 
@@ -134,9 +132,7 @@ pub fn sometimes<S: Subject>() -> Vec<&'static str> {
     let asleep = SOMETIMES_ASLEEP.iter().filter(|_| S::SLEEPS);
     let loose = ["networks without sessions"];
     let loose = loose.iter().filter(|_| !S::NEEDS_SESSIONS);
-    let mixed = ["messages newer than their receiver"];
-    let mixed = mixed.iter().filter(|_| S::WIRE_VERSION > 1);
-    SOMETIMES.iter().chain(asleep).chain(loose).chain(mixed).chain(S::SOMETIMES).copied().collect()
+    SOMETIMES.iter().chain(asleep).chain(loose).chain(S::SOMETIMES).copied().collect()
 }
 
 /// Runs one seed.
@@ -188,8 +184,6 @@ struct Member<S: Subject> {
     deferred: Vec<Event<S::Msg>>,
     /// Confirmed reads that wait for the state machine.
     reads_awaiting_apply: Vec<(Index, Op)>,
-    /// The version of messages that it knows.
-    version: u16,
 }
 
 struct Members<S: Subject>(BTreeMap<NodeId, Member<S>>);
@@ -263,8 +257,6 @@ struct World<S: Subject> {
     differ: bool,
     /// Messages are encoded and decoded.
     wired: bool,
-    /// Members know different versions of the messages.
-    mixed: bool,
     /// The clients have stopped.
     still: bool,
     out: Output<S::Msg>,
@@ -313,7 +305,6 @@ impl<S: Subject> World<S> {
             sleeps: S::SLEEPS && setup.config.sleep_after > 0,
             differ: setup.differ,
             wired: setup.wired,
-            mixed: setup.mixed,
             still: false,
             out: Output::default(),
             trace_sink: None,
@@ -360,7 +351,6 @@ impl<S: Subject> World<S> {
             paused: false,
             deferred: Vec::new(),
             reads_awaiting_apply: Vec::new(),
-            version: self.version(),
         };
         self.members.0.insert(id, member);
         let mut deliveries = Vec::new();

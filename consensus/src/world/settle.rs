@@ -25,9 +25,6 @@ impl<S: Subject> World<S> {
             self.on_fault(fault);
         }
         self.net.set_config(Swarm::calm().net_config(self.net.config().sessions));
-        // The upgrade is over.
-        self.mixed = false;
-        self.members.0.values_mut().for_each(|member| member.version = S::WIRE_VERSION);
         self.sync_mean = Nanos::from_micros(200);
         let acked = self.counters.of("writes acknowledged");
         let end = self.now.after(Nanos::from_secs(60));

@@ -25,8 +25,6 @@ pub(super) struct Setup {
     pub(super) differ: bool,
     /// Messages are encoded and decoded.
     pub(super) wired: bool,
-    /// Members know different versions of the messages.
-    pub(super) mixed: bool,
     pub(super) quorums: QuorumSystem,
 }
 
@@ -44,7 +42,9 @@ impl Setup {
         let (changes, differ) = (rng.coin(), rng.below(3) == 0);
         let queue_frames_max = one_of(rng, &[4_096, 4_096, 8]);
         let net = NetConfig { queue_frames_max, ..swarm.net_config(sessions) };
-        let (wired, mixed) = (rng.below(4) == 0, rng.below(4) == 0);
+        let wired = rng.below(4) == 0;
+        // This number is not used. Without the draw, the seeds that tests pin would give other runs.
+        rng.below(4);
         let mut config = draw_config(rng, plan);
         S::draw(&mut config, |n| rng.below(n));
         let quorums = if S::QUORUMS { draw_quorums(rng, voters) } else { QuorumSystem::default() };
@@ -60,7 +60,6 @@ impl Setup {
             changes,
             differ,
             wired,
-            mixed,
             quorums,
         }
     }
@@ -80,7 +79,6 @@ impl Setup {
             changes: false,
             differ: false,
             wired: false,
-            mixed: false,
             quorums: QuorumSystem::default(),
         }
     }

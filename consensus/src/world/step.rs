@@ -1,12 +1,15 @@
 //! Steps one replica and passes its writes, notifications and messages to the observer.
 
+use bytes::BytesMut;
 use triune_sim::Refused;
 use triune_sim::checker::register::{RegisterOp, RegisterRet, Seen};
 use triune_transport::{Nanos, NodeId};
 
 use super::{Call, Event, Frame, Notification, World, talk, value_of};
 use crate::invariants::{Cluster, Model, Subject};
-use crate::{AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake};
+use crate::{
+    AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake, Wire,
+};
 
 impl<S: Subject> World<S> {
     pub(super) fn step(&mut self, id: NodeId, input: Input<S::Msg>) {
@@ -58,7 +61,7 @@ impl<S: Subject> World<S> {
             let member = self.members.at_mut(id);
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
-            let Some(msg) = self.transmit(to, msg) else { continue };
+            let msg = if self.wired { encode_and_decode(&msg) } else { msg };
             // As in the driver, a refused frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Refused::Full(_)) = sent {
@@ -199,6 +202,15 @@ impl<S: Subject> World<S> {
             self.history.insert(op.id, call);
         }
     }
+}
+
+/// Passes a message through its codec, and checks that it arrives unchanged.
+fn encode_and_decode<M: Wire>(msg: &M) -> M {
+    let mut frame = BytesMut::with_capacity(msg.encoded_len());
+    msg.encode(&mut frame);
+    let read = M::decode(frame.freeze()).expect("what a replica writes, a replica reads");
+    assert_eq!(read, *msg, "a message is another when it is read");
+    read
 }
 
 const fn kind_of<M>(input: &Input<M>) -> &'static str {

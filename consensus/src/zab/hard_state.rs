@@ -15,7 +15,7 @@ use crate::{Configuration, RecoverError, WireError};
 
 /// Names Zab in a data directory.
 pub(crate) const PROTOCOL_TAG: u8 = 3;
-const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, version: 1 };
+const FORMAT: StateFormat = StateFormat { tag: PROTOCOL_TAG, layout: 1 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(super) struct HardState {
@@ -45,7 +45,7 @@ impl HardState {
         FORMAT.decode(bytes, Self::decode_body)
     }
 
-    fn decode_body(cursor: &mut Cursor, version: u8) -> Result<Self, WireError> {
+    fn decode_body(cursor: &mut Cursor, layout: u8) -> Result<Self, WireError> {
         let accepted = cursor.epoch()?;
         let promised = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let current = cursor.epoch()?;
@@ -54,7 +54,7 @@ impl HardState {
         }
         let committed = Index(cursor.u64()?);
         let silence = Nanos(cursor.u64()?);
-        let repair = FORMAT.repair(cursor, version)?;
+        let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
         Ok(Self { accepted, promised, current, committed, silence, repair, configs })
     }
@@ -88,8 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn only_a_program_that_repairs_reads_a_history_under_repair() {
-        assert_eq!(state().encode()[1], 1, "a whole one is written as ever");
+    fn the_layout_byte_says_whether_a_repair_target_follows() {
+        assert_eq!(state().encode()[1], 1);
         assert_eq!(HardState { repair: Index(44), ..state() }.encode()[1], 2);
     }
 

@@ -102,8 +102,7 @@ pub enum ZabMsg {
         sync: SyncId,
         /// False if the epoch was promised to another leader. The reply then counts for no quorum of promises.
         promised: bool,
-        /// During a repair, the last index before the damage; otherwise zero. Releases without repair support reject a
-        /// non-zero value.
+        /// During a repair, the last index before the damage; otherwise zero.
         repairing: Index,
         /// Describes the follower's history.
         claim: Box<Claim>,

@@ -1,8 +1,9 @@
 //! Channels, lanes and link sessions: how traffic between two members is kept apart.
 //!
-//! A *channel* orders frames; a *lane* is a connection. Channels 0–3 share the main lane with a queue each, so a
-//! heartbeat never waits behind a log entry in a queue; channel 4 (snapshots) has a connection of its own, so it never
-//! waits behind one in a socket either.
+//! A *channel* orders frames, and a *lane* is a connection. Channels 0 to 3 share the main lane, but each has its own
+//! queue, so a heartbeat does not queue behind log entries. Channel 4 carries snapshots and has its own connection, so
+//! that they do not fill the socket of the other channels. A *link session* is a run of frames on one lane in which
+//! none was lost.
 
 /// A numbered stream of frames between two members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -1,13 +1,13 @@
 //! A conformance suite for [`Transport`] implementations.
 //!
-//! Implement [`World`] and run each case through [`transport_contract!`](crate::transport_contract), or all of them
-//! with [`all`]. A case names no runtime: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs
+//! Implement [`World`] and run each case through [`transport_contract!`](crate::transport_contract).
+//! A case names no runtime: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs
 //! it under a runtime and a simulated one under a poll-only executor in virtual time.
 //!
 //! For a [`Network`](crate::Network), also implement [`Hosts`] and run [`network_contract!`](crate::network_contract).
 //!
-//! 1. No case depends on a clock. It polls for its condition at most [`PAUSES_MAX`] times.
-//! 2. All events pass through one checker ([`EventChecker`]), which verifies the order of sessions and frames.
+//! 1. No case depends on a clock. It polls for its condition at most 20,000 times.
+//! 2. All events pass through one checker, which verifies the order of sessions and frames.
 //! 3. A case panics at the first violation.
 #![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
 
@@ -30,7 +30,7 @@ pub use self::network::{
 };
 
 /// How many times a case polls a condition before it fails.
-pub const PAUSES_MAX: usize = 20_000;
+const PAUSES_MAX: usize = 20_000;
 
 /// The network under test. Each call of [`World::ends`] begins a new one.
 #[async_trait(?Send)]
@@ -54,22 +54,6 @@ pub trait World {
     fn frame_bytes_max(&self) -> usize;
 }
 
-/// Runs every case, in the order of this file.
-pub async fn all<W: World>(world: &mut W) {
-    frames_arrive_in_order_once_without_gap(world).await;
-    every_channel_carries_frames_of_any_size(world).await;
-    sessions_rise_across_cuts(world).await;
-    a_full_queue_hands_the_frame_back_and_loses_nothing(world).await;
-    a_full_log_queue_does_not_hold_up_heartbeats(world).await;
-    a_blocked_peer_does_not_hold_up_another(world).await;
-    links_come_back_after_a_cut(world).await;
-    an_end_that_shuts_down_delivers_what_it_accepted(world).await;
-    a_shut_down_end_takes_and_gives_nothing(world).await;
-    the_unknown_and_the_self_are_refused(world).await;
-    too_large_a_frame_is_refused_alone(world).await;
-    a_cancelled_receive_loses_nothing(world).await;
-}
-
 /// Makes one `#[test]` of each case: `transport_contract!(run)`, where `run!(case)` is a macro whose expansion, given
 /// the path of a case, makes a [`World`](crate::contract::World) and runs the case on it to its end.
 #[macro_export]
@@ -80,8 +64,8 @@ macro_rules! transport_contract {
             every_channel_carries_frames_of_any_size
             sessions_rise_across_cuts
             a_full_queue_hands_the_frame_back_and_loses_nothing
-            a_full_log_queue_does_not_hold_up_heartbeats
-            a_blocked_peer_does_not_hold_up_another
+            a_full_log_queue_does_not_block_heartbeats
+            a_blocked_peer_does_not_block_another
             links_come_back_after_a_cut
             an_end_that_shuts_down_delivers_what_it_accepted
             a_shut_down_end_takes_and_gives_nothing
@@ -105,7 +89,7 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
     const FRAMES: u64 = 1_000;
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     let mut next = BTreeMap::from([(Channel::Heartbeat, 0), (Channel::Log, 0), (Channel::Forward, 0)]);
     let mut tries = 0;
     while next.values().any(|n| *n < FRAMES) {
@@ -119,7 +103,7 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
         if accepted > 0 {
             tries = 0;
         } else if let Some(event) = polled_once(b.recv()).await {
-            heard.on_some(b, event);
+            checker.on_some(b, event);
         } else {
             // Not linked yet, or all is on its way.
             tries += 1;
@@ -127,10 +111,11 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
             world.pause().await;
         }
     }
+
     for channel in next.into_keys() {
-        heard.await_frames(b, a.local(), channel, FRAMES).await;
+        checker.await_frames(b, a.local(), channel, FRAMES).await;
     }
-    assert_eq!(heard.ups, 1, "an undisturbed link has one session");
+    assert_eq!(checker.ups, 1, "an undisturbed link has one session");
     close(ends).await;
 }
 
@@ -139,12 +124,12 @@ pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
     let max = world.frame_bytes_max();
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     for channel in Channel::ALL {
         for bytes in [0, 1, max] {
             let frame = Bytes::from(vec![channel as u8; bytes]);
             send(world, a, b.local(), channel, frame.clone()).await;
-            let got = heard.raw_frame(b).await;
+            let got = checker.raw_frame(b).await;
             assert!(got == (a.local(), channel, frame), "{bytes} bytes on {channel:?} arrive as they were sent");
         }
     }
@@ -155,13 +140,13 @@ pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
 pub async fn sessions_rise_across_cuts<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     for round in 0..3 {
-        heard.await_up(b, a.local()).await;
+        checker.await_up(b, a.local()).await;
         send(world, a, b.local(), Channel::Log, numbered(round, 8)).await;
-        heard.await_frames(b, a.local(), Channel::Log, round + 1).await;
+        checker.await_frames(b, a.local(), Channel::Log, round + 1).await;
         world.cut(&ends, a.local(), b.local()).await;
-        heard.await_down(b, a.local()).await;
+        checker.await_down(b, a.local()).await;
         world.heal(&ends, a.local(), b.local()).await;
     }
     close(ends).await;
@@ -174,36 +159,38 @@ pub async fn a_full_queue_hands_the_frame_back_and_loses_nothing<W: World>(world
     let accepted = fill_queue(world, a, b.local()).await;
     let frame = numbered(accepted, FILL_BYTES);
     assert_eq!(a.send(b.local(), Channel::Log, frame.clone()), Err(SendError::Full(frame)), "the frame comes back");
-    let mut heard = EventChecker::default();
-    heard.await_frames(b, a.local(), Channel::Log, accepted).await;
+    let mut checker = EventChecker::default();
+    checker.await_frames(b, a.local(), Channel::Log, accepted).await;
     send(world, a, b.local(), Channel::Log, numbered(accepted, FILL_BYTES)).await;
-    heard.await_frames(b, a.local(), Channel::Log, accepted + 1).await;
-    assert_eq!(heard.ups, 1, "a full queue ends no session");
+    checker.await_frames(b, a.local(), Channel::Log, accepted + 1).await;
+    assert_eq!(checker.ups, 1, "a full queue ends no session");
     close(ends).await;
 }
 
 /// While the log queue refuses, heartbeats and votes are still taken, and arrive.
-pub async fn a_full_log_queue_does_not_hold_up_heartbeats<W: World>(world: &mut W) {
+pub async fn a_full_log_queue_does_not_block_heartbeats<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
     let logs = fill_queue(world, a, b.local()).await;
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
         assert_eq!(a.send(b.local(), channel, numbered(0, 8)), Ok(()), "{channel:?} beside a full log queue");
     }
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
-        heard.await_frames(b, a.local(), channel, 1).await;
+        checker.await_frames(b, a.local(), channel, 1).await;
     }
-    heard.await_frames(b, a.local(), Channel::Log, logs).await;
+    checker.await_frames(b, a.local(), Channel::Log, logs).await;
     close(ends).await;
 }
 
 /// 2 does not receive and its queue is full; 3 hears 1, and 1 hears 3, all the same.
-pub async fn a_blocked_peer_does_not_hold_up_another<W: World>(world: &mut W) {
+pub async fn a_blocked_peer_does_not_block_another<W: World>(world: &mut W) {
     let ends = world.ends(3).await;
     let [a, b, c] = &ends[..] else { panic!("three ends were asked for") };
     let stuffed = fill_queue(world, a, b.local()).await;
-    let (mut at_a, mut at_b, mut at_c) = (EventChecker::default(), EventChecker::default(), EventChecker::default());
+    let mut at_a = EventChecker::default();
+    let mut at_b = EventChecker::default();
+    let mut at_c = EventChecker::default();
     for n in 0..100 {
         send(world, a, c.local(), Channel::Log, numbered(n, 8)).await;
         at_c.await_frames(c, a.local(), Channel::Log, n + 1).await;
@@ -218,7 +205,8 @@ pub async fn a_blocked_peer_does_not_hold_up_another<W: World>(world: &mut W) {
 pub async fn links_come_back_after_a_cut<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let (mut at_a, mut at_b) = (EventChecker::default(), EventChecker::default());
+    let mut at_a = EventChecker::default();
+    let mut at_b = EventChecker::default();
     for n in 0..2 {
         send(world, a, b.local(), Channel::Vote, numbered(n, 8)).await;
         at_b.await_frames(b, a.local(), Channel::Vote, n + 1).await;
@@ -250,9 +238,9 @@ pub async fn an_end_that_shuts_down_delivers_what_it_accepted<W: World>(world: &
         send(world, a, b.local(), Channel::Log, numbered(n, 256)).await;
     }
     a.shutdown(60_000).await;
-    let mut heard = EventChecker::default();
-    heard.await_frames(b, a.local(), Channel::Log, FRAMES).await;
-    heard.await_down(b, a.local()).await;
+    let mut checker = EventChecker::default();
+    checker.await_frames(b, a.local(), Channel::Log, FRAMES).await;
+    checker.await_down(b, a.local()).await;
     close(ends).await;
 }
 
@@ -260,14 +248,14 @@ pub async fn an_end_that_shuts_down_delivers_what_it_accepted<W: World>(world: &
 pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     send(world, b, a.local(), Channel::Log, numbered(0, 8)).await;
-    heard.await_frames(a, b.local(), Channel::Log, 1).await;
+    checker.await_frames(a, b.local(), Channel::Log, 1).await;
     a.shutdown(60_000).await;
     let frame = numbered(0, 8);
     assert_eq!(a.send(b.local(), Channel::Log, frame.clone()), Err(SendError::Closed(frame)));
     while let Some(event) = a.recv().await {
-        heard.on(event);
+        checker.on(event);
     }
     assert_eq!(a.recv().await, None, "the end stays the end");
     assert_eq!(a.recv_many(&mut Vec::new(), 8).await, 0, "for many as for one");
@@ -291,12 +279,12 @@ pub async fn too_large_a_frame_is_refused_alone<W: World>(world: &mut W) {
     let large = Bytes::from(vec![0; world.frame_bytes_max() + 1]);
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     send(world, a, b.local(), Channel::Log, numbered(0, 8)).await;
     assert_eq!(a.send(b.local(), Channel::Log, large.clone()), Err(SendError::TooLarge(large)));
     send(world, a, b.local(), Channel::Log, numbered(1, 8)).await;
-    heard.await_frames(b, a.local(), Channel::Log, 2).await;
-    assert_eq!(heard.ups, 1);
+    checker.await_frames(b, a.local(), Channel::Log, 2).await;
+    assert_eq!(checker.ups, 1);
     close(ends).await;
 }
 
@@ -305,22 +293,22 @@ pub async fn a_cancelled_receive_loses_nothing<W: World>(world: &mut W) {
     const FRAMES: u64 = 200;
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
-    let mut heard = EventChecker::default();
+    let mut checker = EventChecker::default();
     for n in 0..FRAMES {
         send(world, a, b.local(), Channel::Log, numbered(n, 8)).await;
         if let Some(event) = polled_once(b.recv()).await.flatten() {
-            heard.on(event);
+            checker.on(event);
         }
     }
-    heard.await_frames(b, a.local(), Channel::Log, FRAMES).await;
+    checker.await_frames(b, a.local(), Channel::Log, FRAMES).await;
     close(ends).await;
 }
 
 /// Checks one endpoint's events against the guarantees of [`Transport`].
 #[derive(Debug, Default)]
-pub struct EventChecker {
+struct EventChecker {
     /// Sessions that began on main lanes.
-    pub ups: usize,
+    ups: usize,
     open: BTreeMap<(NodeId, Lane), LinkSession>,
     newest: BTreeMap<(NodeId, Lane), LinkSession>,
     frames: BTreeMap<(NodeId, Channel), u64>,
@@ -331,7 +319,7 @@ impl EventChecker {
     ///
     /// # Panics
     /// If the event violates a guarantee.
-    pub fn on_link(&mut self, event: &Event) {
+    fn on_link(&mut self, event: &Event) {
         match event {
             Event::Up { peer, lane, session } => {
                 let newest = self.newest.insert((*peer, *lane), *session).unwrap_or_default();
@@ -355,7 +343,7 @@ impl EventChecker {
     ///
     /// # Panics
     /// If the event violates a guarantee.
-    pub fn on(&mut self, event: Event) {
+    fn on(&mut self, event: Event) {
         self.on_link(&event);
         if let Event::Frame { from, channel, frame, .. } = event {
             let next = self.frames.entry((from, channel)).or_default();
@@ -437,11 +425,14 @@ const FILL_FRAMES_MAX: u64 = 64 << 10;
 
 /// Fills the log queue from `from` to an end that does not receive, until it stays full. Returns the frames taken.
 async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
-    let (mut accepted, mut full, mut unlinked) = (0, 0, 0);
+    let mut accepted = 0;
+    let mut full = 0;
+    let mut unlinked = 0;
     while full < 50 {
         match from.send(to, Channel::Log, numbered(accepted, FILL_BYTES)) {
             Ok(()) => {
-                (accepted, full) = (accepted + 1, 0);
+                accepted = accepted + 1;
+                full = 0;
                 assert!(accepted < FILL_FRAMES_MAX, "a queue without a limit");
                 continue;
             }

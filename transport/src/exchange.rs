@@ -12,7 +12,7 @@ pub const EXCHANGE_BYTES_MAX: usize = 64 << 10;
 pub struct Exchange {
     /// The sender's address, for logs.
     pub from: String,
-    /// What was sent. It is empty for the probe of [`Transport::round_trip`](crate::Transport::round_trip).
+    /// The request's bytes. Empty for the probe of [`Transport::round_trip`](crate::Transport::round_trip).
     pub request: Bytes,
     reply: Box<dyn FnOnce(Bytes) + Send + Sync>,
 }

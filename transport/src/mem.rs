@@ -1,14 +1,17 @@
-//! In-process links: a [`MemNetwork`] creates one [`MemTransport`] per member.
+//! A network inside one process, for tests and embedded clusters. A [`MemNetwork`] creates one [`MemTransport`] per
+//! member.
 //!
-//! A frame goes straight into the receiver's inbox; there is no task, no copy and no clock, so any executor drives it.
-//! Only [`Transport::exchange`] needs tokio's timer.
-//! Every (sender, channel) has its own limit in the receiver's inbox, which is what the sender's queue is elsewhere.
-//! It never loses a frame of a session; [`MemNetwork::cut`] ends sessions, for tests.
+//! A frame goes straight into the receiver's inbox. There is no task, copy or clock, so any executor can drive it; only
+//! [`Transport::exchange`] needs tokio's timer. Each pair of sender and channel has its own limit in that inbox, in
+//! place of a send queue. No frame of a session is ever lost. Tests end sessions with [`MemNetwork::cut`].
 //!
-//! 1. Lock order: the hub's table, then one inbox, then what its sink locks; a sink calls nothing here. No lock is held across an await.
-//! 2. A session's `Up` enters the inbox before its first frame and its `Down` after the last.
-//! 3. `main` is up as soon as the rules of [`Network`] allow it and the link is whole; `bulk` comes up with its first
-//!    frame.
+//! Inside, the *hub* is the state that all members share, and an *end* is one member's receiving side.
+//!
+//! 1. Lock order: the hub's table, then one inbox, then whatever its sink locks. A sink must not call the transport. No
+//!    lock is kept across an await.
+//! 2. A session's `Up` enters the inbox before its first frame, and its `Down` after the last.
+//! 3. The main lane is up as soon as the rules of [`Network`] allow it and the link is not cut. The bulk lane comes up
+//!    with its first frame.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -116,6 +119,7 @@ impl MemNetwork {
         if table.at(&addr).is_some() {
             return Err(format!("address {addr} is in use"));
         }
+
         let (requests, exchanges) = mpsc::channel(EXCHANGES_MAX);
         let end = Arc::new(End {
             id,
@@ -165,7 +169,7 @@ impl MemTransport {
 
     /// Retries the events that the sink rejected.
     pub fn resume(&self) {
-        self.end.hand_over(self.end.inbox());
+        self.end.notify_receiver(self.end.inbox());
     }
 
     /// The table, or `None` after shutdown: the id may belong to a new end by then.
@@ -174,7 +178,7 @@ impl MemTransport {
         table.end(self.end.id).is_some_and(|end| Arc::ptr_eq(end, &self.end)).then_some(table)
     }
 
-    /// Takes this end out of the table: every peer hears `Down`, its own inbox takes nothing more.
+    /// Removes this end from the network. Every peer gets `Down`, and its own inbox accepts nothing more.
     fn leave(&self) {
         if let Some(mut table) = self.table_mut() {
             let id = self.end.id;
@@ -222,7 +226,7 @@ impl Transport for MemTransport {
 
     async fn recv_many(&self, events: &mut Vec<Event>, max: usize) -> usize {
         loop {
-            // Made before the look, so that a wake-up between look and await is not lost.
+            // Register before checking, so that a wake-up between the check and the await is not lost.
             let readable = self.end.readable.notified();
             {
                 let mut inbox = self.end.inbox();
@@ -245,7 +249,8 @@ impl Transport for MemTransport {
 
     fn set_peer(&self, peer: NodeId, addr: &str) {
         let Some(mut table) = self.table_mut().filter(|_| peer != self.end.id && peer != NodeId(0)) else { return };
-        if table.routes.insert((self.end.id, peer), addr.to_owned()).is_none_or(|before| before != addr) {
+        let before = table.routes.insert((self.end.id, peer), addr.to_owned());
+        if before.is_none_or(|before| before != addr) {
             table.unlink(self.end.id, peer);
             self.hub.link(&table, self.end.id, peer);
         }
@@ -266,7 +271,7 @@ impl Transport for MemTransport {
     fn peers(&self) -> Vec<PeerStatus> {
         let table = self.hub.table();
         let status = |(&(from, peer), addr): (&(NodeId, NodeId), &String)| {
-            let connected = table.end(peer).is_some_and(|end| end.inbox().links.get(&from).is_some_and(Link::up));
+            let connected = table.end(peer).is_some_and(|end| end.inbox().links.get(&from).is_some_and(Link::is_up));
             let refusal = table.linkable(from, peer).err().filter(|_| !connected);
             let last_error = refusal.map(|reason| Box::<dyn Error + Send + Sync>::from(reason).into());
             PeerStatus { peer, addr: addr.clone(), connected, last_error, sends_failed: 0 }
@@ -288,7 +293,7 @@ impl Transport for MemTransport {
         let requests = self.hub.table().requests(self.end.id, addr).ok_or_else(|| failed(UNREACHABLE))?;
         // A full queue drops the exchange, which ends the wait below.
         drop(requests.try_send(exchange));
-        // Or the other end's queue would stay open after its shutdown.
+        // A remaining sender would keep the other end's queue open after its shutdown.
         drop(requests);
         tokio::time::timeout(within, replied).await.map_err(|_| ExchangeError::Timeout)?.map_err(|_| failed("busy"))
     }
@@ -317,12 +322,13 @@ struct Hub {
 
 #[derive(Default)]
 struct Table {
-    /// `None`: was here once, is gone.
+    /// All ends by id. `None` for one that has left.
     ends: BTreeMap<NodeId, Option<Arc<End>>>,
     /// Where each end receives exchanges. Removing the entry ends its `recv_exchange`.
     requests: BTreeMap<NodeId, mpsc::Sender<Exchange>>,
     /// By (from, to): the address at which `from` expects `to`.
     routes: BTreeMap<(NodeId, NodeId), String>,
+    /// The directions that are cut, as (from, to).
     cut: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -333,7 +339,7 @@ struct End {
     cluster: AtomicU64,
     inbox: Mutex<Inbox>,
     readable: Notify,
-    /// As `Inbox::closed`, for senders.
+    /// A copy of `Inbox::closed` that senders read without the lock.
     closed: AtomicBool,
     sink: OnceLock<Arc<dyn EventSink>>,
 }
@@ -343,7 +349,7 @@ struct Inbox {
     events: VecDeque<Event>,
     links: BTreeMap<NodeId, Link>,
     closed: bool,
-    /// On their way to the sink; empty unless it refused.
+    /// The events that the sink has refused, and is offered again first.
     offered: Vec<Event>,
 }
 
@@ -386,17 +392,17 @@ impl Hub {
         let Ok(end) = table.linkable(from, to) else { return };
         let mut inbox = end.inbox();
         let link = inbox.links.entry(from).or_default();
-        if link.up() || inbox.closed {
+        if link.is_up() || inbox.closed {
             return;
         }
         let session = self.next_session();
         inbox.up(from, Lane::Main, session);
-        end.hand_over(inbox);
+        end.notify_receiver(inbox);
     }
 }
 
 impl Table {
-    /// Includes the ends that are gone.
+    /// The ids of all ends, including those that have left.
     fn ids(&self) -> Vec<NodeId> {
         self.ends.keys().copied().collect()
     }
@@ -418,9 +424,12 @@ impl Table {
     /// The end of `to`, or the reason why `from` cannot open a link to it.
     fn linkable(&self, from: NodeId, to: NodeId) -> Result<&End, &'static str> {
         let reached = self.routes.get(&(from, to)).and_then(|addr| self.at(addr));
-        let (Some(sender), Some(receiver), false) = (self.end(from), reached, self.cut.contains(&(from, to))) else {
+        let (Some(sender), Some(receiver)) = (self.end(from), reached) else {
             return Err(UNREACHABLE);
         };
+        if self.cut.contains(&(from, to)) {
+            return Err(UNREACHABLE);
+        }
         match [sender, receiver].map(|end| end.cluster.load(Ordering::Relaxed)) {
             _ if receiver.id != to => Err("wrong node id"),
             [0, _] | [_, 0] => Err("not in a cluster yet"),
@@ -443,15 +452,17 @@ impl End {
 
     fn push(&self, hub: &Hub, from: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError> {
         let mut inbox = self.inbox();
-        let Some(link) = inbox.links.get_mut(&from).filter(|l| l.up()) else {
+        let Some(link) = inbox.links.get_mut(&from).filter(|l| l.is_up()) else {
             return Err(SendError::NotConnected(frame));
         };
+
         let waiting = link.waiting(channel);
         let full = waiting.frames >= hub.config.queue_frames_max
             || (waiting.frames > 0 && waiting.bytes + frame.len() > hub.config.queue_bytes_max);
         if full {
             return Err(SendError::Full(frame));
         }
+
         let bytes = frame.len();
         let session = match link.lane(channel.lane()) {
             Some(session) => *session,
@@ -462,19 +473,23 @@ impl End {
             }
         };
         let event = Event::Frame { from, session, channel, frame };
-        // Nothing waits, and a sink may take it at once.
-        if let (Some(sink), [], true) = (self.sink.get(), inbox.offered.as_slice(), inbox.events.is_empty()) {
+        // With no earlier event waiting, the frame can skip the queue. If the sink refuses it, it stays in `offered`.
+        if let Some(sink) = self.sink.get()
+            && inbox.offered.is_empty()
+            && inbox.events.is_empty()
+        {
             inbox.offered.push(event);
             sink.deliver(&mut inbox.offered);
             return Ok(());
         }
+
         if let Some(link) = inbox.links.get_mut(&from) {
             let waiting = link.waiting(channel);
             waiting.frames += 1;
             waiting.bytes += bytes;
         }
         inbox.events.push_back(event);
-        self.hand_over(inbox);
+        self.notify_receiver(inbox);
         Ok(())
     }
 
@@ -487,14 +502,16 @@ impl End {
                 inbox.events.push_back(Event::Down { peer: from, lane, session });
             }
         }
-        self.hand_over(inbox);
+        self.notify_receiver(inbox);
     }
 
-    /// Tells whoever reads that there is something; a sink is given it at once, under the lock that keeps its order.
-    fn hand_over(&self, mut inbox: MutexGuard<'_, Inbox>) {
+    /// Wakes the reader or, if there is a sink, offers it the queued events. That happens under the lock, which keeps
+    /// their order.
+    fn notify_receiver(&self, mut inbox: MutexGuard<'_, Inbox>) {
         let Some(sink) = self.sink.get() else {
             drop(inbox);
-            return self.readable.notify_one();
+            self.readable.notify_one();
+            return;
         };
         let mut offered = std::mem::take(&mut inbox.offered);
         if offered.is_empty() {
@@ -532,7 +549,7 @@ impl Inbox {
 }
 
 impl Link {
-    fn up(&self) -> bool {
+    fn is_up(&self) -> bool {
         self.main.is_some()
     }
 

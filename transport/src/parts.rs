@@ -1,4 +1,7 @@
-//! A frame on its way out, whose large payloads stay where they are.
+//! [`FrameParts`]: an outgoing frame whose large payloads are shared instead of copied.
+//!
+//! An encoder writes the headers and small payloads into one buffer, and notes where each large payload belongs. The
+//! TCP transport passes the slices to a vectored write.
 
 use bytes::Bytes;
 
@@ -7,6 +10,7 @@ use bytes::Bytes;
 /// A leader sends the same records to each follower. With this type it copies only the headers between them.
 #[derive(Clone, Debug, Default)]
 pub struct FrameParts {
+    /// The bytes that belong to this frame alone.
     own: Bytes,
     /// Each payload with the position in `own` before which it belongs. Most frames have none, and allocate nothing.
     shared: Vec<(usize, Bytes)>,
@@ -47,7 +51,8 @@ impl FrameParts {
 
     /// Passes the same slices as [`Self::slices`] to `take`, which may keep them.
     pub fn split(self, mut take: impl FnMut(Bytes)) {
-        let (Self { mut own, shared }, mut taken) = (self, 0);
+        let Self { mut own, shared } = self;
+        let mut taken = 0;
         for (at, payload) in shared {
             take(own.split_to(at - taken));
             take(payload);

@@ -86,17 +86,25 @@ impl Services {
         self.services.push((id, service));
     }
 
-    /// Returns whether a service has consumed the event.
+    /// Passes an event to the services that it concerns. Returns whether one has consumed it.
     fn route(&self, event: &mut Event) -> bool {
         match event {
             Event::Frame { from, channel, frame, .. } => {
-                let found = self.services.iter().find_map(|(id, service)| Some((service, id.body(*channel, frame)?)));
-                found.map(|(service, body)| service.receive(*from, body)).is_some()
+                for (id, service) in &self.services {
+                    if let Some(body) = id.body(*channel, frame) {
+                        service.receive(*from, body);
+                        return true;
+                    }
+                }
+                false
             }
             // Not consumed: replication needs the ends of sessions too.
             Event::Down { peer, lane, .. } => {
-                let affected = self.services.iter().filter(|(id, _)| id.channel.lane() == *lane);
-                affected.for_each(|(_, service)| service.peer_down(*peer));
+                for (id, service) in &self.services {
+                    if id.channel.lane() == *lane {
+                        service.peer_down(*peer);
+                    }
+                }
                 false
             }
             Event::Up { .. } => false,

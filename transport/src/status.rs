@@ -1,4 +1,6 @@
 //! What a transport reports about itself, for metrics and logs.
+//!
+//! [`crate::Transport::peers`] returns a [`PeerStatus`] for each peer, and [`crate::Transport::stats`] the totals.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -9,9 +11,9 @@ use crate::NodeId;
 /// The connection status of one peer.
 #[derive(Clone, Debug)]
 pub struct PeerStatus {
-    /// Its disk id.
+    /// The peer's disk id.
     pub peer: NodeId,
-    /// Where it is dialled.
+    /// The address at which the peer is dialled.
     pub addr: String,
     /// Whether the main lane is connected.
     pub connected: bool,
@@ -27,13 +29,13 @@ pub struct PeerStatus {
 pub struct TransportStats {
     /// Frames written to sockets.
     pub frames_sent: u64,
-    /// Their bytes, headers included.
+    /// The bytes of the sent frames, headers included.
     pub bytes_sent: u64,
-    /// Batches they were written in.
+    /// The batches in which frames were written.
     pub batches_sent: u64,
     /// Frames received whole and checked.
     pub frames_received: u64,
-    /// Their bytes, headers included.
+    /// The bytes of the received frames, headers included.
     pub bytes_received: u64,
     /// Accepted frames dropped because their connection ended before they were written.
     pub frames_dropped: u64,

@@ -11,8 +11,8 @@
 //! for the formats. With TLS (see [`Security`]), all of this follows the TLS handshake.
 //!
 //! 1. Nothing here is global: many transports live in one process, each on the runtime it was bound in.
-//! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket has room; the
-//!    socket's task writes everything else.
+//! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket has room;
+//!    the socket's task writes everything else.
 //! 3. Invalid input closes only the connection that carried it.
 //! 4. Every queue is bounded: out by channel, in by events and bytes, connections and exchanges by number.
 //!
@@ -56,9 +56,9 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, warn};
 
 use self::carrier::{Carrier, Direct, Pipe};
-use self::inbound::{Claims, Silent, accept_all};
+use self::inbound::{Claims, SilentConnections, accept_all};
 use self::inbox::Inbox;
-use self::outbound::{LaneControl, LaneTask, Peer, Stop, watch_for_death};
+use self::outbound::{LaneControl, LaneTask, Peer, Stop, set_tcp_timeouts};
 use self::queue::LaneQueue;
 use self::stats::Counters;
 use crate::{
@@ -99,7 +99,9 @@ pub struct TcpTransport {
     shared: Arc<Shared>,
     runtime: Handle,
     stop_inbound: watch::Sender<bool>,
+    /// The sending tasks, one per peer and lane.
     tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The task that accepts connections and runs all inbound ones.
     acceptor: Mutex<Option<JoinHandle<()>>>,
     exchanges: tokio::sync::Mutex<mpsc::Receiver<Exchange>>,
 }
@@ -131,13 +133,19 @@ struct Shared {
     carrier: Box<dyn Carrier>,
     bound: SocketAddr,
     cluster: AtomicU64,
+    /// Set by a shutdown, under the lock of `peers`.
     closing: AtomicBool,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
+    /// The open inbound sessions.
     claims: Claims,
-    silent: Silent,
+    /// The inbound connections that have not sent a hello yet.
+    silent: SilentConnections,
+    /// The number of the last inbound session.
     sessions: AtomicU64,
     inbox: Arc<Inbox>,
+    /// Where events go: the embedder's sink, or else `inbox`.
     sink: Arc<dyn EventSink>,
+    /// Wakes the readers whose events the sink has refused.
     room: Arc<Notify>,
     stats: Counters,
 }
@@ -151,6 +159,7 @@ impl TcpTransport {
         Self::bind_with(config, Box::new(Direct)).await
     }
 
+    /// Like [`TcpTransport::bind`], with a protocol between the connection and the hello.
     pub(crate) async fn bind_with(config: TcpConfig, carrier: Box<dyn Carrier>) -> Result<Self, BindError> {
         config.validate()?;
         let addr = config.listen;
@@ -164,7 +173,7 @@ impl TcpTransport {
         let room = Arc::new(Notify::new());
         let inbox = Arc::new(Inbox::new(config.inbox_events_max, config.inbox_bytes_max, Arc::clone(&room)));
         let sink = config.sink.clone().unwrap_or_else(|| Arc::clone(&inbox) as Arc<dyn EventSink>);
-        let (asked, exchanges) = mpsc::channel(config.exchanges_max);
+        let (exchange_sender, exchanges) = mpsc::channel(config.exchanges_max);
         let (stop_inbound, stopped) = watch::channel(false);
         let shared = Arc::new(Shared {
             carrier,
@@ -173,7 +182,7 @@ impl TcpTransport {
             closing: AtomicBool::new(false),
             peers: RwLock::default(),
             claims: Claims::default(),
-            silent: Silent::default(),
+            silent: SilentConnections::default(),
             sessions: AtomicU64::new(0),
             inbox,
             sink,
@@ -182,7 +191,7 @@ impl TcpTransport {
             config,
         });
         let runtime = Handle::current();
-        let acceptor = runtime.spawn(accept_all(Arc::clone(&shared), listener, asked, stopped));
+        let acceptor = runtime.spawn(accept_all(Arc::clone(&shared), listener, exchange_sender, stopped));
         Ok(Self {
             shared,
             runtime,
@@ -193,7 +202,7 @@ impl TcpTransport {
         })
     }
 
-    /// Where it listens, with the port that was picked if 0 was asked for.
+    /// The address that the transport listens on. If port 0 was requested, it has the port that was picked.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.bound
     }
@@ -216,22 +225,23 @@ impl TcpTransport {
             });
             return;
         }
+
         let config = &self.shared.config;
         let queue = |lane| LaneQueue::new(lane, config.queue_frames_max, config.queue_bytes_max);
-        let made = Arc::new(Peer {
+        let new_peer = Arc::new(Peer {
             id: peer,
             control: watch::Sender::new(LaneControl { addr, stop: Stop::No }),
             main: queue(Lane::Main),
             bulk: queue(Lane::Bulk),
-            met: Mutex::default(),
+            last_hello: Mutex::default(),
             last_error: Mutex::default(),
             sends_failed: AtomicU64::new(0),
         });
-        peers.insert(peer, Arc::clone(&made));
+        peers.insert(peer, Arc::clone(&new_peer));
         let mut tasks = self.tasks();
         tasks.retain(|task| !task.is_finished());
         for lane in [Lane::Main, Lane::Bulk] {
-            let task = LaneTask::new(Arc::clone(&self.shared), Arc::clone(&made), lane);
+            let task = LaneTask::new(Arc::clone(&self.shared), Arc::clone(&new_peer), lane);
             let span = tracing::debug_span!(parent: None, "peer_connection", to = %peer, ?lane);
             tasks.push(self.runtime.spawn(task.run().instrument(span)));
         }
@@ -239,7 +249,7 @@ impl TcpTransport {
 
     /// Returns the peer's hello from its open inbound link, or else its last reply to our hello.
     pub fn peer_hello(&self, peer: NodeId) -> Option<Hello> {
-        let answered = || self.shared.peer(peer)?.met.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let answered = || self.shared.peer(peer)?.last_hello.lock().unwrap_or_else(PoisonError::into_inner).clone();
         self.shared.claims.hello(peer).or_else(answered)
     }
 
@@ -271,16 +281,18 @@ impl Transport for TcpTransport {
         if shared.closing.load(Ordering::Acquire) {
             return Err(SendError::Closed(frame.into_bytes()));
         }
+
         let peers = shared.peers.read().unwrap_or_else(PoisonError::into_inner);
         let Some(peer) = peers.get(&to) else { return Err(SendError::Unknown(frame.into_bytes())) };
-        // The bulk lane dials when it is wanted; whether that has a chance the main lane tells.
+        // The bulk lane dials on demand. While the main lane is down, that dial would most likely fail too.
         if channel.lane() == Lane::Bulk && !peer.main.is_open() {
             peer.sends_failed.fetch_add(1, Ordering::Relaxed);
             return Err(SendError::NotConnected(frame.into_bytes()));
         }
+
         match peer.queue(channel.lane()).push(channel, frame) {
-            Ok(at_once) => {
-                if let Some(bytes) = at_once {
+            Ok(direct_bytes) => {
+                if let Some(bytes) = direct_bytes {
                     shared.stats.batches_sent.add(1);
                     shared.stats.frames_sent.add(1);
                     shared.stats.bytes_sent.add(bytes);
@@ -311,13 +323,14 @@ impl Transport for TcpTransport {
     async fn shutdown(&self, drain_ms: u64) {
         let deadline = Instant::now() + Duration::from_millis(drain_ms);
         {
-            // Under the lock of the table: no peer is added behind our back.
+            // Under the table's lock, so that `set_peer` cannot add a peer that misses the stop.
             let peers = self.shared.peers.write().unwrap_or_else(PoisonError::into_inner);
             self.shared.closing.store(true, Ordering::Release);
             for peer in peers.values() {
                 peer.control.send_modify(|control| control.stop = Stop::Drained);
             }
         }
+
         let tasks = std::mem::take(&mut *self.tasks());
         for mut task in tasks {
             if timeout_at(deadline, &mut task).await.is_err() {
@@ -415,7 +428,7 @@ impl Shared {
 
     async fn connect(&self, addr: &str, within: Duration) -> Result<Box<dyn Pipe>, DialError> {
         let stream = dial::connect(addr, &self.config.security, self.carrier.alpn(), within).await?;
-        watch_for_death(stream.socket(), Duration::from_millis(self.config.stall_ms));
+        set_tcp_timeouts(stream.socket(), Duration::from_millis(self.config.stall_ms));
         self.carrier.open(stream, addr).await.map_err(DialError::Lost)
     }
 
@@ -426,7 +439,8 @@ impl Shared {
         warn!(%peer, ?channel, bytes, bytes_max, "message not sent: it exceeds the size limit between members");
     }
 
-    /// A slow peer can cause thousands of these a second, so only the 1st, 2nd, 4th, 8th … is logged.
+    /// Counts and logs a full queue. A slow peer can cause thousands a second, so only the 1st, 2nd, 4th, 8th … is
+    /// logged.
     #[cold]
     fn report_full(&self, peer: NodeId, channel: Channel) {
         let total = self.stats.sends_full.increment();

@@ -6,9 +6,8 @@
 //! 2. Per (peer, channel) the frames of one link session arrive in order, once, without gap.
 //! 3. A session ends with its connection, or when an accepted frame is lost. Frames of an ended session are not
 //!    delivered after its [`Event::Down`].
-//! 4. A full queue on one channel holds up no other channel of the same peer, and no other peer.
-//!
-//! 5. A frame for the local id, or for a peer never made known, is refused with [`SendError::Unknown`].
+//! 4. A full queue on one channel blocks no other channel of the same peer, and no other peer.
+//! 5. A frame for the local id, or for an unknown peer, is refused with [`SendError::Unknown`].
 //!
 //! The *receiver* observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
 //! detection (Zab, Sequence Paxos) resynchronise on a new session; Raft ignores them.
@@ -58,10 +57,11 @@ pub enum Event {
 /// `deliver` is called from wherever events arise, one batch of one connection at a time, several connections at once.
 /// It must not wait.
 pub trait EventSink: Send + Sync + 'static {
-    /// Takes all of `events` and returns true, leaving it empty; or returns false and leaves those that it has not taken.
+    /// Takes all of `events` and returns true, leaving it empty; or returns false and leaves those that it has not
+    /// taken.
     ///
     /// After false the transport waits for [`Transport::resume`], then offers only these again. Other connections
-    /// go on. Refuse by what is already held, never by the size of the batch.
+    /// go on. Decide by what is already queued, never by the size of the batch.
     fn deliver(&self, events: &mut Vec<Event>) -> bool;
 }
 
@@ -127,10 +127,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Cancel safe: an event is either returned or still there for the next call.
     async fn recv(&self) -> Option<Event>;
 
-    /// Moves up to `max` events that are there onto the end of `events`, waiting until there is at least one. Returns
-    /// how many were moved; 0 only when [`Transport::recv`] would return `None`, or `max` is 0.
+    /// Appends up to `max` waiting events to `events`, and waits until there is at least one. Returns how many it
+    /// moved. That is 0 only if `max` is 0, or [`Transport::recv`] would return `None`.
     ///
-    /// The provided form moves one. Implementations that can hand over many for one wake-up do.
+    /// The provided form moves one event. Override it to move many per wake-up.
     ///
     /// # Cancel safety
     /// Cancel safe: every event is either in `events` or still there for the next call.

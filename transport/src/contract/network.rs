@@ -43,7 +43,8 @@ macro_rules! network_contract {
 
 /// [`Transport::peers`] and [`Transport::round_trip`] follow the link.
 pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &mut H) {
-    let (a, b) = (End::bind(hosts.host(), 1, CLUSTER).await, End::bind(hosts.host(), 2, CLUSTER).await);
+    let a = End::bind(hosts.host(), 1, CLUSTER).await;
+    let b = End::bind(hosts.host(), 2, CLUSTER).await;
     assert_eq!(a.send(&b, 0), Err(SendError::Unknown(numbered(0, 8))));
     a.transport.set_peer(a.id(), &a.addr);
     a.link(hosts, &b).await;
@@ -63,7 +64,8 @@ pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &
 
 /// The link comes up once [`Transport::set_cluster`] has given both ends the same cluster.
 pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts: &mut H) {
-    let (a, b) = (End::bind(hosts.host(), 1, ClusterId(0)).await, End::bind(hosts.host(), 2, ClusterId(0)).await);
+    let a = End::bind(hosts.host(), 1, ClusterId(0)).await;
+    let b = End::bind(hosts.host(), 2, ClusterId(0)).await;
     let is_refused = |peer| a.transport.peers().iter().any(|status| status.peer == peer && status.last_error.is_some());
     for (ours, theirs) in [(0, 0), (7, 0), (7, 8)] {
         a.transport.set_cluster(ClusterId(ours));
@@ -82,7 +84,8 @@ pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts
 
 /// The two ends do not know each other, and are in different clusters.
 pub async fn an_exchange_needs_only_an_address<H: Hosts>(hosts: &mut H) {
-    let (a, b) = (End::bind(hosts.host(), 1, CLUSTER).await, End::bind(hosts.host(), 2, ClusterId(8)).await);
+    let a = End::bind(hosts.host(), 1, CLUSTER).await;
+    let b = End::bind(hosts.host(), 2, ClusterId(8)).await;
     for bytes in [0, 1, EXCHANGE_BYTES_MAX] {
         let request = Bytes::from(vec![7; bytes]);
         let reply = alongside(a.transport.exchange(&b.addr, request.clone(), LONG), b.echo()).await;
@@ -92,7 +95,8 @@ pub async fn an_exchange_needs_only_an_address<H: Hosts>(hosts: &mut H) {
 
 /// The request is too large, dropped, never answered, or sent to an unused address.
 pub async fn an_exchange_without_a_reply_fails<H: Hosts>(hosts: &mut H) {
-    let (a, b) = (End::bind(hosts.host(), 1, CLUSTER).await, End::bind(hosts.host(), 2, CLUSTER).await);
+    let a = End::bind(hosts.host(), 1, CLUSTER).await;
+    let b = End::bind(hosts.host(), 2, CLUSTER).await;
     let ask = |bytes, within| a.transport.exchange(&b.addr, vec![0; bytes].into(), within);
     assert!(matches!(ask(EXCHANGE_BYTES_MAX + 1, LONG).await, Err(ExchangeError::Failed(_))));
     let dropped = alongside(ask(1, LONG), async { drop(b.transport.recv_exchange().await) }).await;
@@ -107,7 +111,8 @@ pub async fn an_exchange_without_a_reply_fails<H: Hosts>(hosts: &mut H) {
 /// Frames wait in the transport while the sink refuses them.
 pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: &mut H) {
     const FRAMES: u64 = 100;
-    let (a, b) = (End::bind(hosts.host(), 1, CLUSTER).await, End::bind(hosts.host(), 2, CLUSTER).await);
+    let a = End::bind(hosts.host(), 1, CLUSTER).await;
+    let b = End::bind(hosts.host(), 2, CLUSTER).await;
     a.link(hosts, &b).await;
     b.sink.is_full.store(true, Ordering::SeqCst);
     (0..FRAMES).for_each(|n| assert_eq!(a.send(&b, n), Ok(())));
@@ -120,7 +125,8 @@ pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: 
 /// Peers find the restarted member without a further call.
 pub async fn an_address_can_be_bound_again_after_shutdown<H: Hosts>(hosts: &mut H) {
     let host = hosts.host();
-    let (a, b) = (End::bind(hosts.host(), 1, CLUSTER).await, End::bind(host.clone(), 2, CLUSTER).await);
+    let a = End::bind(hosts.host(), 1, CLUSTER).await;
+    let b = End::bind(host.clone(), 2, CLUSTER).await;
     assert!(host.1.bind(binding(3, CLUSTER, &host.0, Arc::default())).await.is_err(), "the address is in use");
     a.link(hosts, &b).await;
     b.transport.shutdown(0).await;
@@ -194,13 +200,16 @@ impl EventSink for Sink {
             self.has_refused.store(true, Ordering::SeqCst);
             return false;
         }
-        events.drain(..).for_each(|event| self.checker().on(event));
+        for event in events.drain(..) {
+            self.checker().on(event);
+        }
         true
     }
 }
 
 fn binding(id: u64, cluster: ClusterId, addr: &str, sink: Arc<Sink>) -> Binding {
-    let (name, advertise) = (format!("m{id}"), addr.to_owned());
+    let name = format!("m{id}");
+    let advertise = addr.to_owned();
     Binding { node: NodeId(id), cluster, name, advertise, frame_bytes_max: 1 << 20, seed: id, sink }
 }
 
@@ -216,7 +225,9 @@ async fn until<H: Hosts>(hosts: &mut H, what: &str, mut holds: impl FnMut() -> b
 
 /// Runs `helper` for as long as `main` takes.
 async fn alongside<T>(main: impl Future<Output = T>, helper: impl Future<Output = ()>) -> T {
-    let (mut main, mut helper, mut is_done) = (pin!(main), pin!(helper), false);
+    let mut main = pin!(main);
+    let mut helper = pin!(helper);
+    let mut is_done = false;
     poll_fn(|cx| {
         is_done = is_done || helper.as_mut().poll(cx) == Poll::Ready(());
         main.as_mut().poll(cx)

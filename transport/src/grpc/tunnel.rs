@@ -1,4 +1,5 @@
-//! Makes a pipe of each gRPC call. tonic encodes the messages and hyper runs HTTP/2.
+//! The gRPC [`Carrier`]: it turns each streaming call into a [`Pipe`], a byte stream over which the TCP transport runs
+//! its usual handshake and frames. tonic encodes the messages, and hyper runs HTTP/2.
 //!
 //! tonic's own server and channel are not used: the transport dials, accepts, limits and encrypts connections itself.
 
@@ -60,7 +61,7 @@ impl Carrier for Tunnel {
 
         let (writer, messages) = outgoing();
         // The first read makes the call. To wait for the response's headers before the hello is written would cost a
-        // round trip, and would never end behind a proxy that holds them back until the first message.
+        // round trip, and would never end behind a proxy that delays them until the first message.
         let call: BoxFuture<'static, Result<Streaming<Bytes>, Status>> = Box::pin(async move {
             let mut client = tonic::client::Grpc::with_origin(Requests(requests), origin);
             let path = PathAndQuery::from_static(PATH);
@@ -177,7 +178,7 @@ impl<R: AsyncRead + Send + Unpin> Pipe for Join<R, DuplexStream> {
     }
 }
 
-/// A status prints its metadata too, which makes a log line hard to read.
+/// Converts a status to a short error. Its own text includes its metadata, which makes a log line hard to read.
 fn into_io(status: Status) -> io::Error {
     let causes = std::iter::successors(std::error::Error::source(&status), |error| error.source());
     let cause = causes.last().map(|cause| format!(" ({cause})")).unwrap_or_default();

@@ -28,13 +28,14 @@ pub(crate) trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {
     fn try_write(&mut self, pieces: &[IoSlice<'_>]) -> io::Result<usize>;
 }
 
+/// Serves the pipes of an accepted connection.
 #[async_trait]
 pub(crate) trait PipeHandler: Sync {
     /// Must run to its end once it has begun: it reports the end of the pipe's session.
     async fn handle(&self, pipe: Box<dyn Pipe>);
 }
 
-/// The connection is the pipe.
+/// The carrier of plain TCP, where the connection itself is the pipe.
 pub(super) struct Direct;
 
 #[async_trait]

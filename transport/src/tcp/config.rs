@@ -16,7 +16,7 @@ use crate::{ClusterId, NodeId};
 pub struct TcpConfig {
     /// This member's disk id; never 0.
     pub local: NodeId,
-    /// This member's cluster; 0 before formation, then told by [`set_cluster`](crate::Transport::set_cluster).
+    /// This member's cluster. 0 before formation; set it later with [`set_cluster`](crate::Transport::set_cluster).
     pub cluster: ClusterId,
     /// Refuse links where either end has no cluster yet. Exchanges are served all the same. Default false.
     pub require_cluster: bool,
@@ -38,7 +38,7 @@ pub struct TcpConfig {
     pub queue_bytes_max: usize,
     /// Received events that may wait for `recv`. A batch of one read may go over it. Default 8192.
     pub inbox_events_max: usize,
-    /// Received bytes that may wait for `recv`, likewise. Default 64 MiB.
+    /// Received bytes that may wait for `recv`. A batch of one read may go over it. Default 64 MiB.
     pub inbox_bytes_max: usize,
     /// Maximum inbound connections. At the limit, a new one replaces the oldest that has not sent a hello, or is
     /// closed. Default 256.
@@ -120,6 +120,7 @@ impl TcpConfig {
         if self.local == NodeId(0) {
             return Err(ConfigError::LocalIdZero);
         }
+
         let positive = [
             ("frame_bytes_max", self.frame_bytes_max as u64),
             ("queue_frames_max", self.queue_frames_max as u64),
@@ -148,7 +149,7 @@ impl TcpConfig {
         Ok(())
     }
 
-    /// What this member says to a peer; `bound` is where it listens.
+    /// Builds this member's hello. `bound` is the address that it listens on.
     pub(super) fn hello(&self, cluster: ClusterId, expect: NodeId, bound: SocketAddr) -> Hello {
         let peer_addr = if self.advertise.is_empty() { bound.to_string() } else { self.advertise.clone() };
         let payload = self.hello_payload.clone();

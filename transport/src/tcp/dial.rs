@@ -1,4 +1,7 @@
 //! The dialer's side of connection setup and the handshake, shared by links and exchanges.
+//!
+//! The dialer resolves the address, connects, runs the TLS handshake if configured, sends its [`Hello`] and checks the
+//! reply. `outbound` does this for links, and [`exchange`] for a single request.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +27,7 @@ pub enum DialError {
     /// No address answered. Retry.
     #[error("cannot connect")]
     Connect(#[source] io::Error),
-    /// Check the certificates, and that the peer uses TLS.
+    /// The TLS handshake failed. Check the certificates, and that the peer uses TLS.
     #[error("TLS handshake failed")]
     Tls(#[source] io::Error),
     /// The connection was lost during the handshake. Retry.
@@ -40,13 +43,13 @@ pub enum DialError {
         /// The peer's own hello.
         by: Box<Hello>,
     },
-    /// It answered, but is not the disk that was expected. The address is another member's.
+    /// The peer has another disk id than expected, so the address belongs to another member.
     #[error("expected node {expected}, but reached {} ({})", .met.name, .met.node)]
     WrongNode { expected: NodeId, met: Box<Hello> },
     /// The peer uses another protocol or version.
     #[error("invalid handshake")]
     Hello(#[from] HelloError),
-    /// Our own hello exceeds its limits. Never sent.
+    /// The local hello exceeds its limits, and was not sent.
     #[error("the handshake message exceeds the size limit")]
     TooLarge,
 }
@@ -94,6 +97,7 @@ pub async fn exchange(addr: &str, security: &Security, hello: &Hello, within: Du
     exchange_over(connecting, hello, within).await
 }
 
+/// Runs an exchange over the pipe that `connecting` opens. `within` limits both together.
 pub(super) async fn exchange_over(
     connecting: impl Future<Output = Result<Box<dyn Pipe>, DialError>>,
     hello: &Hello,
@@ -106,7 +110,7 @@ pub(super) async fn exchange_over(
     timeout(within, talk).await.unwrap_or(Err(DialError::Timeout))
 }
 
-/// Resolves now, not at configuration time, and tries each address in turn.
+/// Resolves `addr` and tries each of its addresses in turn. `each` limits every attempt, and the TLS handshake.
 pub(super) async fn connect(
     addr: &str,
     security: &Security,
@@ -129,14 +133,11 @@ pub(super) async fn connect(
     Err(DialError::Connect(last))
 }
 
-/// Says hello and judges the answer. The caller sets the time limit.
+/// Sends the hello, then reads and checks the reply. The caller sets the time limit.
 pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: Open) -> Result<Hello, DialError> {
     stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
     stream.flush().await.map_err(DialError::Lost)?;
-    let (hello_kind, theirs) = match read_hello(stream).await.map_err(DialError::Lost)? {
-        Ok(heard) => heard,
-        Err(error) => return Err(error.into()),
-    };
+    let (hello_kind, theirs) = read_hello(stream).await.map_err(DialError::Lost)??;
     match hello_kind {
         HelloKind::Refused(refusal) => Err(DialError::Refused { refusal, by: Box::new(theirs) }),
         HelloKind::Open(_) => Err(HelloError::Malformed.into()),
@@ -147,7 +148,7 @@ pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: O
     }
 }
 
-/// Reads one hello. The outer error is the socket's, the inner one what the bytes are not.
+/// Reads one hello. The outer error comes from the socket, and the inner one from decoding.
 pub(super) async fn read_hello<R>(stream: &mut R) -> io::Result<Result<(HelloKind, Hello), HelloError>>
 where
     R: AsyncRead + Unpin,
@@ -167,7 +168,7 @@ where
     Ok(header.decode_body(&body))
 }
 
-/// One answer of an acceptor.
+/// Encodes an acceptor's reply with this payload.
 pub(super) fn answer(mut ours: Hello, hello_kind: HelloKind, payload: Bytes) -> Vec<u8> {
     ours.payload = payload;
     ours.encode(hello_kind)

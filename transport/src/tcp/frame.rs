@@ -1,4 +1,5 @@
-//! The frame on the wire, and an incremental decoder for it. Pure: bytes in, frames out.
+//! The TCP frame format, and an incremental decoder for it. `outbound` writes the headers, and `inbound` feeds the
+//! decoder. There is no I/O here.
 //!
 //! ```text
 //!  0        4         5         6          8         12
@@ -8,7 +9,7 @@
 //!
 //! 1. The checksum covers bytes 0–8 and the payload: no field is trusted on its own.
 //! 2. A length above `frame_bytes_max` is refused from the header alone, before a byte is allocated for it.
-//! 3. The decoder never holds more than twice what it was given plus about [`READ_BYTES`], whatever a header claims.
+//! 3. The decoder's buffer never exceeds twice what it was given plus about [`READ_BYTES`], whatever a header claims.
 //! 4. The first error is final: the stream has lost its framing and the connection must end.
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -19,12 +20,13 @@ use crate::{Channel, Lane};
 pub const FRAME_HEADER_BYTES: usize = 12;
 /// The only frame version there is.
 pub const FRAME_VERSION: u8 = 1;
-/// How much one read may bring; one system call for some hundred small frames.
+/// The size of one read: a single system call for several hundred small frames.
 pub const READ_BYTES: usize = 64 << 10;
 
 /// Below this much free space the buffer grows, so that no read is for a handful of bytes.
 const SPACE_BYTES_MIN: usize = 4 << 10;
-/// The room behind a large frame. The next one begins there, so only this much of it is copied when it gets its own.
+/// The room that is reserved after a large frame. The next frame begins there, so at most this much of it is copied
+/// when the buffer grows again.
 const SPARE_BYTES: usize = 2 * SPACE_BYTES_MIN;
 
 /// Why a frame cannot be decoded. The connection must be closed.
@@ -54,7 +56,7 @@ pub fn encode_header(channel: Channel, payload: &[u8]) -> [u8; FRAME_HEADER_BYTE
     header_of(channel, payload.len(), [payload])
 }
 
-/// The same for a payload of `len` bytes in several slices.
+/// The header of a frame whose payload has `len` bytes in several slices.
 pub(super) fn header_of<'a>(
     channel: Channel,
     len: usize,
@@ -93,11 +95,12 @@ impl FrameDecoder {
     pub fn space(&mut self) -> &mut BytesMut {
         let missing = self.missing();
         let free = self.buffer.capacity() - self.buffer.len();
-        let earned = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
+        // Trust a header's length only as far as the peer has already sent bytes (invariant 3).
+        let growth_max = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
         // A frame that must move anyway does so before more of it has arrived.
-        let moves_now = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= earned;
+        let moves_now = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= growth_max;
         if moves_now || free < SPACE_BYTES_MIN.min(missing) {
-            self.buffer.reserve((missing.min(earned) + SPARE_BYTES).max(READ_BYTES));
+            self.buffer.reserve((missing.min(growth_max) + SPARE_BYTES).max(READ_BYTES));
         }
         &mut self.buffer
     }
@@ -123,7 +126,7 @@ impl FrameDecoder {
         Ok(Some((channel, payload)))
     }
 
-    /// Says whether the stream may end here.
+    /// Checks that the stream may end here.
     ///
     /// # Errors
     /// [`FrameError::Truncated`] when it ends inside a frame.
@@ -142,6 +145,7 @@ impl FrameDecoder {
         }
     }
 
+    /// Checks a header. Returns its channel, the payload's length and the checksum.
     fn parse(&self, header: &[u8; FRAME_HEADER_BYTES]) -> Result<(Channel, usize, u32), FrameError> {
         let [a, b, c, d, version, channel, reserved @ .., w, x, y, z] = *header;
         if version != FRAME_VERSION {

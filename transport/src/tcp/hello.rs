@@ -56,9 +56,9 @@ pub struct Hello {
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// To send frames on this lane.
+    /// A link, which carries frames on this lane.
     Link(Lane),
-    /// One answer to one payload.
+    /// One request and its reply, both in the hello's payload.
     Exchange,
 }
 
@@ -171,13 +171,13 @@ impl HelloKind {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum HelloError {
-    /// The other end does not speak this protocol at all.
+    /// The other end does not use this protocol.
     #[error("not a triune peer")]
     Magic,
-    /// Configure TLS on both ends or on neither.
+    /// The other end uses TLS and this one does not. Configure TLS on both ends or on neither.
     #[error("the other end uses TLS, but this member does not")]
     Tls,
-    /// It speaks another version of it.
+    /// The other end uses another version of the protocol.
     #[error("the peer uses protocol version {theirs}, not {PROTOCOL_VERSION}; upgrade all members together")]
     Version { theirs: u16 },
     /// The body would exceed [`HELLO_BODY_BYTES_MAX`].
@@ -197,7 +197,9 @@ pub struct HelloHeader {
     version: u16,
     code: u8,
     body_bytes: u32,
+    /// The checksum that the header states.
     sum: u32,
+    /// The checksum of the header's own bytes, which the body continues.
     sum_head: u32,
 }
 
@@ -260,7 +262,7 @@ impl Hello {
 }
 
 impl HelloHeader {
-    /// Reads a header; only its magic and length are judged here.
+    /// Reads a header; only its magic and length are checked here.
     ///
     /// # Errors
     /// [`HelloError::Magic`], [`HelloError::TooLarge`].

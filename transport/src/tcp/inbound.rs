@@ -1,4 +1,7 @@
-//! The receiving half: accept, judge the hello, then read frames until the connection ends.
+//! The receiving half of the TCP transport. [`accept_all`] accepts connections. Each is served by one task, which
+//! checks the hello and then answers an exchange, or reads a link's frames until the connection ends.
+//!
+//! A connection needs one of `inbound_max` *places*, and is *silent* until its first hello.
 //!
 //! 1. An error closes only its own connection. It is logged and counted by reason.
 //! 2. At most one session of a (peer, lane) is open. A newer connection evicts the older one and waits for its `Down`.
@@ -27,29 +30,32 @@ use super::carrier::{Pipe, PipeHandler};
 use super::dial::{answer, read_hello};
 use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Refusal};
-use super::outbound::watch_for_death;
+use super::outbound::set_tcp_timeouts;
 use crate::{Event, Exchange, Lane, LinkSession, NodeId};
 
 /// One accepted connection. It carries one pipe, or several if a proxy merges them.
 struct Connection {
-    /// How many of its pipes have been admitted and still run.
+    /// How many of the connection's pipes have been admitted and still run.
     admitted: watch::Sender<usize>,
     shared: Arc<Shared>,
     from: SocketAddr,
-    /// Its key in [`Silent`].
+    /// The connection's key in [`SilentConnections`].
     number: u64,
-    /// Taken out of [`Silent`] at the first hello.
+    /// The connection's place, which moves here from [`SilentConnections`] at the first hello.
     place: OnceLock<OwnedSemaphorePermit>,
     exchanges: mpsc::Sender<Exchange>,
 }
 
-/// The open inbound sessions, by who sends.
+/// The newest inbound connection of each peer and lane.
 #[derive(Default)]
 pub(super) struct Claims(Mutex<BTreeMap<(NodeId, Lane), Claim>>);
 
+/// A connection's right to be the session of its peer and lane.
 struct Claim {
+    /// Distinguishes this claim from earlier and later ones of the same peer and lane.
     token: u64,
-    /// Held while a session of this (peer, lane) is open.
+    /// Locked while a session of this peer and lane is open. A newer connection waits for it, so its `Up` follows the
+    /// older one's `Down`.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Dropped to evict the claimant.
     _evict: oneshot::Sender<()>,
@@ -58,10 +64,10 @@ struct Claim {
 
 /// The connections that have not said hello yet, by age.
 #[derive(Default)]
-pub(super) struct Silent(Mutex<BTreeMap<u64, Waiting>>);
+pub(super) struct SilentConnections(Mutex<BTreeMap<u64, Waiting>>);
 
 struct Waiting {
-    /// One of the `inbound_max` places; whoever takes it out of here has it.
+    /// One of the `inbound_max` places. It passes to whichever connection removes this entry.
     place: OwnedSemaphorePermit,
     /// Dropped to close the connection.
     _evict: oneshot::Sender<()>,
@@ -75,6 +81,7 @@ enum End {
     Fault(FrameError),
 }
 
+/// Accepts and serves connections until `stop` is set.
 pub(super) async fn accept_all(
     shared: Arc<Shared>,
     listener: TcpListener,
@@ -98,8 +105,14 @@ pub(super) async fn accept_all(
                     };
                     number += 1;
                     let evicted = shared.silent.enter(number, place);
-                    let (shared, exchanges) = (Arc::clone(&shared), exchanges.clone());
-                    let connection = Connection { shared, from, number, place: OnceLock::new(), exchanges, admitted: watch::Sender::new(0) };
+                    let connection = Connection {
+                        admitted: watch::Sender::new(0),
+                        shared: Arc::clone(&shared),
+                        from,
+                        number,
+                        place: OnceLock::new(),
+                        exchanges: exchanges.clone(),
+                    };
                     let span = tracing::debug_span!("peer_connection", %from);
                     connections.spawn(connection.serve(socket, evicted).instrument(span));
                 }
@@ -124,7 +137,7 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 impl Connection {
     async fn serve(self, socket: TcpStream, evicted: oneshot::Receiver<()>) {
         let Shared { config, carrier, silent, .. } = &*self.shared;
-        watch_for_death(&socket, Duration::from_millis(config.stall_ms));
+        set_tcp_timeouts(&socket, Duration::from_millis(config.stall_ms));
         let serving = async { carrier.serve(config.security.accept(socket, carrier.alpn()).await?, &self).await };
         tokio::select! {
             biased;
@@ -142,7 +155,7 @@ impl Connection {
     /// Returns if the connection is evicted or times out before its first hello, or stays without an admitted pipe.
     async fn stays_silent(&self, evicted: oneshot::Receiver<()>) {
         // Taking the place also ends this wait.
-        let waited = timeout(self.within(), evicted).await;
+        let waited = timeout(self.handshake_timeout(), evicted).await;
         match waited {
             _ if self.place.get().is_some() => self.stays_unused().await,
             Ok(_) => self.evicted(),
@@ -150,7 +163,8 @@ impl Connection {
         }
     }
 
-    /// With gRPC a refusal ends only its call, so further calls that are refused or silent could keep the place.
+    /// Returns once the connection has had no admitted pipe for the handshake timeout. With gRPC a refusal ends only
+    /// its call, so further refused or silent calls could otherwise keep the place.
     async fn stays_unused(&self) {
         let mut admitted = self.admitted.subscribe();
         loop {
@@ -158,12 +172,12 @@ impl Connection {
             tokio::select! {
                 biased;
                 _ = admitted.changed() => {}
-                () = sleep(self.within()), if is_unused => return,
+                () = sleep(self.handshake_timeout()), if is_unused => return,
             }
         }
     }
 
-    /// Makes the connection safe from eviction. False if its place went to another in the moment it spoke.
+    /// Protects the connection from eviction. Returns false if it was evicted just as its hello arrived.
     fn take_place(&self) -> bool {
         if let Some(place) = self.shared.silent.leave(self.number) {
             self.place.get_or_init(|| place);
@@ -171,7 +185,7 @@ impl Connection {
         self.place.get().is_some()
     }
 
-    fn within(&self) -> Duration {
+    fn handshake_timeout(&self) -> Duration {
         Duration::from_millis(self.shared.config.handshake_ms)
     }
 
@@ -200,7 +214,7 @@ impl Connection {
 impl PipeHandler for Connection {
     async fn handle(&self, mut pipe: Box<dyn Pipe>) {
         // `stays_silent` limits only the first hello of a connection. Later pipes need a limit too.
-        let hello = match timeout(self.within(), read_hello(&mut pipe)).await {
+        let hello = match timeout(self.handshake_timeout(), read_hello(&mut pipe)).await {
             Err(_) => return self.timed_out(),
             Ok(Err(error)) => return self.handshake_failed(&error),
             Ok(Ok(hello)) => hello,
@@ -209,7 +223,7 @@ impl PipeHandler for Connection {
             Err(error @ HelloError::Version { .. }) => {
                 self.fault(Refusal::BadVersion.label(), error);
                 let refused = HelloKind::Refused(Refusal::BadVersion);
-                send_hello(&self.shared, &mut pipe, refused, Bytes::new(), self.within()).await;
+                send_hello(&self.shared, &mut pipe, refused, Bytes::new(), self.handshake_timeout()).await;
             }
             Err(error) => self.fault("handshake_garbage", error),
             Ok((HelloKind::Open(open), hello)) if self.take_place() => admit(self, pipe, open, hello).await,
@@ -219,10 +233,13 @@ impl PipeHandler for Connection {
     }
 }
 
+/// Checks a hello, and either refuses it or serves its exchange or link.
 async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, hello: Hello) {
-    let (shared, from, within) = (&*connection.shared, connection.from, connection.within());
+    let shared = &*connection.shared;
+    let from = connection.from;
+    let within = connection.handshake_timeout();
     if let Err(refusal) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
-        // While a cluster forms, those that are ready first knock in vain at the others for a moment.
+        // This is normal while a cluster forms: the members that are ready first dial the others too early.
         if refusal == Refusal::NoCluster {
             debug!(%from, peer = %hello.node, name = hello.name, reason = %refusal, "connection refused");
         } else {
@@ -234,6 +251,7 @@ async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, h
         shared.stats.inbound_faults.add(refusal.label());
         return send_hello(shared, &mut stream, HelloKind::Refused(refusal), Bytes::new(), within).await;
     }
+
     connection.admitted.send_modify(|count| *count += 1);
     match open {
         Open::Exchange => serve_exchange(shared, stream, from, hello, &connection.exchanges, within).await,
@@ -271,19 +289,20 @@ async fn serve_link(
     lane: Lane,
     within: Duration,
 ) {
-    let (peer, name) = (hello.node, hello.name.clone());
+    let peer = hello.node;
+    let name = hello.name.clone();
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
     let (token, turn, mut evicted) = shared.claims.claim(peer, lane, hello);
-    // Our own drop of the registry entry also ends the wait: whoever replaced us goes on.
-    let held = tokio::select! {
-        held = turn.lock_owned() => held,
+    // Wait for the previous session to end. Give up if a still newer connection replaces this one meanwhile.
+    let session_lock = tokio::select! {
+        session_lock = turn.lock_owned() => session_lock,
         _ = &mut evicted => return,
     };
     let session = LinkSession(shared.sessions.fetch_add(1, Ordering::Relaxed) + 1);
     info!(%peer, name, ?lane, %from, session = session.0, "link from peer up");
     let end = read_until_end(shared, &mut stream, peer, lane, session, &mut evicted).await;
-    // Counted and told before the other end can see it: who looks after the close finds it.
+    // Count and log before closing, so that the reason is recorded by the time that the peer sees the close.
     match &end {
         End::Closed => info!(%peer, name, ?lane, session = session.0, "link from peer closed"),
         End::Replaced => info!(%peer, name, ?lane, session = session.0, "link from peer replaced by a newer one"),
@@ -293,9 +312,10 @@ async fn serve_link(
             warn!(%peer, name, ?lane, %from, %error, "link from peer closed after a protocol error");
         }
     }
+
     drop(stream);
     deliver(shared, &mut vec![Event::Down { peer, lane, session }]).await;
-    drop(held);
+    drop(session_lock);
     shared.claims.release(peer, lane, token);
 }
 
@@ -344,10 +364,10 @@ async fn read_until_end(
     }
 }
 
-/// Hands `events` over, waiting for room. Cancel safe: `events` keeps those that were not taken.
+/// Passes `events` to the sink, and waits for room if necessary. Cancel safe: `events` keeps those that were not taken.
 async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
     loop {
-        // Made before the offer, so that a wake-up between refusal and await is not lost.
+        // Register before the offer, so that a wake-up between the refusal and the await is not lost.
         let room = shared.room.notified();
         if shared.sink.deliver(events) {
             return;
@@ -357,7 +377,7 @@ async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
     }
 }
 
-/// Answers a hello. An asker that does not listen is left alone.
+/// Replies to a hello. A failure is ignored, because the next read or the close ends the connection anyway.
 async fn send_hello(
     shared: &Shared,
     stream: &mut Box<dyn Pipe>,
@@ -375,7 +395,7 @@ async fn send_hello(
     }
 }
 
-impl Silent {
+impl SilentConnections {
     /// Gives a new connection its place; the receiver ends when it is evicted. Numbers only grow.
     fn enter(&self, number: u64, place: OwnedSemaphorePermit) -> oneshot::Receiver<()> {
         let (evict, evicted) = oneshot::channel();
@@ -383,12 +403,12 @@ impl Silent {
         evicted
     }
 
-    /// The place of a connection that is silent no more; `None` when it was evicted.
+    /// Removes a connection and returns its place. `None` if it was evicted or has left before.
     fn leave(&self, number: u64) -> Option<OwnedSemaphorePermit> {
         self.lock().remove(&number).map(|waiting| waiting.place)
     }
 
-    /// Closes the connection that has been silent longest, for its place.
+    /// Closes the connection that has been silent longest, and returns its place.
     fn evict_oldest(&self) -> Option<OwnedSemaphorePermit> {
         self.lock().pop_first().map(|(_, waiting)| waiting.place)
     }
@@ -422,7 +442,7 @@ impl Claims {
         }
     }
 
-    /// What the peer said when it opened its main lane to us.
+    /// The hello with which the peer opened its main lane to this member.
     pub(super) fn hello(&self, peer: NodeId) -> Option<Hello> {
         let claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         claims.get(&(peer, Lane::Main)).map(|claim| claim.hello.clone())

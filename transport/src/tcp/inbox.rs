@@ -26,6 +26,7 @@ pub(super) struct Inbox {
 struct State {
     events: VecDeque<Event>,
     bytes: usize,
+    /// Whether a batch was refused since the readers were last woken.
     refused: bool,
     closed: bool,
 }
@@ -35,10 +36,11 @@ impl Inbox {
         Self { state: Mutex::default(), readable: Notify::new(), room, events_max, bytes_max }
     }
 
-    /// Cancel safe: the only await is before anything is taken.
+    /// Moves up to `max` events to `events`, and waits for the first. Cancel safe, because it awaits only before it
+    /// takes any.
     pub(super) async fn recv_many(&self, events: &mut Vec<Event>, max: usize) -> usize {
         loop {
-            // Made before the look, so that a `close` between look and await is not lost.
+            // Register before checking, so that a `close` between the check and the await is not lost.
             let readable = self.readable.notified();
             if let Some(taken) = self.take(events, max) {
                 return taken;
@@ -53,22 +55,24 @@ impl Inbox {
         self.room.notify_waiters();
     }
 
-    /// `None` when there is nothing yet.
+    /// Moves up to `max` events to `into`, and returns their number. `None` if the caller must wait.
     fn take(&self, into: &mut Vec<Event>, max: usize) -> Option<usize> {
         let mut state = self.state();
         let taken = max.min(state.events.len());
         if taken == 0 {
             return (max == 0 || state.closed).then_some(0);
         }
+
         let before = into.len();
         into.extend(state.events.drain(..taken));
-        let bytes: usize = into.iter().skip(before).map(weight).sum();
+        let bytes: usize = into.iter().skip(before).map(frame_bytes).sum();
         state.bytes -= bytes;
-        let roomy = state.events.len() <= self.events_max / 2 && state.bytes <= self.bytes_max / 2;
-        let wake = state.refused && roomy;
+        let is_half_empty = state.events.len() <= self.events_max / 2 && state.bytes <= self.bytes_max / 2;
+        let wake = state.refused && is_half_empty;
         if wake {
             state.refused = false;
         }
+
         let more = !state.events.is_empty();
         drop(state);
         if wake {
@@ -97,8 +101,9 @@ impl EventSink for Inbox {
             state.refused = true;
             return false;
         }
+
         let empty = state.events.is_empty();
-        state.bytes += events.iter().map(weight).sum::<usize>();
+        state.bytes += events.iter().map(frame_bytes).sum::<usize>();
         state.events.extend(events.drain(..));
         drop(state);
         if empty {
@@ -108,7 +113,7 @@ impl EventSink for Inbox {
     }
 }
 
-fn weight(event: &Event) -> usize {
+fn frame_bytes(event: &Event) -> usize {
     match event {
         Event::Frame { frame, .. } => frame.len(),
         _ => 0,

@@ -1,4 +1,7 @@
 //! The [`Network`] that gives a member a [`TcpTransport`].
+//!
+//! A member knows only the [`Network`] trait and its own identity. This type adds the operator's settings, and turns
+//! both into a [`TcpConfig`].
 
 use std::error::Error;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! The sending half. One task per peer and lane connects, performs the handshake, writes batches and reconnects.
 //!
-//! 1. One connection a lane at a time; a lane's frames leave in the order of [`LaneQueue::fill`].
+//! 1. A lane has one connection at a time. Its frames leave in the order of [`LaneQueue::fill`].
 //! 2. The writer also reads, because an end of the stream is the only way to hear that the peer closed it.
 //! 3. A draining lane dials only for frames that it already accepted. It writes them, closes its half, and waits for
 //!    the peer to close, which shows that the peer has read everything.
@@ -35,43 +35,45 @@ const FORMING_FAILURES: u32 = 8;
 /// Pieces given to one system call.
 const SLICES_MAX: usize = 64;
 
-/// One known peer: where it is, what waits for it, what went wrong last.
+/// One known peer, shared by the senders and its two lane tasks.
 pub(super) struct Peer {
     pub(super) id: NodeId,
     pub(super) control: watch::Sender<LaneControl>,
     pub(super) main: LaneQueue,
     pub(super) bulk: LaneQueue,
-    pub(super) met: Mutex<Option<Hello>>,
+    /// The peer's reply to the last successful handshake.
+    pub(super) last_hello: Mutex<Option<Hello>>,
     pub(super) last_error: Mutex<Option<Arc<DialError>>>,
     pub(super) sends_failed: AtomicU64,
 }
 
-/// What a peer's two lanes are told.
+/// The transport's instructions to a peer's two lane tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LaneControl {
     pub(super) addr: String,
     pub(super) stop: Stop,
 }
 
+/// Whether and when the lane tasks must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     No,
-    /// After what was accepted is written.
+    /// After the accepted frames are written.
     Drained,
     Now,
 }
 
-/// Why a connection, or the attempt at one, was over.
+/// Why a connection, or the attempt to open one, has ended.
 enum End {
-    /// The peer closed it.
+    /// The peer closed the connection, or the dial failed.
     Closed,
     Io(io::Error),
     /// The peer took nothing for `stall_ms`.
     Stalled,
     /// Everything accepted was written and the peer has read it.
     Drained,
-    /// Orders changed.
-    Ordered,
+    /// The [`LaneControl`] has changed.
+    Interrupted,
 }
 
 impl fmt::Display for End {
@@ -81,7 +83,7 @@ impl fmt::Display for End {
             Self::Io(error) => error.fmt(f),
             Self::Stalled => f.write_str("write timed out: the peer is not reading"),
             Self::Drained => f.write_str("drained"),
-            Self::Ordered => f.write_str("peer moved, removed, or shutting down"),
+            Self::Interrupted => f.write_str("peer moved, removed, or shutting down"),
         }
     }
 }
@@ -94,15 +96,15 @@ impl Peer {
         }
     }
 
-    fn note(&self, met: Result<Hello, Arc<DialError>>) {
-        let (hello, error) = match met {
-            Ok(hello) => (Some(hello), None),
-            Err(error) => (None, Some(error)),
-        };
-        if hello.is_some() {
-            *self.met.lock().unwrap_or_else(PoisonError::into_inner) = hello;
+    /// Records the result of a dial.
+    fn record_dial(&self, met: Result<Hello, Arc<DialError>>) {
+        match met {
+            Ok(hello) => {
+                *self.last_hello.lock().unwrap_or_else(PoisonError::into_inner) = Some(hello);
+                *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            }
+            Err(error) => *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error),
         }
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
     }
 }
 
@@ -113,53 +115,56 @@ pub(super) struct LaneTask {
     lane: Lane,
     control: watch::Receiver<LaneControl>,
     jitter: Jitter,
+    /// The number of dials that have failed in a row. It sets the backoff.
     failures: u32,
-    /// The last failure told to the operator; the same one again is told quietly.
-    told: Option<&'static str>,
+    /// The label of the last failure that was logged as a warning. Repeats of it are logged at `debug`.
+    warned: Option<&'static str>,
 }
 
 impl LaneTask {
     pub(super) fn new(shared: Arc<Shared>, peer: Arc<Peer>, lane: Lane) -> Self {
         let control = peer.control.subscribe();
         let jitter = Jitter(shared.config.seed ^ peer.id.0.rotate_left(17) ^ (lane as u64));
-        Self { shared, peer, lane, control, jitter, failures: 0, told: None }
+        Self { shared, peer, lane, control, jitter, failures: 0, warned: None }
     }
 
+    /// Dials, writes and dials again, until the transport stops the lane.
     pub(super) async fn run(mut self) {
         loop {
-            let now = self.control.borrow_and_update().clone();
-            let over = match now.stop {
+            let control = self.control.borrow_and_update().clone();
+            let must_stop = match control.stop {
                 Stop::No => false,
                 Stop::Drained => !self.queue().has_frames(),
                 Stop::Now => true,
             };
-            if over {
+            if must_stop {
                 break;
             }
-            if self.lane == Lane::Bulk && !self.wanted(&now.addr).await {
+            if self.lane == Lane::Bulk && !self.wait_for_frame(&control.addr).await {
                 continue;
             }
-            let end = self.dial_and_write(&now.addr).await;
+            let end = self.dial_and_write(&control.addr).await;
             let dropped = self.queue().enter(Phase::Down);
             self.shared.stats.frames_dropped.add(dropped);
             match end {
-                // A change of orders is looked at without a pause.
-                End::Ordered | End::Drained => {}
-                _ => self.pause(&now.addr).await,
+                // New instructions take effect without a backoff.
+                End::Interrupted | End::Drained => {}
+                _ => self.pause(&control.addr).await,
             }
             if self.lane == Lane::Bulk {
                 self.queue().enter(Phase::Parked);
             }
         }
-        self.shared.stats.frames_dropped.add(self.queue().enter(Phase::Down));
+        let dropped = self.queue().enter(Phase::Down);
+        self.shared.stats.frames_dropped.add(dropped);
     }
 
     fn queue(&self) -> &LaneQueue {
         self.peer.queue(self.lane)
     }
 
-    /// Bulk only: waits for a first frame. False when orders changed before there was one.
-    async fn wanted(&mut self, addr: &str) -> bool {
+    /// Waits for the bulk lane's first frame. Returns false if the instructions change before it comes.
+    async fn wait_for_frame(&mut self, addr: &str) -> bool {
         while !self.queue().has_frames() {
             let queue = self.peer.queue(self.lane);
             tokio::select! {
@@ -177,11 +182,11 @@ impl LaneTask {
             () = interrupted(&mut self.control, addr, match self.lane {
                 Lane::Main => StopOn::Drain,
                 Lane::Bulk => StopOn::NowOnly,
-            }) => return End::Ordered,
+            }) => return End::Interrupted,
         };
         let stream = match dialled {
             Ok((stream, hello)) => {
-                self.peer.note(Ok(hello));
+                self.peer.record_dial(Ok(hello));
                 stream
             }
             Err(error) => {
@@ -192,7 +197,7 @@ impl LaneTask {
         info!(peer = %self.peer.id, lane = ?self.lane, addr, "link to peer up");
         self.shared.stats.connects.add(1);
         self.failures = 0;
-        self.told = None;
+        self.warned = None;
         let end = self.write_until_end(stream, addr).await;
         info!(peer = %self.peer.id, lane = ?self.lane, addr, reason = %end, "link to peer down");
         end
@@ -204,16 +209,17 @@ impl LaneTask {
         let error = Arc::new(error);
         let cause = std::error::Error::source(&*error).map(ToString::to_string).unwrap_or_default();
         // A peer that is just forming, joining or coming back under another id is not ready for a moment.
-        let soon = self.failures <= FORMING_FAILURES && matches!(error.label(), "no_cluster" | "wrong_node");
-        if soon || self.told == Some(error.label()) {
+        let is_expected = self.failures <= FORMING_FAILURES && matches!(error.label(), "no_cluster" | "wrong_node");
+        if is_expected || self.warned == Some(error.label()) {
             debug!(peer = %self.peer.id, addr, %error, cause, "peer still not reached");
         } else {
             warn!(peer = %self.peer.id, addr, %error, cause, "cannot reach peer; retrying");
-            self.told = Some(error.label());
+            self.warned = Some(error.label());
         }
-        self.peer.note(Err(error));
+        self.peer.record_dial(Err(error));
     }
 
+    /// Writes batches from the queue until the connection ends.
     async fn write_until_end(&mut self, stream: Box<dyn Pipe>, addr: &str) -> End {
         let stall = Duration::from_millis(self.shared.config.stall_ms);
         let socket = Arc::new(SharedSocket::new(stream));
@@ -225,7 +231,7 @@ impl LaneTask {
             let rest = queue.fill(&mut taken);
             if taken.is_empty() && rest.is_none() {
                 if self.control.borrow().stop == Stop::Drained {
-                    queue.let_go();
+                    queue.stop_direct_writes();
                     return socket.close().await.map_or_else(End::Io, |()| End::Drained);
                 }
                 tokio::select! {
@@ -233,7 +239,7 @@ impl LaneTask {
                     closed = socket.closed() => return closed.map_or_else(End::Io, |()| End::Closed),
                     () = interrupted(&mut self.control, addr, StopOn::Drain) => {
                         if self.control.borrow().stop != Stop::Drained {
-                            return End::Ordered;
+                            return End::Interrupted;
                         }
                     }
                 }
@@ -250,7 +256,7 @@ impl LaneTask {
                 },
                 () = interrupted(&mut self.control, addr, StopOn::NowOnly) => {
                     self.shared.stats.frames_dropped.add(frames);
-                    return End::Ordered;
+                    return End::Interrupted;
                 }
             }
             self.shared.stats.batches_sent.add(1);
@@ -259,6 +265,7 @@ impl LaneTask {
         }
     }
 
+    /// Waits for the exponential backoff, or until the instructions change.
     async fn pause(&mut self, addr: &str) {
         let config = &self.shared.config;
         let doubled = config.backoff_ms_min.saturating_mul(1 << self.failures.saturating_sub(1).min(20));
@@ -279,9 +286,9 @@ async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(
     Ok((stream, theirs))
 }
 
-/// Has the kernel give up on a peer that acknowledges nothing. Its own limit is some fifteen minutes, and a partition
-/// that heals would be noticed only at its next, ever later, retry.
-pub(super) fn watch_for_death(stream: &TcpStream, within: Duration) {
+/// Makes the kernel close a connection whose peer acknowledges nothing for `within`. With its default of about fifteen
+/// minutes, a healed partition would be noticed only at the next of ever rarer retransmissions.
+pub(super) fn set_tcp_timeouts(stream: &TcpStream, within: Duration) {
     let socket = SockRef::from(stream);
     let probing = socket2::TcpKeepalive::new().with_time(within).with_interval(within);
     // Either may be missing on some system; the connection then only dies later.
@@ -294,23 +301,24 @@ pub(super) fn watch_for_death(stream: &TcpStream, within: Duration) {
     }
 }
 
+/// Which kinds of [`Stop`] interrupt a wait.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopOn {
     Drain,
     NowOnly,
 }
 
-/// Returns when the orders no longer are: serve `addr`. Cancel safe: it looks again each time.
+/// Returns when the lane must stop, or the peer's address is no longer `addr`. Cancel safe.
 async fn interrupted(control: &mut watch::Receiver<LaneControl>, addr: &str, stop_on: StopOn) {
     loop {
         {
-            let now = control.borrow_and_update();
-            let stop = match now.stop {
+            let control = control.borrow_and_update();
+            let stop = match control.stop {
                 Stop::No => false,
                 Stop::Drained => stop_on == StopOn::Drain,
                 Stop::Now => true,
             };
-            if stop || now.addr != addr {
+            if stop || control.addr != addr {
                 return;
             }
         }
@@ -333,7 +341,7 @@ async fn write(socket: &SharedSocket, batch: &mut Batch, stall: Duration) -> Res
     timeout(stall, socket.flush()).await.map_err(|_| End::Stalled)?.map_err(End::Io)
 }
 
-/// What one vectored write is made of: headers with the small frames beside them, and large frames where they lie.
+/// The slices of a vectored write. Headers and small payloads are copied together, and large payloads are shared.
 #[derive(Default)]
 struct Batch {
     pieces: VecDeque<Bytes>,
@@ -342,10 +350,13 @@ struct Batch {
 }
 
 impl Batch {
-    /// Takes in the `rest` of a frame, then whole frames.
+    /// Fills the empty batch with the `rest` of a partly written frame, then with whole frames.
     fn load(&mut self, rest: Option<Bytes>, frames: &mut Vec<(Channel, FrameParts)>) {
         debug_assert!(self.pieces.is_empty());
-        self.pieces.extend(rest.filter(|rest| !rest.is_empty()));
+        if let Some(rest) = rest.filter(|rest| !rest.is_empty()) {
+            self.pieces.push_back(rest);
+        }
+
         let copy =
             |frame: &FrameParts| frame.slices().map(<[u8]>::len).filter(|len| *len < COPY_BYTES_MAX).sum::<usize>();
         self.copied.reserve(frames.iter().map(|(_, f)| FRAME_HEADER_BYTES + copy(f)).sum());
@@ -353,13 +364,17 @@ impl Batch {
             self.copied.extend_from_slice(&header_of(channel, frame.len(), frame.slices()));
             frame.split(|slice| {
                 if slice.len() < COPY_BYTES_MAX {
-                    return self.copied.extend_from_slice(&slice);
+                    self.copied.extend_from_slice(&slice);
+                    return;
                 }
                 // Nothing lies between two sections of an entry. An empty piece could look like a closed socket.
-                self.pieces.extend((!self.copied.is_empty()).then(|| self.copied.split().freeze()));
+                if !self.copied.is_empty() {
+                    self.pieces.push_back(self.copied.split().freeze());
+                }
                 self.pieces.push_back(slice);
             });
         }
+
         if !self.copied.is_empty() {
             self.pieces.push_back(self.copied.split().freeze());
         }

@@ -1,4 +1,5 @@
-//! What waits to be written on one lane: a bounded queue for each channel, drained in batches.
+//! The frames that wait to be written on one lane: a bounded queue for each channel, drained in batches. Senders push
+//! frames from any thread, and the lane's task in `outbound`, the *writer*, takes them.
 //!
 //! ```text
 //! Down ── dial ──► Dialing ── handshake ──► Open ── connection ends ──► Down      (main)
@@ -23,9 +24,9 @@ use super::frame::{FRAME_HEADER_BYTES, encode_header};
 use super::socket::SharedSocket;
 use crate::{Channel, FrameParts, Lane, SendError};
 
-/// Bytes one channel may put into one batch; one frame at least.
+/// The bytes that one channel may add to one batch. It always adds at least one frame.
 const SHARE_BYTES: usize = 128 << 10;
-/// Largest frame that its pusher writes itself: copying it takes a few microseconds.
+/// The largest frame that a sender writes to the socket itself. Copying it takes a few microseconds.
 const DIRECT_BYTES_MAX: usize = 16 << 10;
 
 pub(super) struct LaneQueue {
@@ -37,9 +38,11 @@ pub(super) struct LaneQueue {
     pub(super) ready: Notify,
 }
 
+/// The state of a lane's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Down,
+    /// The bulk lane has no connection, and dials when a frame arrives.
     Parked,
     Dialing,
     Open,
@@ -51,7 +54,7 @@ struct State {
     idle: bool,
     /// The open connection, for frames that find the writer idle.
     socket: Option<Arc<SharedSocket>>,
-    /// What the socket did not take of such a frame: to be written before anything else. Never while `idle`.
+    /// The unwritten end of a directly written frame, which must go out before anything else. Never set while `idle`.
     rest: Option<Bytes>,
     waiting: [Waiting; Channel::ALL.len()],
 }
@@ -84,21 +87,23 @@ impl LaneQueue {
     }
 
     /// Ends direct writes, so that the writer can close the socket.
-    pub(super) fn let_go(&self) {
+    pub(super) fn stop_direct_writes(&self) {
         self.state().socket = None;
     }
 
-    /// Takes a frame in, or gives it back. Says how many bytes it wrote at once, if it did.
+    /// Queues a frame or writes it directly. Returns the number of bytes if all were written directly.
     pub(super) fn push(&self, channel: Channel, frame: impl Into<FrameParts>) -> Result<Option<usize>, SendError> {
-        let (mut frame, mut state) = (frame.into(), self.state());
-        let takes = match state.phase {
+        let mut frame = frame.into();
+        let mut state = self.state();
+        let accepts_frames = match state.phase {
             Phase::Open => true,
             Phase::Parked | Phase::Dialing => self.lane == Lane::Bulk,
             Phase::Down => false,
         };
-        if !takes {
+        if !accepts_frames {
             return Err(SendError::NotConnected(frame.into_bytes()));
         }
+
         if state.idle
             && frame.len() <= DIRECT_BYTES_MAX
             && let Some(socket) = &state.socket
@@ -116,13 +121,15 @@ impl LaneQueue {
                 Written::Nothing => frame = whole.into(),
             }
         }
+
         let Some(waiting) = state.waiting.get_mut(channel as usize) else {
             return Err(SendError::NotConnected(frame.into_bytes()));
         };
-        let crowded = !waiting.frames.is_empty() && waiting.bytes + frame.len() > self.bytes_max;
-        if crowded || waiting.frames.len() >= self.frames_max {
+        let exceeds_bytes = !waiting.frames.is_empty() && waiting.bytes + frame.len() > self.bytes_max;
+        if exceeds_bytes || waiting.frames.len() >= self.frames_max {
             return Err(SendError::Full(frame.into_bytes()));
         }
+
         waiting.bytes += frame.len();
         waiting.frames.push_back(frame);
         let wake = std::mem::take(&mut state.idle);
@@ -133,8 +140,8 @@ impl LaneQueue {
         Ok(None)
     }
 
-    /// Moves the next batch into `batch` and gives out the rest of a frame that must be written before it; when there
-    /// is neither, marks the writer idle: it must await `ready`.
+    /// Moves the next batch into `batch`, and returns the rest of a frame that must be written before it. If there is
+    /// neither, marks the writer as idle, and it must await `ready`.
     #[must_use]
     pub(super) fn fill(&self, batch: &mut Vec<(Channel, FrameParts)>) -> Option<Bytes> {
         let mut state = self.state();
@@ -154,16 +161,15 @@ impl LaneQueue {
         rest
     }
 
-    /// Whether anything waits; marks the writer idle when not.
+    /// Whether anything waits. If not, marks the writer as idle.
     pub(super) fn has_frames(&self) -> bool {
         let mut state = self.state();
-        let some = state.rest.is_some() || state.waiting.iter().any(|w| !w.frames.is_empty());
-        state.idle = !some;
-        some
+        let has_frames = state.rest.is_some() || state.waiting.iter().any(|w| !w.frames.is_empty());
+        state.idle = !has_frames;
+        has_frames
     }
 
-    /// Enters a phase. Every phase that takes no frames, or no longer can deliver them, drops what waits; returns how
-    /// many frames that were.
+    /// Enters a phase. [`Phase::Down`] drops the waiting frames. Returns how many were dropped.
     pub(super) fn enter(&self, phase: Phase) -> usize {
         let mut state = self.state();
         state.phase = phase;
@@ -186,11 +192,11 @@ impl LaneQueue {
 
 /// What became of a frame that was to be written at once.
 enum Written {
-    /// All of it is with the system, so many bytes.
+    /// The kernel has all of the frame, with this many bytes.
     Whole(usize),
-    /// This is left. It is empty if TLS accepted the whole frame but still needs a flush.
+    /// These bytes are left. They are empty if TLS accepted the whole frame but still needs a flush.
     Part(Bytes),
-    /// Nothing was: the socket is full, or broken, which its writer will find out.
+    /// The socket is full or broken. The writer will find out which.
     Nothing,
 }
 

@@ -1,6 +1,6 @@
 //! An outbound connection, shared by the lane's task and the senders that write small frames directly.
 //!
-//! 1. The lock is held for one non-blocking call, and no other lock is taken under it.
+//! 1. The lock is kept for one non-blocking call, and no other lock is taken under it.
 //! 2. Senders write only while the task is idle, so they never replace the waker of a pending write.
 
 use std::future::poll_fn;
@@ -42,7 +42,8 @@ impl SharedSocket {
         self.closed().await
     }
 
-    /// The peer sends nothing after its hello, so any input also ends the connection. Cancel safe.
+    /// Returns when the peer closes the connection. The peer sends nothing after its hello, so any input ends it too.
+    /// Cancel safe.
     pub(super) async fn closed(&self) -> io::Result<()> {
         poll_fn(|cx| self.lock().as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0]))).await
     }

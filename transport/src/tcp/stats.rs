@@ -1,4 +1,6 @@
-//! Counters of one transport. Hot ones are relaxed atomics; reasons, which are rare, share a small map.
+//! The live counters of one TCP transport, which [`Counters::read`] copies into a [`TransportStats`].
+//!
+//! Frequent events are relaxed atomics. Failures are rare, so they are counted by reason in a small map under a lock.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,7 @@
 //! One type for plain and encrypted connections, so that the code above it is compiled once.
+//!
+//! [`Stream`] serves both the connections between members and, in other crates, those of clients. [`Security`] chooses
+//! between plain TCP and mutual TLS for members.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;

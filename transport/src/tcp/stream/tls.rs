@@ -92,7 +92,8 @@ pub(super) fn encrypt(session: &mut Session, pieces: &[IoSlice<'_>]) -> io::Resu
     }
 }
 
-/// Saves system calls: rustls asks for only 4 KiB at a time. Unlike a `BufReader`, it holds no memory while idle.
+/// A socket with a read buffer. It saves system calls, because rustls asks for only 4 KiB at a time. Unlike a
+/// `BufReader`, it uses no memory while idle.
 #[derive(Debug)]
 pub(super) struct ReadAhead {
     pub(super) socket: TcpStream,
@@ -107,6 +108,7 @@ impl ReadAhead {
     /// Leaves the buffer empty only at the end of the stream.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.buffer.is_empty() {
+            // The buffer is taken out, so that it is freed if the socket is not ready.
             let mut buffer = std::mem::take(&mut self.buffer);
             ready!(self.socket.poll_read_ready(cx))?;
             buffer.reserve(READ_AHEAD_BYTES);

@@ -200,6 +200,7 @@ impl<M: Machine + 'static> Driver<M> {
         Ok(handle)
     }
 
+    /// Starts the log and read threads, and collects what the machine's thread or task owns.
     fn runner(
         self,
         machine: M,
@@ -211,11 +212,12 @@ impl<M: Machine + 'static> Driver<M> {
         let stats = Arc::new(stats::Counters::default());
         let completions = Arc::clone(&inbox);
         let deliver: log_thread::Deliver = Arc::new(move |completion| completions.complete(completion.into()));
-        let (tell, count) = (Arc::clone(&deliver), Arc::clone(&stats));
+        let log_stats = Arc::clone(&stats);
         let log_side = if log.writer.is_immediate() {
-            inline_log::LogSide::Here(inline_log::InlineLog::new(log.writer, count, inbox.aborted()))
+            inline_log::LogSide::Inline(inline_log::InlineLog::new(log.writer, log_stats, inbox.aborted()))
         } else {
-            let thread = log_thread::LogThread::spawn(&config, log.writer, tell, count, inbox.aborted())?;
+            let thread =
+                log_thread::LogThread::spawn(&config, log.writer, Arc::clone(&deliver), log_stats, inbox.aborted())?;
             inline_log::LogSide::Thread(thread)
         };
         let reads = read_thread::ReadThread::spawn(&config, log.reader, deliver)?;

@@ -1,4 +1,6 @@
-//! The embedder's handle to a driver: submits requests and reports the exit.
+//! The embedder's handle to a running driver: it submits requests, stops the driver and reports how it ended.
+//!
+//! Requests go into the driver's `inbox`. The exit arrives through a watch channel, after the log is closed.
 
 use std::fmt;
 use std::pin::pin;
@@ -13,16 +15,16 @@ use super::inbox::{EventSink, Inbox, PushEvent, Refused};
 use super::log::LogError;
 use super::stats::{Counters, DriverStats};
 
-/// Events the pump moves at once.
+/// The limit on events that [`DriverHandle::pump`] moves at once.
 const PUMP_EVENTS: usize = 256;
 
 /// How a driver ended.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DriverExit {
-    /// It was stopped, and everything accepted was stepped and made durable.
+    /// The driver was stopped, and everything that it accepted was processed and made durable.
     Stopped,
-    /// It was aborted, or the drain timeout expired. Durable state is intact.
+    /// The driver was aborted, or the drain timeout expired. Durable state is intact.
     StoppedEarly,
     /// The log failed, and nothing was written afterwards. Restart and reopen the log to recover.
     Poisoned(LogError),

@@ -54,18 +54,24 @@ type Reply<T> = oneshot::Sender<Result<T, CallError>>;
 
 /// The calls that wait for an answer.
 struct Waiting<A: App> {
-    /// The last token given out.
+    /// The last token that was issued.
     token: u64,
-    /// The driver has stopped.
-    over: bool,
+    /// Whether the driver has stopped, so that new calls fail.
+    is_stopped: bool,
     commands: BTreeMap<Token, Reply<A::Response>>,
-    questions: BTreeMap<Token, Reply<A::Answer>>,
+    queries: BTreeMap<Token, Reply<A::Answer>>,
     changes: BTreeMap<Token, Reply<()>>,
 }
 
 impl<A: App> Default for Waiting<A> {
     fn default() -> Self {
-        Self { token: 0, over: false, commands: BTreeMap::new(), questions: BTreeMap::new(), changes: BTreeMap::new() }
+        Self {
+            token: 0,
+            is_stopped: false,
+            commands: BTreeMap::new(),
+            queries: BTreeMap::new(),
+            changes: BTreeMap::new(),
+        }
     }
 }
 
@@ -95,10 +101,11 @@ where
             output => lock(&answers).answer(output),
         };
         let handle = Driver::spawn(replica, log, transport, sink, config)?;
-        let (ended, left) = (handle.clone(), Arc::clone(&waiting));
+        let driver = handle.clone();
+        let unanswered = Arc::clone(&waiting);
         tokio::spawn(async move {
-            ended.exited().await;
-            lock(&left).end();
+            driver.exited().await;
+            lock(&unanswered).end();
         });
         Ok(Self { handle, waiting, role, protocol: std::marker::PhantomData })
     }
@@ -124,7 +131,7 @@ where
     /// # Cancel safety
     /// Cancel safe.
     pub async fn read(&self, query: A::Query) -> Result<A::Answer, CallError> {
-        self.call(|waiting| &mut waiting.questions, |token| ReplicaRequest::Read { token, query }).await
+        self.call(|waiting| &mut waiting.queries, |token| ReplicaRequest::Read { token, query }).await
     }
 
     /// Changes the configuration or transfers leadership.
@@ -151,7 +158,7 @@ where
         known.ok().and_then(|role| role.as_ref()?.leader).ok_or(CallError::Stopped)
     }
 
-    /// Stops it, and waits until everything it accepted is durable.
+    /// Stops the replica, and waits until everything that it accepted is durable.
     pub async fn stop(&self) -> DriverExit {
         self.handle.stop();
         self.handle.exited().await
@@ -175,12 +182,13 @@ where
 }
 
 impl<A: App> Waiting<A> {
+    /// Registers a call in the map that `queue` selects, and returns its token.
     fn enter<T>(
         &mut self,
         queue: impl FnOnce(&mut Self) -> &mut BTreeMap<Token, Reply<T>>,
         reply: Reply<T>,
     ) -> Result<Token, CallError> {
-        if self.over {
+        if self.is_stopped {
             return Err(CallError::Stopped);
         }
         self.token += 1;
@@ -196,7 +204,7 @@ impl<A: App> Waiting<A> {
             ReplicaOutput::Lost { token } => reply(&mut self.commands, token, Err(CallError::Lost)),
             ReplicaOutput::Unknown { token } => reply(&mut self.commands, token, Err(CallError::Unknown)),
             ReplicaOutput::Answer { token, answer } => {
-                reply(&mut self.questions, token, answer.map_err(CallError::from));
+                reply(&mut self.queries, token, answer.map_err(CallError::from));
             }
             ReplicaOutput::Admin { token, outcome } => {
                 reply(&mut self.changes, token, outcome.map_err(CallError::from));
@@ -207,7 +215,7 @@ impl<A: App> Waiting<A> {
 
     /// Drops the reply channels, so that waiting callers get an error.
     fn end(&mut self) {
-        *self = Self { token: self.token, over: true, ..Self::default() };
+        *self = Self { token: self.token, is_stopped: true, ..Self::default() };
     }
 }
 
@@ -218,7 +226,7 @@ fn reply<T>(waiting: &mut BTreeMap<Token, Reply<T>>, token: Token, outcome: Resu
     }
 }
 
-/// Ignores poisoning, because each change is a single insert or remove.
+/// Locks the waiting calls. Ignores poisoning, because each change is a single insert or remove.
 fn lock<A: App>(waiting: &Mutex<Waiting<A>>) -> MutexGuard<'_, Waiting<A>> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! The machine's inbox: three bounded queues under one lock, with one consumer.
+//! The machine's inbox: three bounded queues under one lock. The log threads, the transport and the embedder fill it,
+//! and the machine's thread or task takes one batch per turn.
 //!
 //! *Completions* of writes and reads are always accepted, because the machine's own requests bound them. *Frames* are
 //! bounded by count and bytes; the pump waits, and a push is refused. *Requests* are bounded by a semaphore, which
@@ -22,6 +23,7 @@ use super::DriverConfig;
 use super::neighbours::{Help, Neighbours};
 use crate::MachineInput;
 
+/// Why a request was not queued. Each variant returns the request.
 pub(crate) enum Refused<R> {
     Full(R),
     Closed(R),
@@ -32,9 +34,9 @@ pub(crate) enum Refused<R> {
 pub(crate) enum Phase {
     /// All inputs are accepted.
     Open,
-    /// Completions only: the machine drains.
+    /// Only completions are accepted, while the machine finishes the queued inputs.
     Stopping,
-    /// Like `Stopping`, but queued inputs are dropped.
+    /// Only completions are accepted, and the queued inputs are dropped.
     Aborting,
     /// No input is accepted.
     Closed,
@@ -42,6 +44,7 @@ pub(crate) enum Phase {
 
 pub(crate) struct Inbox<R> {
     state: Mutex<State<R>>,
+    /// Wakes the machine's thread.
     wake: Condvar,
     /// One permit per free place for a request.
     places: Semaphore,
@@ -49,7 +52,7 @@ pub(crate) struct Inbox<R> {
     frames_taken: Notify,
     frames_max: usize,
     frame_bytes_max: usize,
-    /// Set by an abort; the log thread looks at it before each write.
+    /// Set by an abort. The log checks it before each write.
     aborted: Arc<AtomicBool>,
     /// Called when frames are taken again after a push was refused.
     on_room: OnceLock<RoomFn>,
@@ -79,24 +82,25 @@ struct State<R> {
 
 /// How a sleeping machine is woken.
 pub(crate) enum Sleeper {
-    /// It waits for [`Inbox::wake`].
+    /// A thread that waits on [`Inbox::wake`].
     Thread,
     /// A task, whose turns a neighbour may run instead.
     Task { waker: Waker, help: Arc<dyn Help> },
-    /// It drains, and waits for a completion.
+    /// A task that is stopping, and waits for a completion.
     Drainer(Waker),
 }
 
+/// The result of [`Inbox::take_or_sleep`].
 pub(crate) enum Taken {
     /// The inbox is empty, and the sleeper is registered.
     Nothing,
     /// Inputs are waiting, but the task yields first.
     Paused,
-    /// `requests` counts the requests among the inputs.
+    /// Inputs were taken, of which `requests` are requests.
     Inputs { phase: Phase, requests: usize },
 }
 
-/// Above this size, the machine's own task is woken.
+/// With more queued frame bytes than this, the machine's own task is woken, and no neighbour runs its turn.
 const NEIGHBOUR_BYTES_MAX: usize = 4 << 10;
 
 impl<R> fmt::Debug for Inbox<R> {
@@ -134,12 +138,12 @@ impl<R: Send + 'static> Inbox<R> {
         }
     }
 
-    /// Set once no further write may be begun.
+    /// The flag that is set once no further write may begin.
     pub(crate) fn aborted(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.aborted)
     }
 
-    /// Sets what tells a pushing transport that there is room again; the first one counts.
+    /// Sets the callback that tells a pushing transport that there is room again. Only the first call has an effect.
     pub(crate) fn on_room(&self, room: RoomFn) {
         drop(self.on_room.set(room));
     }
@@ -172,7 +176,7 @@ impl<R: Send + 'static> Inbox<R> {
         Ok(())
     }
 
-    /// Takes a completion; a closed inbox drops it.
+    /// Queues the completion of a write or read. A closed inbox drops it.
     pub(crate) fn complete(&self, input: MachineInput<R>) {
         let mut state = self.lock();
         if state.phase != Phase::Closed {
@@ -181,12 +185,12 @@ impl<R: Send + 'static> Inbox<R> {
         }
     }
 
-    /// Takes no further request or frame.
+    /// Rejects further requests and frames.
     pub(crate) fn stop(&self) {
         self.end(Phase::Stopping);
     }
 
-    /// Takes no further request or frame, and steps none that waits. No further write is begun.
+    /// Rejects further requests and frames, skips the queued ones, and prevents further writes.
     pub(crate) fn abort(&self) {
         self.aborted.store(true, Ordering::Release);
         self.end(Phase::Aborting);
@@ -214,8 +218,8 @@ impl<R: Send + 'static> Inbox<R> {
         drop(forgotten);
     }
 
-    /// Moves what waits to `batch`: all completions, then frames and requests as far as `turn_limit` goes (`None`: it
-    /// does not). Sleeps up to `timeout` if there is nothing to take.
+    /// Moves all completions to `batch`, then frames and requests up to `turn_limit`. Without a limit it moves only
+    /// completions. Sleeps up to `timeout` if there is nothing to take.
     pub(crate) fn take(
         &self,
         turn_limit: Option<TurnLimit>,
@@ -224,7 +228,7 @@ impl<R: Send + 'static> Inbox<R> {
     ) -> Phase {
         let mut state = self.lock();
         let phase = state.phase;
-        if state.is_bare(turn_limit) && phase == Phase::Open && timeout != Some(Duration::ZERO) {
+        if state.has_nothing_to_take(turn_limit) && phase == Phase::Open && timeout != Some(Duration::ZERO) {
             state = self.sleep(state, timeout);
         }
         self.take_from(state, turn_limit, batch).0
@@ -240,7 +244,7 @@ impl<R: Send + 'static> Inbox<R> {
         batch: &mut Vec<MachineInput<R>>,
     ) -> Taken {
         let mut state = self.lock();
-        if state.is_bare(turn_limit) && state.phase == Phase::Open {
+        if state.has_nothing_to_take(turn_limit) && state.phase == Phase::Open {
             state.sleeper = Some(sleeper());
             return Taken::Nothing;
         }
@@ -252,7 +256,7 @@ impl<R: Send + 'static> Inbox<R> {
         Taken::Inputs { phase, requests }
     }
 
-    /// Waits for a completion: while the machine drains.
+    /// Ready once a completion is queued. For a task that is stopping.
     pub(crate) fn poll_completion(&self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.lock();
         if !state.completions.is_empty() {
@@ -262,6 +266,7 @@ impl<R: Send + 'static> Inbox<R> {
         Poll::Pending
     }
 
+    /// Moves inputs to `batch`. Returns the phase and the number of requests among them.
     fn take_from(
         &self,
         mut state: MutexGuard<'_, State<R>>,
@@ -274,17 +279,24 @@ impl<R: Send + 'static> Inbox<R> {
         for _ in 0..frames {
             let Some(event) = state.frames.pop_front() else { break };
             state.frame_bytes -= event_bytes(&event);
-            batch.extend(input_of(event));
+            if let Some(input) = input_of(event) {
+                batch.push(input);
+            }
         }
+
         let requests = state.requests.len().min(each_max);
         batch.extend(state.requests.drain(..requests).map(MachineInput::Request));
         let phase = state.phase;
-        let refused = frames > 0 && std::mem::take(&mut state.frames_refused);
+        let has_room_again = frames > 0 && state.frames_refused;
+        if has_room_again {
+            state.frames_refused = false;
+        }
         drop(state);
         if requests > 0 {
             self.places.add_permits(requests);
         }
-        if refused {
+
+        if has_room_again {
             self.frames_taken.notify_one();
             if let Some(room) = self.on_room.get() {
                 room.0();
@@ -299,7 +311,7 @@ impl<R: Send + 'static> Inbox<R> {
         state.completions.is_empty() && state.frames.is_empty() && state.requests.is_empty()
     }
 
-    /// Sleeps until a completion comes, at most `timeout`: while the machine drains.
+    /// Sleeps until a completion is queued, at most for `timeout`. For a thread that is stopping.
     pub(crate) fn wait_completion(&self, timeout: Duration) {
         let state = self.lock();
         if state.completions.is_empty() {
@@ -322,11 +334,12 @@ impl<R: Send + 'static> Inbox<R> {
     }
 
     fn unlock_and_wake(&self, mut state: MutexGuard<'_, State<R>>) {
-        let (sleeper, small) = (state.sleeper.take(), state.frame_bytes <= NEIGHBOUR_BYTES_MAX);
+        let sleeper = state.sleeper.take();
+        let is_small = state.frame_bytes <= NEIGHBOUR_BYTES_MAX;
         drop(state);
         match sleeper {
             Some(Sleeper::Thread) => self.wake.notify_one(),
-            Some(Sleeper::Task { waker, help }) if small => {
+            Some(Sleeper::Task { waker, help }) if is_small => {
                 if let Some((_, waker)) = Neighbours::offer((help, waker)) {
                     waker.wake();
                 }
@@ -336,14 +349,15 @@ impl<R: Send + 'static> Inbox<R> {
         }
     }
 
-    /// Ignores poisoning, because a panic would leave the queues consistent.
+    /// Locks the queues. Ignores poisoning, because a panic would leave them consistent.
     fn lock(&self) -> MutexGuard<'_, State<R>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl<R> State<R> {
-    fn is_bare(&self, turn_limit: Option<TurnLimit>) -> bool {
+    /// Whether a turn with this limit would get no input.
+    fn has_nothing_to_take(&self, turn_limit: Option<TurnLimit>) -> bool {
         self.completions.is_empty() && (turn_limit.is_none() || (self.frames.is_empty() && self.requests.is_empty()))
     }
 }
@@ -365,7 +379,7 @@ const fn event_bytes(event: &Event) -> usize {
     }
 }
 
-/// An inbox, seen by a transport that does not know the machine.
+/// The side of an inbox that a transport uses. It hides the machine's request type.
 pub(crate) trait PushEvent: Send + Sync + fmt::Debug {
     fn push_all(&self, events: &mut Vec<Event>) -> bool;
     fn is_open(&self) -> bool;
@@ -416,11 +430,11 @@ impl EventSink {
         events.is_empty() || self.inbox.push_all(events)
     }
 
-    /// As [`EventSink::push_all`], waiting while the queue is full. `false`: the driver has stopped, read no more.
+    /// Like [`EventSink::push_all`], but waits while the queue is full. Returns false if the driver has stopped.
     ///
     /// # Cancel safety
     /// Cancel safe: what was not taken is still in `events`.
-    pub async fn push_all_wait(&self, events: &mut Vec<Event>) -> bool {
+    pub(super) async fn push_all_wait(&self, events: &mut Vec<Event>) -> bool {
         loop {
             let taken = self.inbox.frames_taken().notified();
             if self.push_all(events) {

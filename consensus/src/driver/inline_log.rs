@@ -1,7 +1,9 @@
-//! A non-blocking log, written directly on the machine's thread.
+//! The two ways in which a driver writes its log ([`LogSide`]), and the one that needs no thread ([`InlineLog`]).
 //!
-//! 1. Writes are made in the order handed over, and reported in the same turn.
-//! 2. After any error nothing is written any more, as on the log thread.
+//! A log that never blocks, such as one in memory, is written directly on the machine's thread.
+//!
+//! 1. Writes are made in the order of submission, and reported in the same turn.
+//! 2. After any error nothing more is written, as on the log thread.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,41 +19,42 @@ use super::stats::Counters;
 #[derive(Debug)]
 pub(crate) enum LogSide {
     Thread(LogThread),
-    Here(InlineLog),
+    Inline(InlineLog),
 }
 
 impl LogSide {
-    /// Payload bytes handed over and not yet durable.
+    /// The payload bytes that were submitted and are not durable yet.
     pub(crate) fn backlog_bytes(&self) -> usize {
         match self {
             Self::Thread(thread) => thread.backlog_bytes(),
-            Self::Here(_) => 0,
+            Self::Inline(_) => 0,
         }
     }
 
-    /// Whether everything handed over is durable.
+    /// Whether all submitted writes are durable.
     pub(crate) fn is_idle(&self) -> bool {
         match self {
             Self::Thread(thread) => thread.is_idle(),
-            Self::Here(_) => true,
+            Self::Inline(_) => true,
         }
     }
 
-    /// Ends the log, closing it if it may `finish`. Waits for it.
+    /// Ends the log and waits for that. With `finish` it is closed cleanly, otherwise abandoned.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         match self {
             Self::Thread(thread) => thread.end(finish),
-            Self::Here(here) => here.end(finish),
+            Self::Inline(inline) => inline.end(finish),
         }
     }
 }
 
+/// The result of an inline write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Written {
     Done,
     /// The driver was aborted. Nothing was written or may be reported.
     Aborted,
-    /// It failed, and so does everything after it.
+    /// The write failed, and so will all later ones.
     Failed,
 }
 
@@ -99,7 +102,10 @@ impl InlineLog {
             // Too fast to be worth timing.
             self.stats.sync(batches.len() as u64, bytes, 0);
         }
-        releases.drain(..).try_for_each(|(stream, upto)| self.writer.release(stream, upto))
+        for (stream, upto) in releases.drain(..) {
+            self.writer.release(stream, upto)?;
+        }
+        Ok(())
     }
 
     fn end(&mut self, finish: bool) -> LogEnd {
@@ -113,6 +119,6 @@ impl InlineLog {
 
 impl fmt::Debug for InlineLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogHere").field("failed", &self.failed).finish_non_exhaustive()
+        f.debug_struct("InlineLog").field("failed", &self.failed).finish_non_exhaustive()
     }
 }

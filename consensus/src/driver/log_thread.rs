@@ -1,13 +1,14 @@
-//! The log thread appends all queued writes, syncs once and reports per group.
+//! The log thread appends all queued writes, syncs once and reports per group (group commit). The machine submits
+//! writes through [`LogThread`], and [`Worker`] is the thread itself.
 //!
-//! 1. Writes are made in the order handed over; a `Persisted` follows the sync that covers it.
-//! 2. After any error but "no space" nothing is written any more, and [`super::DriverExit::Poisoned`] follows.
-//! 3. On a full disk it first tries the reserve; when that is full too, it holds what it has and tries again after
-//!    `space_retry`, or when a release may have freed a segment. Nothing is lost, nothing is acknowledged.
+//! 1. Writes are made in the order of submission. A `Persisted` follows the sync that covers it.
+//! 2. After any error except "no space" nothing more is written, and [`super::DriverExit::Poisoned`] follows.
+//! 3. On a full disk the thread uses the log's reserve. When that is full too, it keeps the writes and tries again
+//!    after `space_retry`, or when a release may have freed a segment. Nothing is lost, and nothing is acknowledged.
 //!
 //! ```text
 //!             ordinary fails: NoSpace         reserve fails
-//!  Ordinary ───────────────────────▶ Reserve ◀────────────▶ hold, wait, try again
+//!  Ordinary ───────────────────────▶ Reserve ◀────────────▶ wait, try again
 //!     ▲                                 │
 //!     └── ordinary succeeds: SpaceAgain ┘   (tried with each write, and every `space_retry` while idle)
 //! ```
@@ -33,15 +34,15 @@ use super::{Completion, DriverConfig};
 /// Hands a completion to the machine.
 pub(crate) type Deliver = Arc<dyn Fn(Completion) + Send + Sync>;
 
-/// One commit writes no more payload than this, unless a single write does: below any log's own batch limit.
+/// The limit on the payload of one commit, unless a single write is larger. It is below any log's own batch limit.
 const COMMIT_BYTES_MAX: usize = 32 << 20;
 
 /// How the log thread ended.
 #[derive(Debug)]
 pub(crate) enum LogEnd {
-    /// Everything handed over is durable and the log is closed.
+    /// All submitted writes are durable and the log is closed.
     Closed,
-    /// It was aborted, or could not finish.
+    /// The thread was aborted, or could not finish.
     Abandoned,
     Failed(LogError),
     Panicked(String),
@@ -100,17 +101,17 @@ impl LogThread {
         self.shared.unlock_and_wake(queue);
     }
 
-    /// Payload bytes handed over and not yet durable.
+    /// The payload bytes that were submitted and are not durable yet.
     pub(crate) fn backlog_bytes(&self) -> usize {
         self.shared.bytes.load(Relaxed)
     }
 
-    /// Whether everything handed over is durable.
+    /// Whether all submitted writes are durable.
     pub(crate) fn is_idle(&self) -> bool {
         self.shared.writes.load(Acquire) == 0
     }
 
-    /// Ends the thread: after its queue (`finish`), or after the write in progress. Waits for it.
+    /// Ends the thread and waits for it. With `finish` it first writes its queue; otherwise only the write in progress.
     pub(crate) fn end(&mut self, finish: bool) -> LogEnd {
         let mut queue = self.shared.lock();
         queue.run_mode = if finish { RunMode::Finish } else { RunMode::Abandon };
@@ -137,8 +138,9 @@ enum RunMode {
 struct Shared {
     queue: Mutex<Queue>,
     wake: Condvar,
-    /// Payload bytes and writes handed over and not yet durable.
+    /// The payload bytes that were submitted and are not durable yet.
     bytes: AtomicUsize,
+    /// The number of writes that were submitted and are not reported yet.
     writes: AtomicUsize,
 }
 
@@ -148,12 +150,13 @@ struct Queue {
     /// The highest release per stream.
     releases: BTreeMap<StreamId, Index>,
     run_mode: RunMode,
+    /// Whether the thread waits on `wake`. Saves a notification while it is busy.
     asleep: bool,
     /// Empty vectors that the machine can reuse. At most [`SPENT_MAX`].
     spent: Vec<(StreamId, Vec<Entry>)>,
 }
 
-/// Vectors that wait to go back to the machine.
+/// The limit on emptied vectors that wait to go back to the machine.
 const SPENT_MAX: usize = 64;
 
 impl Shared {
@@ -169,7 +172,7 @@ impl Shared {
         }
     }
 
-    /// Sleeps until roused, at most `timeout`.
+    /// Sleeps until woken, at most for `timeout`.
     fn sleep<'a>(&'a self, mut queue: MutexGuard<'a, Queue>, timeout: Option<Duration>) -> MutexGuard<'a, Queue> {
         queue.asleep = true;
         let mut queue = match timeout {
@@ -196,10 +199,7 @@ impl Worker {
     fn run(mut self) -> LogEnd {
         let end = catch_unwind(AssertUnwindSafe(|| self.serve()))
             .unwrap_or_else(|panic| Err(LogEnd::Panicked(panic_message(panic.as_ref()))));
-        let end = match end {
-            Ok(never) => never,
-            Err(end) => end,
-        };
+        let (Ok(end) | Err(end)) = end;
         if matches!(end, LogEnd::Failed(_) | LogEnd::Panicked(_)) {
             tracing::error!(?end, "log write failed; all further writes are rejected");
             (self.deliver)(Completion::IoFailed);
@@ -207,12 +207,14 @@ impl Worker {
         end
     }
 
+    /// Writes until the thread must end. An `Err` is an early end, so that `?` can return it.
     fn serve(&mut self) -> Result<LogEnd, LogEnd> {
         let mut batches = Vec::new();
         loop {
             let mut queue = self.shared.lock();
             while queue.batches.is_empty() && queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
                 queue = self.shared.sleep(queue, (self.space == Space::Reserve).then_some(self.space_retry));
+                // On a full disk the thread also runs without work, to look for free space.
                 if self.space == Space::Reserve {
                     break;
                 }
@@ -250,9 +252,11 @@ impl Worker {
         }
     }
 
-    /// Empties the vectors of writes made and leaves them for the machine to fill again.
+    /// Empties the entry vectors of completed writes, and leaves them for the machine to reuse.
     fn give_back(&self, batches: &mut Vec<StreamBatch>) {
-        batches.iter_mut().for_each(|batch| batch.entries.clear());
+        for batch in batches.iter_mut() {
+            batch.entries.clear();
+        }
         let mut queue = self.shared.lock();
         let room = SPENT_MAX.saturating_sub(queue.spent.len());
         let filled = batches.drain(..).filter(|batch| batch.entries.capacity() > 0);
@@ -264,10 +268,12 @@ impl Worker {
         if self.aborted.load(Acquire) {
             return Err(LogEnd::Abandoned);
         }
+
         let began = Instant::now();
         while !self.try_commit(batches)? {
-            self.hold()?;
+            self.wait_for_space()?;
         }
+
         let bytes = batches.iter().map(batch_bytes).sum::<usize>();
         let nanos = u64::try_from(began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         self.stats.sync(batches.len() as u64, bytes as u64, nanos);
@@ -278,17 +284,19 @@ impl Worker {
             assert!(*seq < batch.seq, "writes of one group are numbered upwards");
             *seq = batch.seq;
         }
-        // Before the report, so that a machine that waits for the disk to catch up sees it when it wakes.
+
+        // Lower the backlog before the report, so that a machine that waits for the disk sees it when it wakes.
         self.shared.bytes.fetch_sub(bytes, Relaxed);
         for (stream, seq) in durable {
             (self.deliver)(Completion::Persisted { group: GroupId(stream.0), seq });
         }
-        // After it, so that a log that is idle has nothing left to report.
+
+        // Count the writes as done after the report, so that an idle log has nothing left to report.
         self.shared.writes.fetch_sub(batches.len(), AcqRel);
         Ok(())
     }
 
-    /// Tries ordinary space, then the reserve. `false`: both are full.
+    /// Tries ordinary space, then the reserve. Returns false if both are full.
     fn try_commit(&mut self, batches: &[StreamBatch]) -> Result<bool, LogEnd> {
         match self.writer.commit(batches, Space::Ordinary) {
             Ok(()) => {
@@ -323,7 +331,7 @@ impl Worker {
     }
 
     /// Waits while even the reserve is full, then executes pending releases.
-    fn hold(&mut self) -> Result<(), LogEnd> {
+    fn wait_for_space(&mut self) -> Result<(), LogEnd> {
         let mut queue = self.shared.lock();
         if queue.releases.is_empty() && queue.run_mode == RunMode::Serve {
             queue = self.shared.sleep(queue, Some(self.space_retry));
@@ -337,22 +345,29 @@ impl Worker {
     }
 
     fn release(&mut self, releases: BTreeMap<StreamId, Index>) -> Result<(), LogEnd> {
-        releases.into_iter().try_for_each(|(stream, upto)| match self.writer.release(stream, upto) {
-            // Freeing needs a little space itself; what is not freed now is freed with the next release.
-            Ok(()) | Err(LogError::NoSpace) => Ok(()),
-            Err(error) => Err(LogEnd::Failed(error)),
-        })
+        for (stream, upto) in releases {
+            match self.writer.release(stream, upto) {
+                // Freeing needs a little space itself. What is not freed now is freed with the next release.
+                Ok(()) | Err(LogError::NoSpace) => {}
+                Err(error) => return Err(LogEnd::Failed(error)),
+            }
+        }
+        Ok(())
     }
 }
 
 /// How many of `batches` go into one commit: at least one.
 fn commit_len(batches: &[StreamBatch]) -> usize {
     let mut bytes = 0;
-    let fit = batches.iter().take_while(|batch| {
+    let mut count = 0;
+    for batch in batches {
         bytes += batch_bytes(batch);
-        bytes <= COMMIT_BYTES_MAX
-    });
-    fit.count().max(1)
+        if bytes > COMMIT_BYTES_MAX {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
 /// Payload bytes of a write.
@@ -362,6 +377,6 @@ pub(crate) fn batch_bytes(batch: &StreamBatch) -> usize {
 
 /// Extracts the message of a panic.
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let words = panic.downcast_ref::<&str>().map(|words| (*words).to_owned());
-    words.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic without a message".to_owned())
+    let message = panic.downcast_ref::<&str>().map(|message| (*message).to_owned());
+    message.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "panic without a message".to_owned())
 }

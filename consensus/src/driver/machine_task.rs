@@ -1,11 +1,12 @@
-//! The machine as a task of a tokio runtime: for machines whose turns are short and whose requests come from tasks there.
+//! The machine as a task of a tokio runtime: for machines whose turns are short and whose requests come from tasks
+//! there.
 //!
 //! A wake-up then costs a slot in the runtime's queue instead of a thread switch, which on few cores costs more than
 //! the work. The machine must not block its worker.
 //!
 //! *Neighbours.* Machines in one process would wake each other's tasks for every message, and each such wake-up also
 //! wakes a thread. So a task that gives a sleeping neighbour a small input runs the neighbour's turn right after its
-//! own, when it holds no transport lock. If the neighbour is locked, the task only wakes it.
+//! own, when it has no transport lock. If the neighbour is locked, the task only wakes it.
 //!
 //! *Contention.* The runtime runs the most recently woken task first, so each of many proposers would get a separate
 //! turn. While turns contain several requests, the task therefore yields once before each turn, and one turn serves all
@@ -36,7 +37,7 @@ const CONTENDED_TURNS: u32 = 32;
 /// The task yields at least this often, to detect contention and let other tasks run.
 const TURNS_MAX: u32 = 64;
 
-/// Turns a helper gives one machine before it leaves it to its task.
+/// The limit on turns that a task runs for a neighbour before it wakes the neighbour's own task.
 const HELP_TURNS_MAX: u32 = 8;
 
 pub(crate) fn spawn<M: Machine + 'static>(
@@ -63,7 +64,7 @@ pub(crate) fn spawn<M: Machine + 'static>(
     });
 }
 
-/// Ends the driver also where the runtime ends first and drops the task.
+/// The task's reference to its machine. Dropping it ends the driver, also if the runtime shuts down first.
 struct Task<M: Machine + 'static>(Arc<Shared<M>>);
 
 impl<M: Machine + 'static> Drop for Task<M> {
@@ -75,15 +76,15 @@ impl<M: Machine + 'static> Drop for Task<M> {
     }
 }
 
-/// A machine between its turns. Only its own task waits for the lock, and holds no other then; a helper that finds it
-/// taken wakes the task instead.
+/// A machine between its turns. Only its own task waits for the lock, and has no other lock then. A neighbour that
+/// finds it locked wakes the task instead.
 struct Shared<M: Machine> {
     core: Mutex<Core<M>>,
     inbox: Arc<Inbox<M::Request>>,
 }
 
 struct Core<M: Machine> {
-    /// `None` once it has ended.
+    /// The machine and the sender of its exit status. `None` once it has ended.
     running: Option<(Runner<M>, watch::Sender<Option<DriverExit>>)>,
     /// The result of the last turn, until the task takes it.
     ended: Option<Turns>,
@@ -92,15 +93,16 @@ struct Core<M: Machine> {
     alarm: Alarm,
 }
 
+/// What the task does after a turn.
 enum TurnOutcome {
     /// The turn ran, and another may follow.
-    On,
+    Continue,
     /// There was nothing to take: the machine sleeps.
     Asleep,
     /// The task yields and will be polled again.
     Paused,
-    /// Draining. The next turn follows a completion or this delay.
-    Look(Duration),
+    /// The driver is stopping. The next turn follows a completion or this delay.
+    Drain(Duration),
     /// The result is in [`Core::ended`].
     Ended,
 }
@@ -114,25 +116,25 @@ impl<M: Machine + 'static> Shared<M> {
     fn poll(self: &Arc<Self>, cx: &mut Context<'_>) -> Poll<Turns> {
         let neighbours = Neighbours::gather();
         let mut core = self.lock();
-        let mut pause = core.yield_policy.is_expected();
+        let mut pause = core.yield_policy.should_yield();
         for _ in 0..TURNS_MAX {
-            let rang = match core.turn(self, cx.waker(), &mut pause) {
-                TurnOutcome::On => Poll::Ready(()),
+            let woken = match core.turn(self, cx.waker(), &mut pause) {
+                TurnOutcome::Continue => Poll::Ready(()),
                 TurnOutcome::Asleep if core.has_backlog() => {
                     core.run(Phase::Open);
                     Poll::Ready(())
                 }
                 TurnOutcome::Asleep => core.poll_alarm(cx),
-                TurnOutcome::Look(timeout) if self.inbox.poll_completion(cx).is_pending() => {
+                TurnOutcome::Drain(timeout) if self.inbox.poll_completion(cx).is_pending() => {
                     core.alarm.poll_in(cx, timeout)
                 }
-                TurnOutcome::Look(_) | TurnOutcome::Ended => Poll::Ready(()),
+                TurnOutcome::Drain(_) | TurnOutcome::Ended => Poll::Ready(()),
                 TurnOutcome::Paused => return Poll::Pending,
             };
             if let Some(turns) = core.ended.take() {
                 return Poll::Ready(turns);
             }
-            if rang.is_pending() {
+            if woken.is_pending() {
                 return Poll::Pending;
             }
             neighbours.help();
@@ -150,7 +152,11 @@ impl<M: Machine + 'static> Shared<M> {
 impl<M: Machine + 'static> Core<M> {
     /// Processes the queued inputs, or goes to sleep.
     fn turn(&mut self, shared: &Arc<Shared<M>>, waker: &Waker, pause: &mut bool) -> TurnOutcome {
-        let (Some((runner, _)), None) = (&self.running, &self.ended) else { return TurnOutcome::Ended };
+        let Some((runner, _)) = &self.running else { return TurnOutcome::Ended };
+        if self.ended.is_some() {
+            return TurnOutcome::Ended;
+        }
+
         let turn_limit = runner.turn_limit();
         let sleeper = || Sleeper::Task { waker: waker.clone(), help: Arc::clone(shared) as Arc<dyn Help> };
         match shared.inbox.take_or_sleep(turn_limit, sleeper, pause, &mut self.buffers.inputs) {
@@ -161,17 +167,18 @@ impl<M: Machine + 'static> Core<M> {
                 TurnOutcome::Paused
             }
             Taken::Inputs { phase, requests } => {
-                self.yield_policy.met(requests);
+                self.yield_policy.record_turn(requests);
                 self.run(phase)
             }
         }
     }
 
+    /// Runs one turn over the inputs in the buffers, which may be none.
     fn run(&mut self, phase: Phase) -> TurnOutcome {
         let Some((runner, _)) = &mut self.running else { return TurnOutcome::Ended };
         let ended = match guarded(|| runner.turn(phase, &mut self.buffers)) {
-            Ok(Next::Turn) => return TurnOutcome::On,
-            Ok(Next::Look(timeout)) => return TurnOutcome::Look(timeout),
+            Ok(Next::Turn) => return TurnOutcome::Continue,
+            Ok(Next::Drain(timeout)) => return TurnOutcome::Drain(timeout),
             Ok(Next::End(end)) => Ok(end),
             Err(panic) => Err(panic),
         };
@@ -201,8 +208,8 @@ impl<M: Machine + 'static> Core<M> {
         self.running.as_ref().is_some_and(|(runner, _)| runner.machine.has_backlog())
     }
 
-    /// Whether the deadline has moved before the alarm, which only the task can set.
-    fn is_early(&self) -> bool {
+    /// Whether the deadline has moved before the alarm. Only the machine's own task can reset the alarm.
+    fn needs_earlier_alarm(&self) -> bool {
         let deadline = self.running.as_ref().map(|(runner, _)| guarded(|| runner.machine.next_deadline()));
         match deadline {
             Some(Ok(deadline)) => deadline.is_some_and(|deadline| self.alarm.at.is_none_or(|at| deadline < at)),
@@ -217,9 +224,9 @@ impl<M: Machine + 'static> Help for Shared<M> {
         if let Ok(mut core) = self.core.try_lock() {
             for _ in 0..HELP_TURNS_MAX {
                 match core.turn(&self, &waker, &mut false) {
-                    TurnOutcome::On => {}
-                    TurnOutcome::Asleep if !core.is_early() => return,
-                    TurnOutcome::Asleep | TurnOutcome::Paused | TurnOutcome::Look(_) | TurnOutcome::Ended => break,
+                    TurnOutcome::Continue => {}
+                    TurnOutcome::Asleep if !core.needs_earlier_alarm() => return,
+                    TurnOutcome::Asleep | TurnOutcome::Paused | TurnOutcome::Drain(_) | TurnOutcome::Ended => break,
                 }
             }
         }
@@ -243,8 +250,8 @@ struct YieldPolicy {
 }
 
 impl YieldPolicy {
-    /// Asked once each time the task runs.
-    const fn is_expected(&mut self) -> bool {
+    /// Whether to yield before the next turn. Called once each time the task is polled.
+    const fn should_yield(&mut self) -> bool {
         if self.paused {
             self.paused = false;
             return false;
@@ -257,7 +264,8 @@ impl YieldPolicy {
         expected
     }
 
-    const fn met(&mut self, requests: usize) {
+    /// Records how many requests a turn had. More than one is a sign of contention.
+    const fn record_turn(&mut self, requests: usize) {
         self.turns_left = if requests > 1 { CONTENDED_TURNS } else { self.turns_left.saturating_sub(1) };
     }
 }
@@ -267,7 +275,7 @@ impl YieldPolicy {
 #[derive(Default)]
 struct Alarm {
     sleep: Option<Pin<Box<Sleep>>>,
-    /// When it goes off, by the machine's clock. `None`: it is not set.
+    /// When the alarm goes off, by the machine's clock. `None` if it is not set.
     at: Option<Nanos>,
 }
 
@@ -282,18 +290,19 @@ impl Alarm {
             }
             self.at = Some(deadline);
         }
-        let rang = self.sleep.as_mut().map_or(Poll::Pending, |sleep| sleep.as_mut().poll(cx));
-        if rang.is_ready() {
+        let woken = self.sleep.as_mut().map_or(Poll::Pending, |sleep| sleep.as_mut().poll(cx));
+        if woken.is_ready() {
             self.at = None;
         }
-        rang
+        woken
     }
 
-    /// Goes off after `timeout`, whatever it was set for.
+    /// Sets the alarm to go off after `timeout`, in place of any deadline, and polls it.
     fn poll_in(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<()> {
         let mut sleep = Box::pin(tokio::time::sleep(timeout));
-        let rang = sleep.as_mut().poll(cx);
-        (self.sleep, self.at) = (Some(sleep), None);
-        rang
+        let woken = sleep.as_mut().poll(cx);
+        self.sleep = Some(sleep);
+        self.at = None;
+        woken
     }
 }

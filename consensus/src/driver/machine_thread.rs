@@ -1,4 +1,7 @@
-//! The machine on a thread of its own: for machines whose turns may take long, beside any runtime or none.
+//! Runs the machine on a thread of its own, for machines whose turns may take long. It needs no async runtime.
+//!
+//! The thread sleeps in the inbox until an input arrives or the machine's deadline passes, then runs one turn (see
+//! `turn`). `machine_task` is the alternative for short turns.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -21,13 +24,14 @@ pub(crate) fn spawn<M: Machine + 'static>(
     Ok(())
 }
 
+/// Runs turns until the driver ends.
 fn turns<M: Machine>(runner: &mut Runner<M>) -> TurnsEnd {
     let mut buffers = Buffers::new();
     loop {
         let phase = runner.inbox.take(runner.turn_limit(), runner.timeout(), &mut buffers.inputs);
         match runner.turn(phase, &mut buffers) {
             Next::Turn => {}
-            Next::Look(timeout) => runner.inbox.wait_completion(timeout),
+            Next::Drain(timeout) => runner.inbox.wait_completion(timeout),
             Next::End(end) => return end,
         }
     }

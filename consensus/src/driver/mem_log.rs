@@ -50,6 +50,7 @@ impl MemLog {
                 _ => runs.push(Run { epoch, first: index, last: index }),
             }
         }
+
         Recovered {
             state: stream.state.clone(),
             base: stream.base,
@@ -65,7 +66,7 @@ impl MemLog {
 }
 
 impl Stream {
-    /// Writes `batch` with `entries` as its own.
+    /// Applies `batch`, but takes its entries from `entries`, so that the caller can move or clone them.
     fn write(&mut self, batch: &StreamBatch, entries: impl Iterator<Item = Entry>) {
         if let Some(base) = batch.reset {
             self.entries.clear();
@@ -144,13 +145,16 @@ impl LogRead for MemLog {
         if first <= stream.base.index {
             return Ok(None);
         }
+        let mut entries = Vec::new();
         let mut bytes = 0;
-        let entries = stream.entries.range(stream.offset(first)..).take_while(|entry| {
-            let fits = bytes == 0 || bytes + entry.payload_bytes() <= bytes_max;
+        for entry in stream.entries.range(stream.offset(first)..) {
+            let fits = entries.is_empty() || bytes + entry.payload_bytes() <= bytes_max;
+            if !fits || entry.position.index > last {
+                break;
+            }
             bytes += entry.payload_bytes().max(1);
-            fits && entry.position.index <= last
-        });
-        let entries = entries.cloned().collect::<Vec<_>>();
+            entries.push(entry.clone());
+        }
         Ok((!entries.is_empty()).then_some(entries))
     }
 }

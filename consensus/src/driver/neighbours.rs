@@ -1,7 +1,11 @@
-//! Lets a task run the turns of machines that it sent inputs to, instead of waking their tasks.
+//! Lets a task run the turns of machines that it sent inputs to, instead of waking their tasks. Such machines in the
+//! same process are its *neighbours*. This saves a thread switch per message (see `machine_task`).
 //!
-//! 1. Only a task that gathers is offered neighbours, and only on its own thread.
-//! 2. Every neighbour taken is helped or woken.
+//! While a task runs its own machine, it has a [`Neighbours`] guard. An inbox that would wake another machine's task
+//! offers that machine to the guard of the current thread instead.
+//!
+//! 1. A neighbour is collected only on a thread that has a guard.
+//! 2. Every collected neighbour is either run or woken.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +14,7 @@ use std::task::Waker;
 
 /// A sleeping machine whose turns another task may run.
 pub(crate) trait Help: Send + Sync {
-    /// Runs its turns until it sleeps again, or wakes its task.
+    /// Runs the machine's turns until it sleeps again, or wakes its task.
     fn help(self: Arc<Self>, waker: Waker);
 }
 
@@ -24,13 +28,14 @@ thread_local! {
     static SPARE: RefCell<VecDeque<Neighbour>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// Machines helped in one go.
+/// The limit on machines that one call of [`Neighbours::help`] runs.
 const HELPED_MAX: usize = 32;
 
 /// A guard that collects this thread's wake-ups instead of executing them.
 pub(crate) struct Neighbours(());
 
 impl Neighbours {
+    /// Starts to collect neighbours on this thread.
     pub(crate) fn gather() -> Self {
         let ring = SPARE.take();
         GATHERED.with_borrow_mut(|gathered| *gathered = Some(ring));
@@ -63,7 +68,9 @@ impl Neighbours {
 impl Drop for Neighbours {
     fn drop(&mut self) {
         let Some(mut left) = GATHERED.take() else { return };
-        left.drain(..).for_each(|(_, waker)| waker.wake());
+        for (_, waker) in left.drain(..) {
+            waker.wake();
+        }
         SPARE.set(left);
     }
 }

@@ -1,7 +1,7 @@
 //! The read thread: fetches old entries from the log, so that the machine never waits for a disk to read.
 //!
-//! Requests are answered in order. An error of the disk ends the driver, and so does a damaged entry: a replica must
-//! not go on as if it had never existed.
+//! Requests are answered in order. A disk error ends the driver. So does a damaged entry, because a replica must not
+//! continue as if that entry had never existed.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -77,7 +77,7 @@ impl ReadThread {
         self.shared.backlog.load(Acquire)
     }
 
-    /// Ends the thread after the read in progress. Waits for it.
+    /// Ends the thread after the read in progress, and waits for it. Returns its failure, if it had one.
     pub(crate) fn end(&mut self) -> Option<ReadEnd> {
         self.shared.lock().ended = true;
         self.shared.wake.notify_one();

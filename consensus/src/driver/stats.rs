@@ -1,4 +1,7 @@
 //! Driver counters for metrics and benchmarks.
+//!
+//! The machine's thread and the log thread update [`Counters`]. [`super::DriverHandle::stats`] copies them into a
+//! [`DriverStats`].
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

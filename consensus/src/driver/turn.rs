@@ -1,6 +1,7 @@
-//! A machine's turns and shutdown, shared by the thread and task variants.
+//! A machine's turns and its shutdown, shared by `machine_thread` and `machine_task`.
 //!
-//! Nothing else touches the machine, so it needs no lock, and a command costs no hand-off between the socket and the log.
+//! A *turn* steps a batch of inputs, submits all resulting writes together, and then executes the other effects. After
+//! a stop, turns continue until all accepted work is durable; this is called *draining*.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -32,8 +33,9 @@ pub(crate) struct Runner<M: Machine> {
 }
 
 /// How often a draining machine checks the log, which becomes idle just after its last completion.
-const DRAIN_LOOK: Duration = Duration::from_millis(1);
+const DRAIN_POLL: Duration = Duration::from_millis(1);
 
+/// Why a machine runs no more turns.
 pub(crate) enum TurnsEnd {
     Drained,
     DrainTimedOut,
@@ -44,10 +46,11 @@ pub(crate) enum TurnsEnd {
 /// How the turns ended, or the panic that ended them.
 pub(crate) type Turns = std::thread::Result<TurnsEnd>;
 
+/// What follows a turn.
 pub(crate) enum Next {
     Turn,
-    /// Draining. The next turn follows a completion or this delay.
-    Look(Duration),
+    /// The driver is draining. The next turn follows a completion or this delay.
+    Drain(Duration),
     End(TurnsEnd),
 }
 
@@ -78,20 +81,22 @@ impl<M: Machine> Buffers<M> {
 }
 
 impl<M: Machine> Runner<M> {
-    /// One turn over `buffers.inputs`, taken in `phase`.
+    /// Runs one turn over `buffers.inputs`, which were taken while the inbox was in `phase`.
     pub(crate) fn turn(&mut self, phase: Phase, buffers: &mut Buffers<M>) -> Next {
         if phase >= Phase::Aborting {
             return Next::End(TurnsEnd::Aborted);
         }
-        if self.step_all(buffers) {
+        let has_log_failed = self.step_all(buffers);
+        if has_log_failed {
             return Next::End(TurnsEnd::IoFailed);
         }
         if phase == Phase::Open {
             return Next::Turn;
         }
+
         let now = (self.config.clock)();
         let until = *buffers.drain_until.get_or_insert(now.after(self.config.drain_max));
-        // In this order: an idle log has delivered its last completion.
+        // Check the inbox last: an idle log has already delivered its last completion there.
         if self.log.is_idle() && self.reads.backlog() == 0 && self.inbox.is_empty() {
             return Next::End(TurnsEnd::Drained);
         }
@@ -99,7 +104,7 @@ impl<M: Machine> Runner<M> {
             return Next::End(TurnsEnd::DrainTimedOut);
         }
         if self.turn_limit().is_none() || self.inbox.is_empty() {
-            return Next::Look(DRAIN_LOOK.min(until.since(now).into()));
+            return Next::Drain(DRAIN_POLL.min(until.since(now).into()));
         }
         Next::Turn
     }
@@ -110,15 +115,16 @@ impl<M: Machine> Runner<M> {
         let mut failed = false;
         self.stats.turn(buffers.inputs.len() as u64);
         for input in buffers.inputs.drain(..) {
-            if failed {
-                // After a log failure, only requests are processed, so that they get an answer.
-                if !matches!(input, MachineInput::Request(_)) {
-                    continue;
-                }
+            // After a log failure, only requests are processed, so that they get an answer.
+            if failed && !matches!(input, MachineInput::Request(_)) {
+                continue;
             }
-            failed |= matches!(input, MachineInput::IoFailed);
+            if matches!(input, MachineInput::IoFailed) {
+                failed = true;
+            }
             self.machine.step(now, input, &mut buffers.effects);
         }
+
         if !failed {
             if self.machine.next_deadline().is_some_and(|deadline| deadline <= now) {
                 self.machine.step(now, MachineInput::Timeout, &mut buffers.effects);
@@ -133,16 +139,17 @@ impl<M: Machine> Runner<M> {
     /// Submits the turn's writes as one batch. An inline log completes them within this turn. Returns whether the log
     /// has failed.
     fn write(&mut self, now: Nanos, buffers: &mut Buffers<M>, failed: bool) -> bool {
-        let mut looked = 0;
+        // Completing a write can cause further writes, so the loop runs until none is left.
+        let mut scanned = 0;
         loop {
-            for effect in buffers.effects.iter_mut().skip(looked) {
+            for effect in buffers.effects.iter_mut().skip(scanned) {
                 match effect {
                     MachineEffect::Persist(batch) => buffers.batches.push(std::mem::take(batch)),
                     MachineEffect::Release { group, upto } => buffers.releases.push((StreamId(group.0), *upto)),
                     MachineEffect::Send { .. } | MachineEffect::Fetch { .. } | MachineEffect::Output(_) => {}
                 }
             }
-            looked = buffers.effects.len();
+            scanned = buffers.effects.len();
             if failed {
                 buffers.batches.clear();
                 buffers.releases.clear();
@@ -151,8 +158,8 @@ impl<M: Machine> Runner<M> {
                 LogSide::Thread(thread) => {
                     thread.submit(&mut buffers.batches, &mut buffers.releases, &mut buffers.spent);
                 }
-                LogSide::Here(here) => {
-                    let written = here.write(&mut buffers.batches, &mut buffers.releases);
+                LogSide::Inline(inline) => {
+                    let written = inline.write(&mut buffers.batches, &mut buffers.releases);
                     if written == Written::Failed {
                         buffers.batches.clear();
                         self.machine.step(now, MachineInput::IoFailed, &mut buffers.effects);
@@ -179,7 +186,7 @@ impl<M: Machine> Runner<M> {
 
     /// Executes everything but the writes, in order.
     fn execute(&mut self, buffers: &mut Buffers<M>, failed: bool) {
-        let mut notified = false;
+        let mut has_output = false;
         for effect in buffers.effects.drain(..) {
             match effect {
                 MachineEffect::Persist(_) | MachineEffect::Release { .. } => {}
@@ -196,16 +203,18 @@ impl<M: Machine> Runner<M> {
                 }
                 MachineEffect::Output(output) => {
                     self.outputs.output(output);
-                    notified = true;
+                    has_output = true;
                 }
             }
         }
-        if notified {
+
+        if has_output {
             self.outputs.turn_end();
         }
     }
 
-    /// What the next turn may take beside completions: nothing while the disk is behind.
+    /// The limit on frames and requests in the next turn. `None` while the disk is behind: the turn then takes only
+    /// completions.
     pub(crate) fn turn_limit(&self) -> Option<TurnLimit> {
         let behind =
             self.log.backlog_bytes() > self.config.log_bytes_max || self.reads.backlog() > self.config.fetches_max;
@@ -219,7 +228,7 @@ impl<M: Machine> Runner<M> {
         Some(deadline.since(now).into())
     }
 
-    /// Shuts down after the last turn and returns the exit status. Waits for a write in progress and for the driver's
+    /// Shuts down after the last turn and sends the exit status. Waits for a write in progress and for the driver's
     /// other threads.
     pub(crate) fn end(mut self, turns: Turns, exit: &watch::Sender<Option<DriverExit>>) {
         self.inbox.stop();
@@ -232,7 +241,9 @@ impl<M: Machine> Runner<M> {
         let dropped = catch_unwind(AssertUnwindSafe(move || drop((machine, outputs))));
         let end = match (turns, log, reads) {
             (Err(panic), _, _) => DriverExit::Panicked(panic_message(panic.as_ref())),
-            (_, LogEnd::Panicked(words), _) | (_, _, Some(ReadEnd::Panicked(words))) => DriverExit::Panicked(words),
+            (_, LogEnd::Panicked(message), _) | (_, _, Some(ReadEnd::Panicked(message))) => {
+                DriverExit::Panicked(message)
+            }
             (_, LogEnd::Failed(error), _) | (_, _, Some(ReadEnd::Failed(error))) => DriverExit::Poisoned(error),
             (_, LogEnd::Closed | LogEnd::Abandoned, None) => match dropped {
                 Err(panic) => DriverExit::Panicked(panic_message(panic.as_ref())),

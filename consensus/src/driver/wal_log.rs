@@ -1,4 +1,5 @@
-//! The shipped log, `triune-storage`'s [`Wal`], as a driver's log.
+//! Makes the write-ahead log of `triune-storage` ([`Wal`]) a driver's log: it implements [`LogWrite`] and [`LogRead`],
+//! and translates the errors.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ impl From<Wal> for DriverLog {
     }
 }
 
-/// The log until it is closed.
+/// The writing end of a [`Wal`]. The field is `None` after the log is closed.
 struct WalWriter {
     wal: Option<Wal>,
 }
@@ -25,7 +26,8 @@ impl LogWrite for WalWriter {
             Space::Ordinary => wal.append(batches),
             Space::Reserve => wal.append_reserved(batches),
         };
-        appended.and_then(|_| wal.sync()).map_err(failed)
+        appended.map_err(failed)?;
+        wal.sync().map_err(failed)
     }
 
     fn find_space(&mut self) -> Result<(), LogError> {

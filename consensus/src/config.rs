@@ -7,9 +7,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 pub struct Config {
     /// The group that this replica belongs to.
     pub group: GroupId,
-    /// Its own id: the disk id.
+    /// The replica's own id, which identifies its disk.
     pub node: NodeId,
-    /// Random, new at every boot: seeds the timeouts and makes read-index ids of different boots differ.
+    /// A random number that is new at every start. It seeds the timeouts, and makes the read rounds of different starts
+    /// differ.
     pub boot: u64,
     /// The interval between a leader's heartbeats. Default 100 ms.
     pub heartbeat: Nanos,
@@ -29,21 +30,23 @@ pub struct Config {
     pub append_bytes_max: usize,
     /// Proposed and not yet committed bytes before `Busy`. Default 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// Entries kept in memory below the applied index for followers that lag a little. While none lags, an eighth of it.
-    /// Default 32 MiB.
+    /// Entries kept in memory below the applied index for followers that lag a little. While none lags, an eighth of
+    /// it. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Snapshot bytes in one message. Default 256 KiB.
     pub chunk_bytes_max: usize,
     /// Limits a leader's total snapshot traffic, in bytes per second. 0 means unlimited. Default 64 MiB.
     ///
-    /// If a peer needs another snapshot before it has caught up, its bytes count half as much as the last one's.
+    /// If a peer needs another snapshot before it has caught up, that one may be sent twice as fast as the last.
     pub snapshot_bytes_per_s: u64,
     /// Entries a learner may lag behind the commit to count as caught up. Default 1,024.
     pub promote_lag_max: u64,
     /// Log entries kept for followers below the index the embedder offers to compact. Default 10,000.
     pub keep_entries: u64,
-    /// Limits the size of those retained entries. 0 means unlimited. Counts entries appended since startup, accurate to
-    /// 1 MiB. Default 512 MiB. Until the receiver of a snapshot has caught up, it gets four times as much, and eight
+    /// Limits the size of the entries that `keep_entries` retains. 0 means unlimited. Counts entries appended since
+    /// startup, accurate to 1 MiB. Default 512 MiB.
+    ///
+    /// For a peer that received a snapshot and has not caught up, the limits are four times `keep_bytes` and eight
     /// times `keep_entries`.
     pub keep_bytes: u64,
     /// An idle group sleeps after this many heartbeats. 0, the default, disables sleep. If it is enabled, the embedder
@@ -121,7 +124,7 @@ impl Config {
         }
     }
 
-    /// How much longer than others it waits before it campaigns.
+    /// The extra time that this replica waits before it campaigns, because of its priority.
     #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
     pub(crate) fn priority_delay(&self) -> Nanos {
         let span = self.election_max.since(self.election_min).0;
@@ -142,6 +145,7 @@ impl Config {
         if self.election_max <= self.election_min {
             return Err(ConfigError::ElectionRangeEmpty);
         }
+
         let limits = [
             ("inflight_msgs_max", self.inflight_msgs_max),
             ("inflight_bytes_max", self.inflight_bytes_max),

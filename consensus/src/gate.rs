@@ -1,11 +1,13 @@
-//! The durability gate holds each effect until the write it depends on is durable. Effects queue in independent
-//! *lines*.
+//! The durability gate delays each effect of a replica until the write that it depends on is durable. This is the
+//! papers' rule "persist before responding".
+//!
+//! Effects wait in independent queues: one for each peer and channel, one for applying, and one for replies.
 //!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
-//! 2. Effects of one line leave in the order they came.
-//! 3. A waiting effect does not block other lines.
+//! 2. The effects of one queue leave in the order in which they came.
+//! 3. A waiting effect does not block other queues.
 //!
-//! The gate is pure. The driver and all simulations use the same implementation.
+//! The gate is pure. [`crate::Seat`] and all simulations use the same implementation.
 
 use std::collections::VecDeque;
 
@@ -14,30 +16,31 @@ use triune_transport::{Channel, NodeId};
 
 use crate::{Effect, Effects};
 
+/// Identifies one queue of effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Line {
+enum QueueId {
     Peer(NodeId, Channel),
     Apply,
     Reply,
 }
 
-/// Effects of one line, each with the write it waits for.
-type Waiting<M> = VecDeque<(IoSeq, Effect<M>)>;
+/// The effects of one queue, each with the write that it waits for.
+type EffectQueue<M> = VecDeque<(IoSeq, Effect<M>)>;
 
 /// Effects that wait for a write.
 #[derive(Clone, Debug)]
 pub struct Gate<M> {
-    /// Never decreases.
+    /// Every write ≤ this one is durable. Never decreases.
     durable: IoSeq,
-    /// An emptied queue stays for the next effect of its line.
-    /// Invariant: ascending, and the front of each queue waits for a write > `durable`.
-    lines: Vec<(Line, Waiting<M>)>,
+    /// The queues, sorted by id. An emptied queue stays for reuse. Invariant: the front of each queue waits for a write
+    /// above `durable`.
+    queues: Vec<(QueueId, EffectQueue<M>)>,
     /// Invariant: the sum of the queues' lengths.
     waiting: usize,
 }
 
-/// Above this number of lines, the empty ones are dropped.
-const LINES_MAX: usize = 64;
+/// At this number of queues, the empty ones are dropped.
+const QUEUES_MAX: usize = 64;
 
 impl<M> Default for Gate<M> {
     fn default() -> Self {
@@ -48,26 +51,29 @@ impl<M> Default for Gate<M> {
 impl<M> Gate<M> {
     /// A gate whose writes ≤ `durable` are durable already.
     pub const fn new(durable: IoSeq) -> Self {
-        Self { durable, lines: Vec::new(), waiting: 0 }
+        Self { durable, queues: Vec::new(), waiting: 0 }
     }
 
     /// Takes the effects of one step; appends to `released` those that wait for nothing, in order.
     pub fn admit(&mut self, effects: &mut Effects<M>, released: &mut Vec<Effect<M>>) {
+        // The common case: nothing waits, so the effects move as a whole.
         if self.waiting == 0 && effects.wait_for() <= self.durable {
             effects.take_into(released);
             return;
         }
+
         for effect in effects.drain() {
-            let Some((line, after)) = line_of(&effect) else {
+            let Some((id, after)) = queue_of(&effect) else {
                 released.push(effect);
                 continue;
             };
             let waits = after > self.durable;
-            let place = self.lines.binary_search_by(|(at, _)| at.cmp(&line));
-            let queue = place.ok().and_then(|at| self.lines.get_mut(at)).map(|(_, queue)| queue);
+            let place = self.queues.binary_search_by(|(at, _)| at.cmp(&id));
+            let queue = place.ok().and_then(|at| self.queues.get_mut(at)).map(|(_, queue)| queue);
             match queue {
+                // An effect that is ready itself still queues behind earlier ones (invariant 2).
                 Some(queue) if waits || !queue.is_empty() => queue.push_back((after, effect)),
-                None if waits => self.open_line(line, (after, effect)),
+                None if waits => self.open_queue(id, (after, effect)),
                 _ => {
                     released.push(effect);
                     continue;
@@ -77,12 +83,12 @@ impl<M> Gate<M> {
         }
     }
 
-    fn open_line(&mut self, line: Line, first: (IoSeq, Effect<M>)) {
-        if self.lines.len() >= LINES_MAX {
-            self.lines.retain(|(_, queue)| !queue.is_empty());
+    fn open_queue(&mut self, id: QueueId, first: (IoSeq, Effect<M>)) {
+        if self.queues.len() >= QUEUES_MAX {
+            self.queues.retain(|(_, queue)| !queue.is_empty());
         }
-        let place = self.lines.partition_point(|(at, _)| *at < line);
-        self.lines.insert(place, (line, VecDeque::from([first])));
+        let place = self.queues.partition_point(|(at, _)| *at < id);
+        self.queues.insert(place, (id, VecDeque::from([first])));
     }
 
     /// Records that every write ≤ `seq` is durable, and appends the unblocked effects to `released`.
@@ -94,7 +100,7 @@ impl<M> Gate<M> {
         if self.waiting == 0 {
             return;
         }
-        for (_, queue) in &mut self.lines {
+        for (_, queue) in &mut self.queues {
             while let Some((after, effect)) = queue.pop_front_if(|(after, _)| *after <= seq) {
                 assert!(after <= seq, "an effect left the gate before its write was durable");
                 self.waiting -= 1;
@@ -108,9 +114,9 @@ impl<M> Gate<M> {
         self.durable
     }
 
-    /// The effects that wait, line by line, each with the write it waits for.
-    pub fn held(&self) -> impl Iterator<Item = impl Iterator<Item = (IoSeq, &Effect<M>)>> {
-        let queues = self.lines.iter().map(|(_, queue)| queue).filter(|queue| !queue.is_empty());
+    /// The waiting effects, queue by queue, each with the write that it waits for.
+    pub fn queues(&self) -> impl Iterator<Item = impl Iterator<Item = (IoSeq, &Effect<M>)>> {
+        let queues = self.queues.iter().map(|(_, queue)| queue).filter(|queue| !queue.is_empty());
         queues.map(|queue| queue.iter().map(|(after, effect)| (*after, effect)))
     }
 
@@ -120,12 +126,12 @@ impl<M> Gate<M> {
     }
 }
 
-/// The line an effect keeps order on, and what it waits for; `None` for effects that never wait.
-const fn line_of<M>(effect: &Effect<M>) -> Option<(Line, IoSeq)> {
+/// The queue of an effect and the write that it waits for. `None` for effects that never wait.
+const fn queue_of<M>(effect: &Effect<M>) -> Option<(QueueId, IoSeq)> {
     match effect {
-        Effect::Send { to, channel, after, .. } => Some((Line::Peer(*to, *channel), *after)),
-        Effect::Apply { after, .. } => Some((Line::Apply, *after)),
-        Effect::Reply { after, .. } => Some((Line::Reply, *after)),
+        Effect::Send { to, channel, after, .. } => Some((QueueId::Peer(*to, *channel), *after)),
+        Effect::Apply { after, .. } => Some((QueueId::Apply, *after)),
+        Effect::Reply { after, .. } => Some((QueueId::Reply, *after)),
         _ => None,
     }
 }

@@ -1,17 +1,18 @@
 //! Tracks node liveness once for all groups, so that idle groups can sleep.
 //!
-//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one [`HeartbeatBatcher`] instead.
-//! It records when each node last sent any frame, sends an 8-byte heartbeat on links that are otherwise idle, and
-//! reports which groups to wake when a node goes silent or returns.
+//! A sleeping group ([`crate::Protocol::is_asleep`]) exchanges no heartbeats. The embedder keeps one
+//! [`HeartbeatBatcher`] instead. It records when each node last sent any frame, sends an 8-byte heartbeat on links that
+//! are otherwise idle, and reports which groups to wake when a node goes silent or returns.
 //!
 //! ```text
-//!               heard                           silent for the shortest election timeout
-//!   silent ──────────────▶ heard of     ──────────────────────────────────────────────▶ silent
-//!             wake: Heard                                                     wake: Silent
+//!               a frame arrives            no frame for the minimum election timeout
+//!   silent ──────────────────────▶ alive ────────────────────────────────────────────▶ silent
+//!               Wake::Heard                              Wake::Silent
 //! ```
-//! **The embedder must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame, [`HeartbeatBatcher::sent`] for each outgoing
-//! frame, [`HeartbeatBatcher::asleep`] and [`HeartbeatBatcher::awake`] when a replica changes state, and [`HeartbeatBatcher::tick`] at
-//! [`HeartbeatBatcher::next_deadline`]. It executes each [`HeartbeatEffect`] immediately.
+//! **The embedder must** call [`HeartbeatBatcher::heard`] before stepping each incoming frame,
+//! [`HeartbeatBatcher::sent`] for each outgoing frame, [`HeartbeatBatcher::asleep`] and [`HeartbeatBatcher::awake`]
+//! when a replica changes state, and [`HeartbeatBatcher::tick`] at [`HeartbeatBatcher::next_deadline`]. It executes
+//! each [`HeartbeatEffect`] immediately.
 //!
 //! 1. A sleeping follower wakes at most one heartbeat after its leader's node has been silent for the minimum election
 //!    timeout. If that node is already silent, the follower wakes immediately.
@@ -27,7 +28,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::{FRAME_HEADER_BYTES, FRAME_VERSION, Wake};
 
-/// The second field of a beat's header; that of a replica's frame is 0.
+/// The second header field of a node-level heartbeat. A replica's frame has 0 there.
 const BEAT: u16 = 1;
 /// The limit on tracked nodes. A group that depends on an untracked node stays awake.
 const PEERS_MAX: usize = 1_024;
@@ -64,12 +65,14 @@ pub enum HeartbeatEffect {
     Wake(GroupId, Wake),
 }
 
+/// The liveness of one other node.
 #[derive(Clone, Debug)]
 struct Peer {
     heard_at: Option<Nanos>,
     sent_at: Option<Nanos>,
     /// While this is set, no follower of this node sleeps.
     silent: bool,
+    /// The sleeping groups that depend on this node.
     monitored_by: BTreeSet<GroupId>,
 }
 
@@ -98,8 +101,11 @@ impl HeartbeatBatcher {
     pub fn heard(&mut self, now: Nanos, node: NodeId, out: &mut Vec<HeartbeatEffect>) {
         let Some(peer) = self.peer(node) else { return };
         peer.heard_at = Some(now);
-        if std::mem::take(&mut peer.silent) {
-            out.extend(peer.monitored_by.iter().map(|group| HeartbeatEffect::Wake(*group, Wake::Heard(node))));
+        if peer.silent {
+            peer.silent = false;
+            for group in &peer.monitored_by {
+                out.push(HeartbeatEffect::Wake(*group, Wake::Heard(node)));
+            }
         }
     }
 
@@ -117,7 +123,10 @@ impl HeartbeatBatcher {
         for node in monitored.nodes() {
             let follows = matches!(monitored, Monitored::Leader(_));
             let Some(peer) = self.peer(node) else {
-                out.extend(follows.then_some(HeartbeatEffect::Wake(group, Wake::Silent(node))));
+                // The node cannot be tracked, so a follower would not notice its failure.
+                if follows {
+                    out.push(HeartbeatEffect::Wake(group, Wake::Silent(node)));
+                }
                 continue;
             };
             peer.monitored_by.insert(group);
@@ -145,8 +154,8 @@ impl HeartbeatBatcher {
         monitored_by
             .map(|peer| {
                 let send = peer.sent_at.map_or(Nanos::ZERO, |at| at.after(self.heartbeat));
-                let silence = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.timeout));
-                silence.map_or(send, |at| at.min(send))
+                let silent_at = peer.heard_at.filter(|_| !peer.silent).map(|at| at.after(self.timeout));
+                silent_at.map_or(send, |at| at.min(send))
             })
             .min()
     }
@@ -160,11 +169,14 @@ impl HeartbeatBatcher {
             }
             if !peer.silent && peer.is_overdue(now, self.timeout) {
                 peer.silent = true;
-                out.extend(peer.monitored_by.iter().map(|group| HeartbeatEffect::Wake(*group, Wake::Silent(*node))));
+                for group in &peer.monitored_by {
+                    out.push(HeartbeatEffect::Wake(*group, Wake::Silent(*node)));
+                }
             }
         }
     }
 
+    /// Returns a node's entry, and creates it if there is room.
     fn peer(&mut self, node: NodeId) -> Option<&mut Peer> {
         let full = self.peers.len() >= PEERS_MAX;
         if full && !self.peers.contains_key(&node) {

@@ -80,7 +80,9 @@ pub use config::{Config, ConfigError, ReadMode};
 pub use gate::Gate;
 pub use machine::{Machine, MachineEffect, MachineInput};
 #[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
-pub use parts::{Forced, Hashed, RoundId, StateHash};
+pub use parts::{Forced, RoundId};
+#[cfg(all(feature = "check", any(feature = "raft", feature = "paxos", feature = "zab")))]
+pub use parts::{Hashed, StateHash};
 pub use protocol::Protocol;
 pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSystem, Quorums, Zone};
 pub use seat::{FRAME_HEADER_BYTES, FRAME_VERSION, Seat, frame_group};

@@ -39,11 +39,11 @@ pub enum MachineInput<R> {
     Fetched {
         group: GroupId,
         req: FetchId,
-        /// `None`: they are gone.
+        /// `None` if the entries are no longer in the log.
         entries: Option<Vec<Entry>>,
     },
     /// The disk is full and the log is using its reserve. Reject commands that add data and allow those that free
-    /// space. If the reserve fills too, the driver holds further writes and retries.
+    /// space. If the reserve fills too, the driver delays further writes and retries.
     NoSpace,
     /// The disk takes ordinary writes again.
     SpaceAgain,
@@ -102,8 +102,8 @@ pub trait Machine: Send {
         let _ = (group, entries);
     }
 
-    /// Whether the machine has paused long work that [`Machine::idle`] continues. Its deadline must then be in the past.
-    /// The driver lets other tasks and the sockets run, and makes the next turn without waiting for a timer.
+    /// Whether the machine has paused long work that [`Machine::idle`] continues. Its deadline must then be in the
+    /// past. The driver lets other tasks and the sockets run, and makes the next turn without waiting for a timer.
     fn has_backlog(&self) -> bool {
         false
     }

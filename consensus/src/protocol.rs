@@ -1,7 +1,8 @@
-//! The `Protocol` trait: one replica of one group, independent of the consensus algorithm.
+//! The `Protocol` trait: one replica of one group, independent of the consensus algorithm. Raft, Multi-Paxos and Zab
+//! implement it, and a [`crate::Seat`] usually calls it.
 //!
-//! After each `step`, execute all effects in order per line, each only after the write in its `after` field is durable.
-//! Safety depends on this rule.
+//! After each `step`, the caller executes the effects, each only after the write in its `after` field is durable.
+//! Safety depends on this rule, which [`crate::Gate`] implements.
 
 use std::fmt;
 
@@ -23,7 +24,7 @@ pub trait Protocol: Sized + Clone {
     /// The name in configuration files and data directories: `raft`, `paxos`, `zab`.
     const NAME: &'static str;
 
-    /// Rebuilds a replica from what its disk holds.
+    /// Rebuilds a replica from the contents of its disk.
     ///
     /// # Errors
     /// If the stored state is invalid for this protocol. The member must not start.
@@ -35,8 +36,8 @@ pub trait Protocol: Sized + Clone {
     /// When to call `step(Timeout)` next, if nothing else happens. `None`: never.
     fn next_deadline(&self) -> Option<Nanos>;
 
-    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from [`crate::heartbeat::HeartbeatBatcher`].
-    /// Always false if [`Config::sleep_after`] is 0.
+    /// Whether the replica is asleep. It then has no timer and relies on [`Input::Wake`] from
+    /// [`crate::heartbeat::HeartbeatBatcher`]. Always false if [`Config::sleep_after`] is 0.
     fn is_asleep(&self) -> bool {
         false
     }
@@ -51,13 +52,9 @@ pub trait Protocol: Sized + Clone {
 
     /// Returns the last index that `peer` has acknowledged to this leader. `None` if this replica does not lead.
     ///
-    /// A transfer holds back proposals until its target has the whole log, so ask this before choosing one.
+    /// A transfer blocks proposals until its target has the whole log, so ask this before choosing one.
     fn matched(&self, peer: NodeId) -> Option<Index>;
 
     /// Returns the replica's current status.
     fn view(&self) -> View<Self::Detail>;
-
-    /// Hashes the state that determines future behaviour, for exhaustive search. Excludes timers, random state and
-    /// spent counters; hashes times as ages.
-    fn fingerprint(&self) -> u128;
 }

@@ -106,7 +106,7 @@ pub enum ReplicaOutput<R, N, D> {
     /// An administrative request was carried out or refused.
     Admin {
         token: Token,
-        /// `Ok`: carried out.
+        /// `Ok` once the request is carried out.
         outcome: Result<(), AdminError>,
     },
     /// The replica's status.
@@ -147,8 +147,8 @@ pub struct ReplicaConfig {
     pub snapshot_bytes_max: u64,
     /// Save the state and release the log after this many entries. 0, the default, disables it.
     pub save_every: u64,
-    /// States are saved by the embedder ([`ReplicaOutput::Save`]). False for replicas that need not survive their
-    /// process: then nothing is handed out, and a replica whose log was freed cannot be recovered. Default true.
+    /// Whether the embedder saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose log
+    /// was released cannot be recovered. Default true.
     pub durable: bool,
 }
 
@@ -159,7 +159,7 @@ impl Default for ReplicaConfig {
 }
 
 impl ReplicaConfig {
-    /// For replicas that need not survive their process: no state is handed out to be saved.
+    /// The settings of a replica that need not survive its process, so that no state is saved.
     pub fn in_memory() -> Self {
         Self { durable: false, ..Self::default() }
     }
@@ -188,47 +188,58 @@ pub struct Replica<P: Protocol, A: App> {
     config: ReplicaConfig,
     /// The last applied position and its configuration.
     mark: SnapshotMark,
-    /// Empty between steps, as is `scratch`.
+    /// The effects that are being executed. Empty between steps.
     effects: Vec<Effect<FrameParts>>,
+    /// The effects that the seat has produced and that wait for execution. Empty between steps.
     scratch: Vec<Effect<FrameParts>>,
     next_id: u64,
+    /// Whether the disk is full, so that proposals are refused.
     full: bool,
+    /// Whether the log has failed. Proposals and reads are refused from then on.
     failed: bool,
 
-    /// Proposals of this turn.
+    /// The proposals of this turn, which `idle` passes on together.
     proposals: Vec<Proposal>,
     /// Proposals that the protocol has not answered yet.
-    asked: Ascending<ProposalId, Token>,
-    /// Proposals in the log.
+    unanswered: Ascending<ProposalId, Token>,
+    /// The proposals in the log, by index, each with its epoch.
     accepted: Ascending<Index, (Epoch, Token)>,
-    /// Results applied while proposals were unanswered, which may belong to one of them. Empty if `asked` is.
+    /// The results of entries that were applied while proposals were unanswered, and may belong to one of them. Empty
+    /// if `unanswered` is.
     early: BTreeMap<Position, A::Response>,
 
-    /// Reads of this turn.
+    /// The reads of this turn, which `idle` passes on together.
     reads: Vec<ReadId>,
     /// Reads that the protocol has not answered yet.
-    questions: BTreeMap<ReadId, (Token, A::Query)>,
+    queries: BTreeMap<ReadId, (Token, A::Query)>,
     /// Reads that wait for an index to be applied.
     ready: BTreeMap<Index, Vec<(Token, A::Query)>>,
     admins: BTreeMap<AdminId, Token>,
 
-    /// States that peers are being sent. At most [`OUTGOING_MAX`], the newest.
+    /// The snapshots that peers are being sent: the newest, at most [`OUTGOING_MAX`].
     outgoing: BTreeMap<Position, (SnapshotMeta, Bytes)>,
-    /// A state being received.
+    /// The snapshot that is being received.
     incoming: Option<(SnapshotMeta, BytesMut)>,
-    /// The states handed out to be saved, oldest first, and whether each was received from a peer. At most two: the log
-    /// is frozen until a received one is installed.
-    saving: VecDeque<(SnapshotMark, bool)>,
+    /// The states that the embedder is saving, oldest first. At most two, because the log is frozen until a received
+    /// one is installed.
+    saving: VecDeque<Saving>,
     /// The index of the last state saved.
     saved: Index,
 }
 
-/// States kept for peers.
+/// A state that the embedder has been asked to save.
+struct Saving {
+    mark: SnapshotMark,
+    /// Whether the state is a peer's snapshot, whose install ends with this save.
+    is_received: bool,
+}
+
+/// The number of snapshots that are kept for peers.
 const OUTGOING_MAX: usize = 2;
 
 impl<P: Protocol, A: App> Replica<P, A> {
-    /// Rebuilds a replica: `app` is empty, `saved` is what was last saved, `recovered` what the log holds. Its
-    /// `applied` is filled in here.
+    /// Rebuilds a replica from its log (`recovered`) and its last `saved` state. `app` must be empty.
+    /// `recovered.applied` is filled in here.
     ///
     /// # Errors
     /// [`ReplicaError`]: the replica must not start.
@@ -261,11 +272,11 @@ impl<P: Protocol, A: App> Replica<P, A> {
             full: false,
             failed: false,
             proposals: Vec::new(),
-            asked: Ascending::default(),
+            unanswered: Ascending::default(),
             accepted: Ascending::default(),
             early: BTreeMap::new(),
             reads: Vec::new(),
-            questions: BTreeMap::new(),
+            queries: BTreeMap::new(),
             ready: BTreeMap::new(),
             admins: BTreeMap::new(),
             outgoing: BTreeMap::new(),
@@ -295,7 +306,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 
     fn pending(&self) -> usize {
-        self.asked.len() + self.accepted.len()
+        self.unanswered.len() + self.accepted.len()
     }
 
     /// Steps the protocol and executes its effects until there are no more.
@@ -304,6 +315,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.settle(now, out);
     }
 
+    /// Executes the effects in `scratch`, and those that their answers cause.
     fn settle(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         // Process in order, so that follow-up effects come after all earlier ones.
         let mut effects = std::mem::take(&mut self.effects);
@@ -318,7 +330,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.effects = effects;
     }
 
-    /// Carries out one effect; what it returns goes back into the protocol.
+    /// Executes one effect. Returns the input that answers it, if that is known at once.
     fn execute(
         &mut self,
         effect: Effect<FrameParts>,
@@ -361,20 +373,19 @@ impl<P: Protocol, A: App> Replica<P, A> {
         sections: Vec<Bytes>,
         out: &mut Vec<MachineEffect<OutputOf<P, A>>>,
     ) {
-        let error = if self.full {
-            RefusedError::NoSpace
-        } else if self.pending() >= self.config.pending_max {
-            RefusedError::Busy
-        } else {
-            let id = ProposalId(self.next_id());
-            self.asked.insert(id, token);
-            return self.proposals.push(Proposal { id, head, sections });
-        };
-        out.push(MachineEffect::Output(ReplicaOutput::Refused { token, error }));
+        if self.full || self.pending() >= self.config.pending_max {
+            let error = if self.full { RefusedError::NoSpace } else { RefusedError::Busy };
+            out.push(MachineEffect::Output(ReplicaOutput::Refused { token, error }));
+            return;
+        }
+
+        let id = ProposalId(self.next_id());
+        self.unanswered.insert(id, token);
+        self.proposals.push(Proposal { id, head, sections });
     }
 
     fn on_reply(&mut self, id: ProposalId, outcome: ProposeOutcome, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some(token) = self.asked.remove(&id) else { return };
+        let Some(token) = self.unanswered.remove(&id) else { return };
         let output = match outcome {
             ProposeOutcome::Rejected(error) => Some(ReplicaOutput::Refused { token, error: error.into() }),
             ProposeOutcome::Accepted(position) => match self.early.remove(&position) {
@@ -387,8 +398,11 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 }
             },
         };
-        out.extend(output.map(MachineEffect::Output));
-        if self.asked.is_empty() {
+        if let Some(output) = output {
+            out.push(MachineEffect::Output(output));
+        }
+
+        if self.unanswered.is_empty() {
             self.early.clear();
         }
     }
@@ -421,7 +435,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
             Some(EntryKind::Command) => Some(self.app.apply(entry)),
             Some(EntryKind::Config) => {
                 if let Ok(changed) = ConfigEntry::decode(entry.head.clone()) {
-                    (self.mark.config, self.mark.config_index) = (changed.config, position.index);
+                    self.mark.config = changed.config;
+                    self.mark.config_index = position.index;
                 }
                 None
             }
@@ -429,11 +444,12 @@ impl<P: Protocol, A: App> Replica<P, A> {
         };
         let output = match self.accepted.remove(&position.index) {
             Some((epoch, token)) => match response {
+                // Another epoch at this index means that a later leader replaced the proposal.
                 Some(response) if epoch == position.epoch => ReplicaOutput::Applied { token, position, response },
                 _ => ReplicaOutput::Lost { token },
             },
             None => {
-                if let Some(response) = response.filter(|_| !self.asked.is_empty()) {
+                if let Some(response) = response.filter(|_| !self.unanswered.is_empty()) {
                     self.early.insert(position, response);
                 }
                 return;
@@ -452,18 +468,19 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
 // Reads.
 impl<P: Protocol, A: App> Replica<P, A> {
-    fn on_question(&mut self, token: Token, query: A::Query, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        if self.questions.len() + self.ready.len() >= self.config.pending_max {
+    fn on_query(&mut self, token: Token, query: A::Query, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
+        if self.queries.len() + self.ready.len() >= self.config.pending_max {
             let answer = Err(ReadError::Busy);
-            return out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
+            out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
+            return;
         }
         let id = ReadId(self.next_id());
-        self.questions.insert(id, (token, query));
+        self.queries.insert(id, (token, query));
         self.reads.push(id);
     }
 
     fn on_read(&mut self, id: ReadId, outcome: Result<Index, ReadError>, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some((token, query)) = self.questions.remove(&id) else { return };
+        let Some((token, query)) = self.queries.remove(&id) else { return };
         match outcome {
             Ok(index) if index <= self.mark.position.index => self.answer(token, query, out),
             Ok(index) => self.ready.entry(index).or_default().push((token, query)),
@@ -551,7 +568,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
             }
             ReplicaRequest::Propose { token, head, sections } => self.on_propose(token, head, sections, out),
-            ReplicaRequest::Read { token, query } => self.on_question(token, query, out),
+            ReplicaRequest::Read { token, query } => self.on_query(token, query, out),
             ReplicaRequest::Peek { token, query } => self.answer(token, query, out),
             ReplicaRequest::Admin { token, op } => {
                 let id = AdminId(self.next_id());
@@ -573,11 +590,11 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.reads.clear();
         self.advance(now, Input::IoFailed, out);
         let accepted = std::mem::take(&mut self.accepted).into_values().map(|(_, token)| token);
-        for token in std::mem::take(&mut self.asked).into_values().chain(accepted) {
+        for token in std::mem::take(&mut self.unanswered).into_values().chain(accepted) {
             out.push(MachineEffect::Output(ReplicaOutput::Unknown { token }));
         }
         let ready = std::mem::take(&mut self.ready).into_values().flatten();
-        for (token, _) in std::mem::take(&mut self.questions).into_values().chain(ready) {
+        for (token, _) in std::mem::take(&mut self.queries).into_values().chain(ready) {
             out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer: Err(ReadError::NoLeader) }));
         }
         for token in std::mem::take(&mut self.admins).into_values() {

@@ -1,6 +1,6 @@
 //! A seat combines one replica with its durability gate and its frame codec, like `RawNode` in etcd's Raft library.
 //!
-//! A driver, machine or simulator holds one seat per group. The seat decodes, steps, gates and encodes; it contains no
+//! A driver, machine or simulator has one seat per group. The seat decodes, steps, gates and encodes; it contains no
 //! protocol logic.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -36,8 +36,11 @@ pub struct Seat<P: Protocol> {
     group: GroupId,
     replica: P,
     gate: Gate<P::Msg>,
+    /// The buffer that the replica's step fills. It also keeps the spare vectors.
     effects: Effects<P::Msg>,
+    /// The effects that have passed the gate. Empty between steps.
     released: Vec<Effect<P::Msg>>,
+    /// The block from which outgoing frames are cut.
     buf: BytesMut,
     /// Names the replica in everything it logs. Disabled unless `debug` was on when the seat was created.
     span: tracing::Span,
@@ -49,7 +52,8 @@ impl<P: Protocol> Seat<P> {
     /// # Errors
     /// As [`Protocol::recover`].
     pub fn recover(cfg: Config, now: Nanos, from: Recovered) -> Result<Self, RecoverError> {
-        let (group, durable) = (cfg.group, from.last_seq);
+        let group = cfg.group;
+        let durable = from.last_seq;
         let span = tracing::debug_span!(parent: None, "replica", node = %cfg.node, %group);
         Ok(Self {
             group,
@@ -139,10 +143,10 @@ impl<P: Protocol> Seat<P> {
 
 /// Frames are cut from blocks of this size, so that a small one costs no allocation. A larger frame gets its own.
 const BLOCK_BYTES: usize = 32 << 10;
-/// A section of this size is sent from where it is. For a smaller one, a copy costs less than a further slice.
+/// Sections of at least this size are shared with the frame. For a smaller one, a copy costs less than a further slice.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
-/// The same effect with its message as a frame.
+/// Encodes the message of a send as a frame. Other effects only change their type.
 fn encode<M: Wire>(
     group: GroupId,
     effect: Effect<M>,

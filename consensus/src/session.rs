@@ -4,11 +4,10 @@
 //! [`SessionTable`] detects duplicates at apply time. The table is a deterministic function of the log.
 //!
 //! ```text
-//!              acked_below          draws next
-//!  seq  ───────────┼──▓▓▓▓──▓▓─▓──────┼────────▶
-//!        forgotten │ applied marks    │
-//!        (stale)   └ oldest that may  └ at most `WINDOW_MAX` ahead
-//!                    still be sent
+//!              acked_below
+//!  seq  ───────────┼──▓▓▓▓──▓▓─▓──────────────┼────────▶
+//!        forgotten │ ▓ = applied              └ `acked_below + WINDOW_MAX`
+//!        (stale)   └ the oldest that the proposer may still send
 //! ```
 //!
 //! A session's id is the index of the entry that opened it, so ids are never reused. A late duplicate of an old open
@@ -17,8 +16,8 @@
 //!
 //! 1. A (session, seq) is applied at most once.
 //! 2. A command of a session that is not open is refused.
-//! 3. A member has at most one open session. Beyond [`SESSIONS_MAX`], the least recently used session is closed.
-//! 4. Marks are kept from `acked_below` on, and never further ahead than [`WINDOW_MAX`].
+//! 3. A member has at most one open session. Beyond 4,096 sessions, the least recently used session is closed.
+//! 4. Applied seqs are remembered from `acked_below` on, and never further ahead than `WINDOW_MAX`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,13 +25,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::Index;
 
 /// The maximum number of open sessions.
-pub const SESSIONS_MAX: usize = 4096;
+const SESSIONS_MAX: usize = 4096;
 
 /// How far a seq may lie above its session's `acked_below`.
-pub const WINDOW_MAX: u64 = 1 << 20;
+const WINDOW_MAX: u64 = 1 << 20;
 
 /// The maximum number of disjoint ranges of applied seqs in a session. Proposers stay far below it.
-pub const RUNS_MAX: usize = 65_536;
+const RUNS_MAX: usize = 65_536;
 
 /// The index of the entry that opened the session. 0 means no session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -57,16 +56,17 @@ pub struct SessionTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// Apply it. It is now recorded as applied.
+    /// The command is new, and is now recorded as applied. Apply it.
     Fresh,
-    /// Skip it: it was already applied.
+    /// The command was already applied. Skip it.
     Applied,
-    /// Skip it: the proposer no longer waits for it.
+    /// The proposer no longer waits for the command. Skip it.
     Stale,
-    /// Skip it: the session is not open. The proposer opens a new session and may propose again with a new seq.
+    /// The session is not open. Skip the command. The proposer opens a new session and may propose again with a new
+    /// seq.
     UnknownSession,
-    /// Skip it: it is more than [`WINDOW_MAX`] ahead or leaves more than [`RUNS_MAX`] gaps. A correct proposer never
-    /// causes this.
+    /// The command is more than 2²⁰ ahead of `acked_below`, or its session has 65,536 gaps. Skip it. A correct proposer
+    /// never causes this.
     TooFar,
 }
 
@@ -83,20 +83,21 @@ pub struct Opened {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
-    /// Invariant: exactly the inverse of `sessions`' members.
+    /// The open session of each member. Invariant: exactly the inverse of `sessions`.
     by_member: BTreeMap<u64, SessionId>,
-    /// Rows that differ from what [`SessionTable::take_changes`] gave last.
+    /// The sessions whose rows have changed since the last [`SessionTable::take_changes`].
     changed: BTreeSet<SessionId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Session {
     member: u64,
+    /// The run of the member that opened the session.
     boot: u64,
     acked_below: Seq,
-    /// The index of the last entry that named it.
+    /// The index of the last entry that used the session.
     used: Index,
-    /// Applied seqs as first → last. Invariant: ≥ `acked_below`, apart by at least one.
+    /// The ranges of applied seqs, as first → last. Invariant: all ≥ `acked_below`, with a gap between any two.
     runs: BTreeMap<u64, u64>,
 }
 
@@ -108,7 +109,7 @@ pub enum SessionRowError {
     /// The row is too short or too long.
     #[error("session row of {bytes} bytes has the wrong length")]
     Length { bytes: usize },
-    /// A newer program wrote it.
+    /// The row has an unknown layout.
     #[error("session row has unsupported version {found}")]
     Version { found: u8 },
     /// The row conflicts with itself or another row.
@@ -138,6 +139,7 @@ impl SessionTable {
             self.close(unused);
             closed.push(unused);
         }
+
         let id = SessionId(index.0);
         let session = Session { member, boot, acked_below: Seq(1), used: index, runs: BTreeMap::new() };
         let reused = self.sessions.insert(id, session);
@@ -216,8 +218,9 @@ impl SessionTable {
             let id = SessionId(id.map_err(|_| SessionRowError::Length { bytes: key.len() })?);
             let session = Session::decode(value.as_ref())?;
             let member = session.member;
-            let twice = table.sessions.insert(id, session).is_some() || table.by_member.insert(member, id).is_some();
-            if twice || table.sessions.len() > SESSIONS_MAX {
+            let is_duplicate_id = table.sessions.insert(id, session).is_some();
+            let is_duplicate_member = table.by_member.insert(member, id).is_some();
+            if is_duplicate_id || is_duplicate_member || table.sessions.len() > SESSIONS_MAX {
                 return Err(SessionRowError::Inconsistent);
             }
         }
@@ -236,7 +239,7 @@ impl Session {
         self.runs.range(..=seq.0).next_back().is_some_and(|(_, last)| *last >= seq.0)
     }
 
-    /// Marks `seq`, joining the runs it touches.
+    /// Records `seq` as applied, and joins the ranges next to it.
     fn mark(&mut self, seq: Seq) {
         assert!(!self.is_applied(seq), "a seq is marked once");
         let below =
@@ -245,14 +248,15 @@ impl Session {
         self.runs.insert(below.unwrap_or(seq.0), above.unwrap_or(seq.0));
     }
 
-    /// Forgets the marks below `acked_below`.
+    /// Forgets the applied seqs below `acked_below`.
     fn forget_below(&mut self, acked_below: Seq) {
         if acked_below <= self.acked_below {
             return;
         }
         self.acked_below = acked_below;
         while let Some(run) = self.runs.first_entry() {
-            let (first, last) = (*run.key(), *run.get());
+            let first = *run.key();
+            let last = *run.get();
             if first >= acked_below.0 {
                 break;
             }
@@ -286,12 +290,16 @@ impl Session {
         if version != ROW_VERSION {
             return Err(SessionRowError::Version { found: version });
         }
-        let (member, boot) = (row.get_u64_le(), row.get_u64_le());
-        let (acked_below, used) = (Seq(row.get_u64_le()), Index(row.get_u64_le()));
+
+        let member = row.get_u64_le();
+        let boot = row.get_u64_le();
+        let acked_below = Seq(row.get_u64_le());
+        let used = Index(row.get_u64_le());
         let mut runs = BTreeMap::new();
         let mut least = acked_below.0;
         while row.has_remaining() {
-            let (first, last) = (row.get_u64_le(), row.get_u64_le());
+            let first = row.get_u64_le();
+            let last = row.get_u64_le();
             if first < least || last < first || last > u64::MAX - 2 {
                 return Err(SessionRowError::Inconsistent);
             }
@@ -302,7 +310,7 @@ impl Session {
     }
 }
 
-/// Big-endian, so that rows lie in the order of their ids.
+/// The key of a session's row. It is big-endian, so that rows sort by id.
 fn row_key(id: SessionId) -> Bytes {
     Bytes::copy_from_slice(&id.0.to_be_bytes())
 }

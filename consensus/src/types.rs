@@ -1,9 +1,9 @@
-//! The inputs, effects and errors that all protocols share.
+//! The inputs, effects and errors that all protocols share: the vocabulary of [`crate::Protocol::step`].
 //!
-//! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per replica; an effect with
-//! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Order holds per *line*: each
-//! (peer, channel), the apply line, the reply line. A gated effect holds its own line only, so a vote that waits for
-//! its fsync never delays a heartbeat.
+//! The `after` field of an effect is the safety contract. Each replica numbers its writes without gaps. An effect with
+//! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order per
+//! *queue*: there is one for each peer and channel, one for applying and one for replies. A waiting effect blocks only
+//! its own queue, so a vote that waits for its sync never delays a heartbeat. [`crate::Gate`] implements this.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, RecoveredStream, Run, StreamBatch};
@@ -38,7 +38,7 @@ impl EntryKind {
     }
 }
 
-/// What a replica's disk holds at start.
+/// The contents of a replica's disk at startup.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Recovered {
     /// The last durable hard state, as the protocol wrote it.
@@ -47,9 +47,9 @@ pub struct Recovered {
     pub base: Position,
     /// The log's epochs, ascending, without gap from `base`.
     pub runs: Vec<Run>,
-    /// Indexes known to have existed whose bytes are damaged.
+    /// The ranges of damaged entries, as first and last index.
     pub holes: Vec<(Index, Index)>,
-    /// What the state machine durably holds: the position it has applied, and the configuration there.
+    /// The position that the state machine has durably applied, and the configuration there.
     pub applied: Option<SnapshotMark>,
     /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,
@@ -60,8 +60,8 @@ pub struct Recovered {
 impl Recovered {
     /// Converts one recovered log stream. The embedder fills in `applied` and `formed`.
     ///
-    /// A stream whose hard state is lost or in doubt ([`RecoveredStream::is_doubtful`]) must not vote: check before. Holes
-    /// alone are repaired from the leader.
+    /// Check [`RecoveredStream::is_doubtful`] first: a replica whose hard state is lost or in doubt must not vote.
+    /// Damaged entries alone are repaired from the leader.
     pub fn from_log(stream: &RecoveredStream) -> Self {
         Self {
             state: stream.state.clone(),
@@ -127,7 +127,7 @@ pub struct Proposal {
     pub id: ProposalId,
     /// The command's envelope and head.
     pub head: Bytes,
-    /// Its payload sections.
+    /// The command's payload sections.
     pub sections: Vec<Bytes>,
 }
 
@@ -143,7 +143,7 @@ pub enum AdminOp {
     /// Change the configuration.
     Change {
         change: ConfigChange,
-        /// Goes into the entry; opaque.
+        /// Opaque bytes that are stored in the configuration entry.
         context: Bytes,
     },
 }
@@ -160,7 +160,7 @@ pub enum Input<M> {
         link: LinkSession,
         msg: M,
     },
-    /// The deadline of [`crate::Protocol::next_deadline`] has passed (or not: a spurious one is harmless).
+    /// The deadline of [`crate::Protocol::next_deadline`] has passed. An early one is harmless.
     Timeout,
     /// Commands to replicate, in this order.
     Propose(Vec<Proposal>),
@@ -181,7 +181,7 @@ pub enum Input<M> {
         /// The last durably applied index.
         upto: Index,
     },
-    /// Like `Compact`, on a full disk: keeps only the entries that followers are about to receive.
+    /// Compacts the log on a full disk: keeps only the entries that followers are about to receive.
     Squeeze {
         /// The durable position.
         upto: Index,
@@ -189,7 +189,8 @@ pub enum Input<M> {
     /// An answer to [`Effect::Fetch`].
     Entries {
         req: FetchId,
-        /// Contiguous from the asked first index; possibly fewer than asked, never none. `None`: they are gone.
+        /// Contiguous entries from the requested first index: at least one, but possibly fewer than requested. `None`
+        /// if they are gone.
         entries: Option<Vec<Entry>>,
     },
     /// The result of a [`SnapshotOp`].
@@ -214,22 +215,22 @@ pub enum Wake {
 /// Identifies a snapshot by its last position and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SnapshotMark {
-    /// The last position it contains.
+    /// The last position in the snapshot.
     pub position: Position,
-    /// The active configuration at that position.
+    /// The configuration that is active at `position`.
     pub config: Configuration,
-    /// The log index of that configuration.
+    /// The log index of `config`.
     pub config_index: Index,
 }
 
 /// A snapshot that can be sent: its mark, size and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
-    /// What it contains.
+    /// The state that the snapshot contains.
     pub mark: SnapshotMark,
-    /// Its length in bytes.
+    /// The snapshot's length in bytes.
     pub bytes: u64,
-    /// A checksum that tells it from other snapshots with this mark, such as the CRC32C of all its bytes.
+    /// A checksum that distinguishes snapshots with the same mark, such as the CRC32C of all bytes.
     pub crc: u32,
 }
 
@@ -262,7 +263,7 @@ pub enum SnapshotOp {
         offset: u64,
         data: Bytes,
     },
-    /// The snapshot is complete: check them, replace the state durably, then answer [`SnapshotEvent::Installed`].
+    /// Verify the complete snapshot, replace the state durably, then answer [`SnapshotEvent::Installed`].
     Install { meta: SnapshotMeta },
     /// The snapshot is no longer needed.
     Drop { position: Position },
@@ -309,7 +310,7 @@ pub enum Effect<M> {
     },
     /// Apply these entries, in order; they are committed. Answer [`Input::Applied`].
     Apply {
-        /// Contiguous.
+        /// Contiguous entries that follow the last applied one.
         entries: Vec<Entry>,
         /// The write that must be durable first.
         after: IoSeq,
@@ -330,7 +331,7 @@ pub enum Effect<M> {
     /// An administrative request was carried out or refused.
     Admin {
         id: AdminId,
-        /// `Ok`: carried out (a configuration: committed).
+        /// `Ok` once the request is carried out. For a configuration change, that is its commit.
         outcome: Result<(), AdminError>,
     },
     /// Entries `first ..= last` are needed from the log on disk; answer [`Input::Entries`].
@@ -357,7 +358,7 @@ pub enum Effect<M> {
 }
 
 impl<M> Effect<M> {
-    /// The write it waits for.
+    /// The write that this effect waits for.
     pub(crate) const fn after(&self) -> IoSeq {
         match self {
             Self::Send { after, .. } | Self::Apply { after, .. } | Self::Reply { after, .. } => *after,
@@ -378,9 +379,9 @@ impl<M> Effect<M> {
 #[derive(Clone, Debug)]
 pub struct Effects<M> {
     list: Vec<Effect<M>>,
-    /// Invariant: each is empty, and no larger than [`SPARE_ITEMS_MAX`].
+    /// Spare vectors. Invariant: each is empty, and no larger than [`SPARE_ITEMS_MAX`].
     entries: Vec<Vec<Entry>>,
-    /// As `entries`.
+    /// Spare vectors, with the same invariant as `entries`.
     proposals: Vec<Vec<Proposal>>,
 }
 
@@ -417,7 +418,7 @@ impl<M> Effects<M> {
         self.list.drain(..)
     }
 
-    /// The newest write any of them waits for.
+    /// The newest write that any of the effects waits for.
     pub(crate) fn wait_for(&self) -> IoSeq {
         self.list.iter().map(Effect::after).max().unwrap_or(IoSeq::NONE)
     }
@@ -440,12 +441,12 @@ impl<M> Effects<M> {
     }
 
     /// Returns an empty entry vector, reusing an allocation if possible.
-    pub fn spare_entries(&mut self) -> Vec<Entry> {
+    pub(crate) fn spare_entries(&mut self) -> Vec<Entry> {
         self.entries.pop().unwrap_or_default()
     }
 
     /// Returns a consumed proposal vector for reuse.
-    pub fn recycle_proposals(&mut self, mut proposals: Vec<Proposal>) {
+    pub(crate) fn recycle_proposals(&mut self, mut proposals: Vec<Proposal>) {
         if worth_keeping(&proposals, &self.proposals) {
             proposals.clear();
             self.proposals.push(proposals);
@@ -466,9 +467,9 @@ fn worth_keeping<T>(one: &Vec<T>, kept: &[Vec<T>]) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProposeOutcome {
-    /// It is in the leader's log at this position. It may still be lost with its leader.
+    /// The proposal is in the leader's log at this position. It may still be lost in a leader change.
     Accepted(Position),
-    /// It was never put into a log. Safe to try again.
+    /// The proposal was never put into a log, so a retry is safe.
     Rejected(ProposeError),
 }
 
@@ -476,7 +477,7 @@ pub enum ProposeOutcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
-    /// Ask `leader`, if known.
+    /// This replica does not lead. Ask `leader`, if it is known.
     #[error("not the leader")]
     NotLeader {
         /// The current leader, if known.
@@ -503,7 +504,7 @@ pub enum ReadError {
     /// Too many reads are pending.
     #[error("too many pending reads; retry later")]
     Busy,
-    /// This replica is a witness: it holds no state. Ask another.
+    /// This replica is a witness and has no state to read. Ask another.
     #[error("a witness cannot serve reads; use another member")]
     Witness,
 }
@@ -512,7 +513,7 @@ pub enum ReadError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
-    /// Ask `leader`, if known.
+    /// This replica does not lead. Ask `leader`, if it is known.
     #[error("not the leader")]
     NotLeader {
         /// The current leader, if known.

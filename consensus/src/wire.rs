@@ -1,4 +1,5 @@
-//! The encoding that every protocol's messages have, and its errors.
+//! The `Wire` trait, which encodes and decodes the messages of a protocol, and its errors. [`crate::Seat`] calls it, so
+//! the protocols themselves handle only typed messages.
 
 use std::fmt;
 
@@ -24,7 +25,7 @@ pub trait Wire: Sized + Clone + fmt::Debug + PartialEq {
     /// Reads what [`Wire::encode`] wrote; payloads share `frame`'s memory. Entries go into the vector of `spare`.
     ///
     /// # Errors
-    /// When the bytes are not a message of this protocol. The frame is dropped, the peer logged.
+    /// When the bytes are not a message of this protocol. The caller drops the frame.
     fn decode_into(frame: Bytes, spare: impl FnOnce() -> Vec<Entry>) -> Result<Self, WireError>;
 
     /// As [`Wire::decode_into`], with a new vector.
@@ -50,7 +51,7 @@ pub enum WireError {
     /// A field has an invalid value.
     #[error("malformed {field}")]
     Malformed { field: &'static str },
-    /// Made by a newer version.
+    /// This build does not know the kind of the message.
     #[error("unknown message kind {kind}")]
     UnknownKind { kind: u8 },
 }

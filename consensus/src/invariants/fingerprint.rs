@@ -1,4 +1,7 @@
 //! Hashes what exhaustive search keeps beside the replicas: messages, pending writes and disks.
+//!
+//! The search hashes a whole cluster to recognise states that it has seen. Replicas hash themselves, and these methods
+//! add the rest.
 
 use bytes::Bytes;
 use triune_storage::StreamBatch;
@@ -22,7 +25,7 @@ impl StateHash<'_> {
         self.option(state.as_ref(), Self::hard_state);
     }
 
-    /// Adds what a disk durably holds, the number of its newest write left out.
+    /// Adds the durable contents of a disk, without the number of its newest write.
     pub fn image(&mut self, image: &Image) {
         let Image { base, entries, damaged, state, seq: _, applied } = image;
         self.each(damaged.iter(), |hash, index| hash.index(*index));
@@ -32,7 +35,7 @@ impl StateHash<'_> {
         self.position(*applied);
     }
 
-    /// A hard state, by the protocol that its first byte names.
+    /// Adds a hard state, decoded by the protocol that its first byte names.
     fn hard_state(&mut self, state: &Bytes) {
         match state.first() {
             #[cfg(feature = "raft")]

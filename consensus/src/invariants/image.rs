@@ -1,4 +1,7 @@
-//! What one replica's disk durably holds, as a plain value: the reference the invariants compare messages with.
+//! The durable contents of one simulated replica's disk, as a plain value.
+//!
+//! Simulations apply each write to an [`Image`] when it becomes durable, and restart replicas from it. The checkers
+//! compare messages with it, to see that a replica promises nothing that a crash could lose.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,9 +21,9 @@ pub struct Image {
     pub damaged: BTreeSet<Index>,
     /// The hard state.
     pub state: Option<Bytes>,
-    /// The newest write it contains.
+    /// The newest durable write.
     pub seq: IoSeq,
-    /// What the state machine durably holds beside the log.
+    /// The position that the state machine has durably applied.
     pub applied: Position,
 }
 
@@ -28,7 +31,7 @@ impl Image {
     /// Makes a write durable.
     ///
     /// # Panics
-    /// When it does not follow the write before, or does not fit the log.
+    /// If the write does not follow the previous one, or does not fit the log.
     pub fn write(&mut self, batch: StreamBatch) {
         assert_eq!(batch.seq, self.seq.next(), "writes are numbered without gap");
         self.seq = batch.seq;
@@ -42,6 +45,7 @@ impl Image {
             self.entries.truncate(usize::try_from(index.0 - self.base.index.0 - 1).unwrap_or(usize::MAX));
             self.damaged.split_off(&index);
         }
+
         for entry in batch.entries {
             assert_eq!(entry.position.index, self.last().index.next(), "a write leaves a gap");
             self.entries.push_back(entry);
@@ -53,19 +57,19 @@ impl Image {
 
     /// Forgets the log up to `upto`.
     pub fn release(&mut self, upto: Index) {
-        while self.entries.front().is_some_and(|entry| entry.position.index <= upto) {
-            self.base = self.entries.pop_front().map_or(self.base, |entry| entry.position);
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.position.index <= upto) {
+            self.base = entry.position;
         }
         self.damaged = self.damaged.split_off(&self.base.index.next());
     }
 
     /// Damages the existing entries in this range.
     pub fn damage(&mut self, first: Index, last: Index) {
-        let there = first.0.max(self.base.index.0 + 1)..=last.0.min(self.last().index.0);
-        self.damaged.extend(there.map(Index));
+        let existing = first.0.max(self.base.index.0 + 1)..=last.0.min(self.last().index.0);
+        self.damaged.extend(existing.map(Index));
     }
 
-    /// Its last position.
+    /// The position of the last entry, damaged or not.
     pub fn last(&self) -> Position {
         self.entries.back().map_or(self.base, |entry| entry.position)
     }
@@ -76,20 +80,22 @@ impl Image {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Whether the log or the state machine holds this committed position. A damaged entry counts, because its replica
-    /// casts no vote that could lose it.
-    pub fn holds(&self, position: Position) -> bool {
+    /// Whether the log or the state machine contains this committed position. A damaged entry counts, because its
+    /// replica casts no vote that could lose it.
+    pub fn contains(&self, position: Position) -> bool {
         position.index <= self.base.index.max(self.applied.index)
             || self.entry(position.index).is_some_and(|e| e.position == position)
     }
 
     /// Returns the end of the written log and of its readable part. Entries that the state machine holds count as
     /// readable.
-    pub fn ends(&self) -> (Position, Position) {
-        let (applied, last) = (self.applied, self.last());
-        let holds_applied =
+    pub(super) fn ends(&self) -> (Position, Position) {
+        let applied = self.applied;
+        let last = self.last();
+        let contains_applied =
             applied.index <= self.base.index || self.entry(applied.index).is_some_and(|e| e.position == applied);
-        if !holds_applied {
+        // A snapshot was installed, and the log's reset is not durable yet.
+        if !contains_applied {
             return (applied, applied);
         }
         let Some(hole) = self.damaged.range(applied.index..).next() else {

@@ -1,4 +1,6 @@
-//! What a cluster has written, committed and applied so far, for the checks of [`super::Observer`].
+//! The history of a simulated cluster: what it has written, committed and applied so far, and who led.
+//!
+//! The [`super::Observer`] records the first sight of each fact here, and checks that no replica contradicts it later.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +10,9 @@ use triune_transport::NodeId;
 /// The protocol-independent history of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
-    /// What is committed, by index - 1: the entry's epoch, and that of the leader that committed it.
+    /// For each committed index, from 1: the entry's epoch, and that of the leader that committed it.
     pub(super) committed: Vec<(Epoch, Epoch)>,
-    /// What was applied, by index - 1: a hash of the entry.
+    /// For each applied index, from 1: a hash of the entry.
     pub(super) applied: Vec<u64>,
     /// Every entry ever written: a hash of its content, and the epoch before it.
     pub(super) entries: BTreeMap<Position, (u64, Epoch)>,
@@ -24,18 +26,20 @@ impl Ledger {
     }
 
     /// The number of later epochs that had a leader.
-    pub fn leaders_after(&self, epoch: Epoch) -> usize {
+    #[cfg(feature = "zab")]
+    pub(super) fn leaders_after(&self, epoch: Epoch) -> usize {
         self.leaders.range(epoch.next()..).count()
     }
 
     /// The epoch of the entry committed at `index`.
-    pub fn committed_epoch(&self, index: Index) -> Option<Epoch> {
+    pub(super) fn committed_epoch(&self, index: Index) -> Option<Epoch> {
         let at = usize::try_from(index.0).ok()?.checked_sub(1)?;
         self.committed.get(at).map(|(epoch, _)| *epoch)
     }
 
-    /// Everything ≤ this is committed.
-    pub fn committed_max(&self) -> Index {
+    /// The highest committed index.
+    #[cfg(feature = "zab")]
+    pub(super) fn committed_max(&self) -> Index {
         Index(self.committed.len() as u64)
     }
 }

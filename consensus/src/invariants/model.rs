@@ -13,22 +13,22 @@ use crate::SnapshotMark;
 
 /// The specification of `S`. An error names the closest action and its failed precondition.
 pub trait Model<S>: Clone + fmt::Debug + Default {
-    /// `node` took one input, asked for `writes`, and is now `replica`: carries out the actions that explain it.
+    /// Executes the actions that explain one step of `node`, which requested `writes` and is now `replica`.
     ///
     /// # Errors
     /// If no action explains the step.
     fn stepped(&mut self, node: NodeId, replica: &S, writes: &[StreamBatch]) -> Result<(), String>;
 
-    /// The disk of `node` now holds this.
+    /// Records the new durable contents of the disk of `node`.
     fn durable(&mut self, node: NodeId, image: &Image);
 
-    /// `node` replaced its state machine's state by a snapshot, durably.
+    /// Checks a snapshot that `node` has durably installed.
     ///
     /// # Errors
     /// If no peer could have sent that snapshot.
     fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String>;
 
-    /// `node` started from its disk, which holds `image`, as `replica`.
+    /// Checks that `replica`, which `node` has just recovered, matches its disk `image`.
     ///
     /// # Errors
     /// If the replica does not match its disk.

@@ -3,19 +3,19 @@
 //! | check | says | called |
 //! |--|--|--|
 //! | G1 | one command at one position, everywhere | [`Observer::applied`], [`Observer::stepped`] |
-//! | G3 | what is committed stays on the disks of a quorum | [`Observer::hold`] |
-//! | G4 | nothing is said that the sender's disk does not hold | [`Observer::sent`] |
+//! | G3 | what is committed stays on the disks of a quorum | [`Observer::check_state`] |
+//! | G4 | a message promises only what is on the sender's disk | [`Observer::sent`] |
 //! | G5 | what is newly committed is durable on a quorum of the configuration in force | `stepped` |
 //! | G6 | epochs, commits and applied marks never go back | `stepped`, [`Observer::restarted`] |
 //! | G7 | released ≤ applied ≤ committed ≤ last | [`Subject::check_invariants`] |
 //! | G9 | a read's index is not below what was applied anywhere when it began | [`Observer::read`] |
 //! | R1, P2, Z1 | one leader an epoch | `stepped` |
 //! | R3, P2, Z6 | one entry, one content, one predecessor | [`Observer::written`] |
-//! | R4, P3, Z3 | a leader holds everything committed | `stepped` |
+//! | R4, P3, Z3 | a leader has every committed entry | `stepped` |
 //! | R10, Z8 | a snapshot ends at a committed position, above the commit | [`Observer::installed`] |
 //!
-//! A violation panics with the invariant's name. Exhaustive search also calls [`Observer::hold`] in every state, and
-//! includes the observer in the state ([`Observer::hash_into`]).
+//! A violation panics with the invariant's name. Exhaustive search also calls [`Observer::check_state`] in every state,
+//! and includes the observer in the state ([`Observer::hash_into`]).
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -31,19 +31,21 @@ use crate::{Role, SnapshotMark, StateHash};
 pub struct Observer<S: Subject> {
     ledger: Ledger,
     seen: BTreeMap<NodeId, Seen>,
-    own: S::Watch,
+    /// The checks that only this protocol has.
+    watch: S::Watch,
 }
 
+/// What the observer remembers of one replica.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
     state: State,
-    /// The highest epoch in which it sent a message.
+    /// The highest epoch in which the replica has sent a message.
     epoch_sent_max: Epoch,
 }
 
 impl<S: Subject> Default for Observer<S> {
     fn default() -> Self {
-        Self { ledger: Ledger::default(), seen: BTreeMap::new(), own: S::Watch::default() }
+        Self { ledger: Ledger::default(), seen: BTreeMap::new(), watch: S::Watch::default() }
     }
 }
 
@@ -63,9 +65,9 @@ impl<S: Subject> Observer<S> {
         Index(self.ledger.applied.len() as u64)
     }
 
-    /// A write was asked for (it is not durable yet).
+    /// Checks a write that `node` has requested. It is not durable yet.
     pub fn written(&mut self, node: NodeId, replica: &S, batch: &StreamBatch) {
-        self.own.written(node, replica, batch);
+        self.watch.written(node, replica, batch);
         for entry in &batch.entries {
             let at = entry.position;
             let Some(before) = epoch_before(replica, entry, batch) else {
@@ -77,7 +79,7 @@ impl<S: Subject> Observer<S> {
         }
     }
 
-    /// The image of `node` just became `image`.
+    /// Checks the new durable contents of the disk of `node`.
     pub fn durable(&mut self, node: NodeId, image: &Image) {
         let repairing = image.state.as_ref().is_some_and(|state| S::repairing(state) > Index::ZERO);
         let left = image.damaged.range(image.applied.index.next()..).next();
@@ -85,12 +87,12 @@ impl<S: Subject> Observer<S> {
             !repairing || left.is_none(),
             "G12: {node} writes on and leaves a hole at {left:?}, and what is behind it"
         );
-        self.own.durable(node, image);
+        self.watch.durable(node, image);
     }
 
-    /// A message leaves `from`.
+    /// Checks a message that leaves `from` against that node's disk.
     pub fn sent(&mut self, from: NodeId, to: NodeId, msg: &S::Msg, cluster: &impl Cluster<S>) {
-        let Claim { epoch: Some(epoch), holds } = S::claim(msg) else {
+        let Claim { epoch: Some(epoch), stored } = S::claim(msg) else {
             return;
         };
         let image = cluster.image(from).expect("a sender has a disk");
@@ -99,18 +101,19 @@ impl<S: Subject> Observer<S> {
         let seen = self.seen.entry(from).or_default();
         seen.epoch_sent_max = seen.epoch_sent_max.max(epoch);
         // A later leader may have changed the log since.
-        if let Some(index) = holds.filter(|_| durable == epoch) {
-            let held = image.last().index.max(image.applied.index);
-            assert!(index <= held, "G4: {from} confirms {index:?}, its disk ends at {held:?}");
+        if let Some(index) = stored.filter(|_| durable == epoch) {
+            let last = image.last().index.max(image.applied.index);
+            assert!(index <= last, "G4: {from} confirms {index:?}, its disk ends at {last:?}");
         }
-        self.own.sent(from, to, msg, &self.ledger, cluster);
+        self.watch.sent(from, to, msg, &self.ledger, cluster);
     }
 
-    /// `node` took an input.
+    /// Checks the state of `node` after it has handled an input.
     pub fn stepped(&mut self, node: NodeId, cluster: &impl Cluster<S>) {
         let Some(replica) = cluster.replica(node) else {
             return;
         };
+
         let state = replica.state();
         let before = self.seen.get(&node).map_or_else(State::default, |seen| seen.state);
         assert!(state.epoch >= before.epoch, "G6: {node} went back from {:?} to {:?}", before.epoch, state.epoch);
@@ -118,55 +121,60 @@ impl<S: Subject> Observer<S> {
         assert!(state.applied >= before.applied, "G6: the applied mark of {node} went back");
         assert!(state.base >= before.base, "G7: the base of {node} went back");
         if state.role == Role::Leader {
-            self.led(node, replica, &state, &before);
+            self.check_leadership(node, replica, &state, &before);
         }
-        self.own.stepped(node, replica, &before, &state);
+
+        self.watch.stepped(node, replica, &before, &state);
         if state.commit > before.commit {
             // A leader that commits its own removal steps down in the same step, or goes on in another epoch.
             let led = before.role == Role::Leader || state.role == Role::Leader;
-            self.committed(node, replica, &state, led, cluster);
+            self.check_commit(node, replica, &state, led, cluster);
         }
         self.seen.entry(node).or_default().state = state;
     }
 
-    fn led(&mut self, node: NodeId, replica: &S, state: &State, before: &State) {
+    /// Checks that an epoch has one leader (R1), and that a new leader has every committed entry (R4).
+    fn check_leadership(&mut self, node: NodeId, replica: &S, state: &State, before: &State) {
         let first = *self.ledger.leaders.entry(state.epoch).or_insert(node);
         assert_eq!(first, node, "R1: two leaders in {:?}", state.epoch);
         if before.role == Role::Leader && before.epoch == state.epoch {
             return;
         }
-        // A leader elected late, in an epoch already over, need not hold what newer ones committed.
+        // A leader elected late, in an epoch already over, need not have what newer ones committed.
         for (index, (epoch, by)) in (1..).zip(&self.ledger.committed) {
             let index = Index(index);
             if index >= state.base && *by < state.epoch {
-                let held = replica.epoch_at(index);
-                assert_eq!(held, Some(*epoch), "R4: new leader {node} lacks the committed entry {index:?}");
+                let stored = replica.epoch_at(index);
+                assert_eq!(stored, Some(*epoch), "R4: new leader {node} lacks the committed entry {index:?}");
             }
         }
     }
 
-    fn committed(&mut self, node: NodeId, replica: &S, state: &State, led: bool, cluster: &impl Cluster<S>) {
+    /// Checks a commit index that has advanced. `led` says whether the replica led before or after the step.
+    fn check_commit(&mut self, node: NodeId, replica: &S, state: &State, led: bool, cluster: &impl Cluster<S>) {
         let known = self.ledger.committed.len() as u64;
         if state.commit.0 > known {
             assert!(led, "G5: {node} committed {:?} before any leader", state.commit);
-            self.own.commits(node, replica, state, cluster);
+            self.watch.commits(node, replica, state, cluster);
             for index in known + 1..=state.commit.0 {
                 let index = Index(index);
                 let epoch = replica.epoch_at(index).expect("a leader knows what it commits");
                 let position = Position { epoch, index };
-                let holds = |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
+                let has_stored =
+                    |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
                 let config = replica.configuration().1;
-                let enough = replica.commits(index, holds);
+                let enough = replica.commits(index, has_stored);
                 assert!(enough, "G5: {position:?} committed without a durable quorum of {config:?}");
                 self.ledger.committed.push((epoch, state.epoch));
             }
         }
+
         let epoch = self.ledger.committed_epoch(state.commit);
-        let held = replica.epoch_at(state.commit);
-        assert_eq!(held, epoch, "R5: {node} committed another entry at {:?}", state.commit);
+        let stored = replica.epoch_at(state.commit);
+        assert_eq!(stored, epoch, "R5: {node} committed another entry at {:?}", state.commit);
     }
 
-    /// `node` hands an entry to its state machine.
+    /// Checks an entry that `node` passes to its state machine.
     pub fn applied(&mut self, node: NodeId, entry: &Entry) {
         let at = entry.position;
         let committed = self.ledger.committed_epoch(at.index);
@@ -180,15 +188,15 @@ impl<S: Subject> Observer<S> {
                 self.ledger.applied.push(hash);
             }
         }
-        self.own.applied(node, entry);
+        self.watch.applied(node, entry);
     }
 
-    /// A linearizable read that began when [`Observer::applied_max`] was `began_at` may be served at `index`.
+    /// Checks the `index` of a confirmed read. `began_at` is the [`Observer::applied_max`] from when the read began.
     pub fn read(&self, node: NodeId, began_at: Index, index: Index) {
         assert!(index >= began_at, "G9: a read at {node} is let through at {index:?}, {began_at:?} was applied before");
     }
 
-    /// `node` replaced its state by a snapshot.
+    /// Checks a snapshot that `node` has installed.
     pub fn installed(&self, node: NodeId, mark: &SnapshotMark) {
         let at = mark.position;
         let committed = self.ledger.committed_epoch(at.index);
@@ -197,7 +205,7 @@ impl<S: Subject> Observer<S> {
         assert!(at.index > before, "R10: {node} installed a snapshot below its commit");
     }
 
-    /// `node` starts again from its disk.
+    /// Checks a replica that has just restarted from its disk.
     pub fn restarted(&mut self, node: NodeId, replica: &S) {
         let seen = self.seen.entry(node).or_default();
         let state = replica.state();
@@ -207,23 +215,24 @@ impl<S: Subject> Observer<S> {
 
     /// Checks the invariants that hold between steps: one running leader per epoch (R1), log matching (R3), the
     /// protocol's leader invariants and, if the configuration never changed, durability of commits on a quorum (G3).
-    pub fn hold(&self, nodes: &[NodeId], cluster: &impl Cluster<S>) {
-        hold_logs(nodes, cluster);
+    pub fn check_state(&self, nodes: &[NodeId], cluster: &impl Cluster<S>) {
+        check_log_matching(nodes, cluster);
         let mut config = None;
         for (node, replica) in nodes.iter().filter_map(|node| cluster.replica(*node).map(|replica| (*node, replica))) {
             let state = replica.state();
             config = config.max(Some(replica.configuration()).filter(|(_, config)| !config.voters.is_empty()));
             if state.role == Role::Leader {
                 assert_eq!(self.ledger.leader_of(state.epoch), Some(node), "R1: two leaders in {:?}", state.epoch);
-                self.own.hold_leader(node, replica, cluster);
+                self.watch.check_leader(node, replica, cluster);
             }
         }
+
         let Some((Index::ZERO, config)) = config else { return };
         for (index, (epoch, _)) in (1..).zip(&self.ledger.committed) {
             let position = Position { epoch: *epoch, index: Index(index) };
-            let holds = |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
+            let has_stored = |peer: NodeId| cluster.image(peer).is_some_and(|image| answers_for::<S>(image, position));
             assert!(
-                config.is_commit_quorum(holds),
+                config.is_commit_quorum(has_stored),
                 "G3: {position:?} is committed and not on the disks of a quorum any more"
             );
         }
@@ -232,7 +241,7 @@ impl<S: Subject> Observer<S> {
     /// Hashes the state that affects later checks. Entry contents are omitted, because the position determines them
     /// (R3, checked at every write).
     pub fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { ledger: Ledger { committed, applied, entries, leaders }, seen, own } = self;
+        let Self { ledger: Ledger { committed, applied, entries, leaders }, seen, watch } = self;
         hash.number(committed.len() as u64);
         for (epoch, by) in committed {
             hash.number(epoch.0);
@@ -252,29 +261,33 @@ impl<S: Subject> Observer<S> {
         }
         // Ordered by the renamed nodes.
         hash.by_node(seen, |hash, seen| hash.number(seen.epoch_sent_max.0));
-        own.hash_into(hash);
+        watch.hash_into(hash);
     }
 
     /// Like [`Observer::hash_into`], including entry contents.
     pub fn hash_whole(&self, hash: &mut StateHash<'_>) {
         self.hash_into(hash);
         let contents = self.ledger.entries.values().map(|(content, _)| content);
-        contents.chain(&self.ledger.applied).for_each(|content| hash.number(*content));
+        for content in contents.chain(&self.ledger.applied) {
+            hash.number(*content);
+        }
     }
 }
 
+/// The epoch of the entry before `entry`, from the same write or from the replica's log.
 fn epoch_before<S: Subject>(replica: &S, entry: &Entry, batch: &StreamBatch) -> Option<Epoch> {
     let before = entry.position.index.prev();
     let within = batch.entries.iter().find(|e| e.position.index == before);
     within.map(|e| e.position.epoch).or_else(|| replica.epoch_at(before))
 }
 
-/// Whether this disk holds a committed position, or records that it must repair it.
+/// Whether this disk contains a committed position, or records that it must repair it.
 pub(super) fn answers_for<S: Subject>(image: &Image, position: Position) -> bool {
-    image.holds(position) || image.state.as_ref().is_some_and(|state| S::repairing(state) >= position.index)
+    image.contains(position) || image.state.as_ref().is_some_and(|state| S::repairing(state) >= position.index)
 }
 
-fn hold_logs<S: Subject>(nodes: &[NodeId], cluster: &impl Cluster<S>) {
+/// Checks log matching (R3): an entry has the same predecessor on every disk.
+fn check_log_matching<S: Subject>(nodes: &[NodeId], cluster: &impl Cluster<S>) {
     let mut log: BTreeMap<Position, Option<Position>> = BTreeMap::new();
     for (&node, image) in nodes.iter().filter_map(|node| cluster.image(*node).map(|image| (node, image))) {
         let mut before = Some(image.base).filter(|base| *base != Position::ZERO);
@@ -286,6 +299,7 @@ fn hold_logs<S: Subject>(nodes: &[NodeId], cluster: &impl Cluster<S>) {
     }
 }
 
+/// A hash of an entry's kind and payload.
 fn content(entry: &Entry) -> u64 {
     let mut hasher = DefaultHasher::new();
     (entry.kind, &entry.head, &entry.sections).hash(&mut hasher);

@@ -6,10 +6,10 @@
 //! | P1, G4 | a promise names the log on the sender's disk | `sent` |
 //! | P2 | only a ballot's leader sends leader messages | `sent` |
 //! | P5 | only an undecided suffix is cut | `written` |
-//! | P5, G10 | what an acceptor confirms equals the leader's log, and `matched` is never too high | `sent`, `hold_leader` |
+//! | P5, G10 | what an acceptor confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |
 //! | P6 | the next configuration's ballots begin exactly after the stop-sign | `applied` |
 //!
-//! The rest of P2 (one value per ballot and slot) and P3 (a leader holds all decided entries) are R3 and R4 of the
+//! The rest of P2 (one value per ballot and slot) and P3 (a leader has all decided entries) are R3 and R4 of the
 //! [`super::Observer`]. P4 is G5 with the configuration that decides an index. P7 is not visible from outside, so each
 //! replica asserts it when it campaigns and after each election round.
 
@@ -58,17 +58,17 @@ impl Subject for Paxos {
         Self::summary(self)
     }
 
-    fn commits(&self, index: Index, holds: impl Fn(NodeId) -> bool) -> bool {
+    fn commits(&self, index: Index, has_stored: impl Fn(NodeId) -> bool) -> bool {
         // A stop-sign is decided by the configuration that it ends.
-        self.configuration_before(index).is_commit_quorum(holds)
+        self.configuration_before(index).is_commit_quorum(has_stored)
     }
 
     fn claim(msg: &PaxosMsg) -> Claim {
-        let holds = match msg {
+        let stored = match msg {
             PaxosMsg::Accepted { outcome: AcceptOutcome::Matched(index), .. } => Some(*index),
             _ => None,
         };
-        Claim { epoch: msg.ballot(), holds }
+        Claim { epoch: msg.ballot(), stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {
@@ -113,11 +113,14 @@ impl Watch<Paxos> for PaxosWatch {
                 let state = image.state.as_ref().and_then(hard_state_of).unwrap_or_default();
                 // A later leader may have changed the log since.
                 if state.0 == *ballot && state.1 == *accepted {
-                    assert!(image.holds(*last) || image.applied >= *last, "P1: {from} promises a log its disk lacks");
+                    assert!(
+                        image.contains(*last) || image.applied >= *last,
+                        "P1: {from} promises a log its disk lacks"
+                    );
                 }
             }
             PaxosMsg::Accepted { ballot, outcome: AcceptOutcome::Matched(index) } => {
-                confirmed(from, to, *ballot, *index, cluster);
+                check_acknowledgement(from, to, *ballot, *index, cluster);
             }
             PaxosMsg::Accept(accept) => assert_is_leader(from, accept.ballot, ledger),
             PaxosMsg::Heartbeat { ballot, .. } => assert_is_leader(from, *ballot, ledger),
@@ -130,7 +133,8 @@ impl Watch<Paxos> for PaxosWatch {
     }
 
     fn applied(&mut self, node: NodeId, entry: &Entry) {
-        let (at, number) = (entry.position.index, config_of(entry.position.epoch));
+        let at = entry.position.index;
+        let number = config_of(entry.position.epoch);
         let (stopped, next) = self.stopped;
         if at > stopped && next > 0 {
             assert_eq!(number, next, "P6: {node} applies {:?} behind the stop-sign at {stopped:?}", entry.position);
@@ -140,14 +144,14 @@ impl Watch<Paxos> for PaxosWatch {
         }
     }
 
-    fn hold_leader(&self, node: NodeId, replica: &Paxos, cluster: &impl Cluster<Paxos>) {
+    fn check_leader(&self, node: NodeId, replica: &Paxos, cluster: &impl Cluster<Paxos>) {
         let ballot = replica.state().promised;
         for peer in replica.view().detail.peers {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Paxos::durable_epoch);
-            let held = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = durable > ballot || held.is_none_or(|held| answers_for::<Paxos>(image, held));
-            assert!(kept, "P5: {node} believes that {} holds {held:?}, its disk does not", peer.node);
+            let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            let kept = durable > ballot || stored.is_none_or(|stored| answers_for::<Paxos>(image, stored));
+            assert!(kept, "P5: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }
 
@@ -163,7 +167,8 @@ fn assert_is_leader(from: NodeId, ballot: Epoch, ledger: &Ledger) {
     assert_eq!(ledger.leader_of(ballot), Some(from), "P2: {from} acts as leader of {ballot:?}");
 }
 
-fn confirmed(from: NodeId, to: NodeId, ballot: Epoch, index: Index, cluster: &impl Cluster<Paxos>) {
+/// Checks that an acknowledged entry equals the leader's, unless the sender has since moved to a later epoch.
+fn check_acknowledgement(from: NodeId, to: NodeId, ballot: Epoch, index: Index, cluster: &impl Cluster<Paxos>) {
     let image = cluster.image(from).expect("a sender has a disk");
     if image.state.as_ref().map_or(Epoch::ZERO, Paxos::durable_epoch) > ballot {
         return;

@@ -8,7 +8,7 @@
 //! | action | when | what changes |
 //! |--|--|--|
 //! | `Prepare` | any time, with an unused ballot of its own configuration | its promise |
-//! | `Promise` | a candidate used that ballot, or it is the current ground, or a fence | its promise |
+//! | `Promise` | a candidate used that ballot, or it is the current ground, or a ceiling | its promise |
 //! | `Pull` | candidate in b | its log is a prefix of one that was promised to b |
 //! | `BecomeLeader` | its log is the best of a quorum whose disks promised b (P3) | `history[b]` is that log, accepted b |
 //! | `Propose` | leader of b, no undecided stop-sign before (P6) | `history[b]` and its log grow by entries of b |
@@ -19,8 +19,8 @@
 //! | `InstallSnapshot` | the snapshot ends at a decided position | its log ends there |
 //! | `Learn` | its log agrees with the decided prefix so far | its decided mark |
 //! | `Ground` | a stop-sign is decided here, and always then (P4) | promised and accepted, at least the next configuration's |
-//! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
-//! | `Repair` | while it holds less than it did | what the hole left on its disk is cut |
+//! | `Restart` | any time | the contents of its disk, up to the first hole above what is applied |
+//! | `Repair` | while its log is damaged | the damaged suffix is truncated |
 //!
 //! A replica with a damaged log makes no promises. Its earlier accepts still count, but its remaining log is in no
 //! phase-1 quorum.
@@ -31,7 +31,7 @@ use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Image, Model};
-use crate::paxos::{Paxos, PaxosState, config_of, fence, ground_after, hard_state_of, repair_target_of};
+use crate::paxos::{Paxos, PaxosState, ceiling, config_of, ground_after, hard_state_of, repair_target_of};
 use crate::{EntryKind, Role, SnapshotMark};
 
 /// The specification's state.
@@ -40,16 +40,18 @@ pub struct PaxosModel {
     servers: BTreeMap<NodeId, Server>,
     /// The candidate of each ballot.
     candidates: BTreeMap<Epoch, NodeId>,
-    /// The logs that disks held while they had promised a ballot and not accepted it.
+    /// The logs that were on disks while they had promised a ballot and not accepted it.
     promises: BTreeMap<Epoch, Vec<(NodeId, Promise)>>,
     history: BTreeMap<Epoch, History>,
-    /// How far each disk ever held the log of a ballot that it had accepted.
+    /// The highest index that each disk ever had of the log of a ballot that it had accepted.
     accepted: BTreeMap<(NodeId, Epoch), Index>,
     /// Where stop-signs were proposed.
     stop_signs: BTreeSet<Position>,
+    /// The ballot of each decided entry, from index 1.
     decided: Vec<Epoch>,
 }
 
+/// A replica as of its last step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Server {
     role: Role,
@@ -89,6 +91,7 @@ impl Model<Paxos> for PaxosModel {
         if writes.is_empty() && after == before {
             return Ok(());
         }
+
         let (copied, proposed) = parts_of(writes, (role == Role::Leader).then_some(promised));
         let mut end = self.copy(&before, &after, writes, copied)?;
         if role == Role::Leader && (before.role != Role::Leader || before.promised != promised) {
@@ -101,10 +104,12 @@ impl Model<Paxos> for PaxosModel {
         if end != last {
             return Err(format!("its log ends at {last:?}, after these writes at {end:?}"));
         }
+
         if decided > before.decided {
             let led = [before, after].into_iter().find(|server| server.role == Role::Leader);
             self.decide(replica, led.map(|server| server.promised), last, decided)?;
         }
+
         // Checked last, because the decision may have started a new configuration.
         if promised != before.promised {
             self.promise(node, replica, role)?;
@@ -126,14 +131,15 @@ impl Model<Paxos> for PaxosModel {
         let Some(state) = image.state.as_ref() else { return };
         let Some((promised, accepted)) = hard_state_of(state) else { return };
         if accepted < promised && repair_target_of(state) == Index::ZERO {
-            let (promises, promise) = (self.promises.entry(promised).or_default(), (node, Promise { accepted, last }));
+            let promises = self.promises.entry(promised).or_default();
+            let promise = (node, Promise { accepted, last });
             if !promises.contains(&promise) {
                 promises.push(promise);
             }
         }
         if self.history.get(&accepted).is_some_and(|history| begins_with(&history.log, last)) {
-            let held = self.accepted.entry((node, accepted)).or_default();
-            *held = (*held).max(last.index);
+            let stored = self.accepted.entry((node, accepted)).or_default();
+            *stored = (*stored).max(last.index);
         }
     }
 
@@ -163,7 +169,7 @@ impl PaxosModel {
         if role != Role::Candidate {
             let known = self.candidates.contains_key(&promised)
                 || stop_sign.map(ground_after) == Some(promised)
-                || promised == fence(promised);
+                || promised == ceiling(promised);
             return if known { Ok(()) } else { Err(format!("Promise: no candidate used {promised:?}")) };
         }
         let first = *self.candidates.entry(promised).or_insert(node);
@@ -198,10 +204,12 @@ impl PaxosModel {
                 if first <= before.decided {
                     return Err(format!("it cuts {first:?}, and {:?} is decided", before.decided));
                 }
-                let (log, index) = (self.log_of(end)?, first.prev());
+                let log = self.log_of(end)?;
+                let index = first.prev();
                 end = Position { epoch: at(log, index).unwrap_or_default(), index };
             }
         }
+
         let changed = !copied.is_empty() || writes.iter().any(|batch| cut(batch).is_some());
         for entry in copied {
             let Position { epoch, index } = entry.position;
@@ -217,6 +225,7 @@ impl PaxosModel {
         if before.role == Role::Leader && before.promised == after.promised {
             return Err("Propose: a leader only appends".to_owned());
         }
+
         let campaigns = before.role == Role::Candidate && before.promised == after.promised;
         let promised = self.promises.get(&after.promised).filter(|_| campaigns).into_iter().flatten();
         let pulled = promised.filter_map(|(_, promise)| self.log_of(promise.last).ok());
@@ -227,12 +236,13 @@ impl PaxosModel {
         Err(format!("Accept: its log ends at {end:?}, which is not of {:?}, and not decided", after.promised))
     }
 
-    /// With a log that ends at `end`, which must be the best of a quorum.
+    /// `BecomeLeader`, with a log that ends at `end` and must be the best of a quorum.
     fn become_leader(&mut self, node: NodeId, replica: &Paxos, before: &Server, end: Position) -> Result<(), String> {
         let ballot = replica.state().promised;
         if before.role != Role::Candidate || before.promised != ballot || self.candidates.get(&ballot) != Some(&node) {
             return Err(format!("BecomeLeader: it did not campaign with {ballot:?}"));
         }
+
         let promises = self.promises.get(&ballot).map(Vec::as_slice).unwrap_or_default();
         let own = Promise { accepted: before.accepted, last: end };
         let theirs = promises.iter().map(|(_, promise)| *promise).filter(|promise| promise.last == end);
@@ -243,6 +253,7 @@ impl PaxosModel {
         if ![own].into_iter().chain(theirs).any(is_best) {
             return Err(format!("BecomeLeader: {end:?} is not the end of the best log of a quorum of {promises:?}"));
         }
+
         let log = self.log_of(end)?.to_vec();
         match self.history.insert(ballot, History { synced: end.index, log }) {
             None => Ok(()),
@@ -286,8 +297,8 @@ impl PaxosModel {
             if decided < history.synced {
                 return Err(format!("Decide: {decided:?} lies below what was taken over, {:?}", history.synced));
             }
-            let holds = |node: NodeId| self.accepted.get(&(node, ballot)).is_some_and(|upto| *upto >= decided);
-            if !replica.configuration_before(decided).is_commit_quorum(holds) {
+            let has_stored = |node: NodeId| self.accepted.get(&(node, ballot)).is_some_and(|upto| *upto >= decided);
+            if !replica.configuration_before(decided).is_commit_quorum(has_stored) {
                 return Err(format!("Decide: no quorum's disks accepted {decided:?} in {ballot:?}"));
             }
             let newly = history.log.iter().take(usize::try_from(decided.0).unwrap_or(usize::MAX));

@@ -7,7 +7,7 @@
 //! | R2 | a leader only appends | `written` |
 //! | R6 | counting commits entries of the leader's own term | `commits` |
 //! | R8 | one uncommitted configuration, after a commit of the own term | `stepped` |
-//! | R9, G10 | what a follower confirms equals the leader's log, and `matched` is never too high | `sent`, `hold_leader` |
+//! | R9, G10 | what a follower confirms equals the leader's log, and `matched` is never too high | `sent`, `check_leader` |
 
 use std::collections::BTreeMap;
 
@@ -65,11 +65,11 @@ impl Subject for Raft {
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => None,
             msg => msg.term(),
         };
-        let holds = match msg {
+        let stored = match msg {
             RaftMsg::AppendReply { outcome: AppendOutcome::Matched(index), .. } => Some(*index),
             _ => None,
         };
-        Claim { epoch, holds }
+        Claim { epoch, stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {
@@ -113,12 +113,12 @@ impl Watch<Raft> for RaftWatch {
             RaftMsg::Vote { last, .. } => {
                 let image = cluster.image(from).expect("a sender has a disk");
                 let own = self.votes.get(&(from, term)).filter(|(vote, _)| *vote == from);
-                let held = own.map(|(_, held)| (*held).max(image.applied));
+                let stored = own.map(|(_, stored)| (*stored).max(image.applied));
                 assert!(own.is_some(), "G4: {from} campaigns without a durable vote for itself");
-                assert!(held >= Some(*last), "G4: {from} campaigns with a log its disk lacks");
+                assert!(stored >= Some(*last), "G4: {from} campaigns with a log its disk lacks");
             }
             RaftMsg::AppendReply { outcome: AppendOutcome::Matched(index), .. } => {
-                confirmed(from, to, term, *index, cluster);
+                check_acknowledgement(from, to, term, *index, cluster);
             }
             RaftMsg::Append { .. } | RaftMsg::Heartbeat { .. } | RaftMsg::Offer { .. } | RaftMsg::Chunk { .. } => {
                 assert_eq!(ledger.leader_of(term), Some(from), "R1: {from} acts as leader of {term:?}");
@@ -140,18 +140,19 @@ impl Watch<Raft> for RaftWatch {
         assert_eq!(replica.epoch_at(after.commit), Some(after.epoch), "R6: an older term's entry, by counting");
     }
 
-    fn hold_leader(&self, node: NodeId, replica: &Raft, cluster: &impl Cluster<Raft>) {
+    fn check_leader(&self, node: NodeId, replica: &Raft, cluster: &impl Cluster<Raft>) {
         let term = replica.state().term;
         for peer in replica.view().detail.peers {
             let Some(image) = cluster.image(peer.node).filter(|_| peer.matched > Index::ZERO) else { continue };
             let durable = image.state.as_ref().map_or(Epoch::ZERO, Raft::durable_epoch);
-            let held = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = durable > term || held.is_none_or(|held| answers_for::<Raft>(image, held));
-            assert!(kept, "R9: {node} believes that {} holds {held:?}, its disk does not", peer.node);
+            let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            let kept = durable > term || stored.is_none_or(|stored| answers_for::<Raft>(image, stored));
+            assert!(kept, "R9: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }
 
     fn hash_into(&self, hash: &mut StateHash<'_>) {
+        // A sum does not depend on the order of the votes, which changes when nodes are renamed.
         let mut bag = 0_u128;
         for ((node, epoch), (vote, last)) in &self.votes {
             let mut one = hash.empty();
@@ -168,7 +169,8 @@ impl Watch<Raft> for RaftWatch {
     }
 }
 
-fn confirmed(from: NodeId, to: NodeId, term: Epoch, index: Index, cluster: &impl Cluster<Raft>) {
+/// Checks that an acknowledged entry equals the leader's, unless the sender has since moved to a later epoch.
+fn check_acknowledgement(from: NodeId, to: NodeId, term: Epoch, index: Index, cluster: &impl Cluster<Raft>) {
     let image = cluster.image(from).expect("a sender has a disk");
     if image.state.as_ref().map_or(Epoch::ZERO, Raft::durable_epoch) > term {
         return;

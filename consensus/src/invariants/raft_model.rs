@@ -8,17 +8,17 @@
 //! |--|--|--|
 //! | `Timeout` | any time | term + 1, a candidate |
 //! | `UpdateTerm` | a replica campaigned in that term | the term |
-//! | `BecomeLeader` | a quorum's disks hold votes for it | `history[t]` is its log |
+//! | `BecomeLeader` | a quorum has durably voted for it | `history[t]` is its log |
 //! | `ClientRequest` | leader of t | `history[t]` and its log grow by entries of t |
 //! | `AppendEntries` | follower in t | its log is a prefix of `history[t]` |
 //! | `Pull` | not a leader (no part of the thesis: the pull rule) | its log is a prefix of a newer leader's; term + 1 if it was cut |
 //! | `InstallSnapshot` | the snapshot ends at a committed position | its log ends there |
 //! | `AdvanceCommit` | leader of t; an entry of t is on the disks of a quorum | the committed prefix |
 //! | `LearnCommit` | its log agrees with the committed prefix so far | its commit |
-//! | `Restart` | any time | what its disk holds, up to the first hole above what is applied |
-//! | `Repair` | with any write, while it holds less than it did | what the hole left on its disk is cut |
+//! | `Restart` | any time | the contents of its disk, up to the first hole above what is applied |
+//! | `Repair` | with any write, while its log is damaged | the damaged suffix is truncated |
 //!
-//! Damaged entries still count as held. A leader may have counted them, and the replica does not vote until they are
+//! Damaged entries still count as stored. A leader may have counted them, and the replica does not vote until they are
 //! repaired.
 
 use std::collections::BTreeMap;
@@ -40,28 +40,31 @@ pub struct RaftModel {
     history: BTreeMap<Epoch, Vec<Epoch>>,
     /// The highest term in which a replica campaigned.
     started: Epoch,
+    /// The epoch of each committed entry, from index 1.
     committed: Vec<Epoch>,
 }
 
+/// A replica as of its last step, and its disk.
 #[derive(Clone, Copy, Debug, Default)]
 struct Server {
     term: Epoch,
     leads: bool,
     last: Position,
     commit: Index,
-    /// Where the log on its disk ends; while that is repaired, where it ended before.
+    /// The end of the log on disk. During a repair, its end before the damage.
     durable: Position,
-    /// The end of its readable part.
+    /// The end of the readable part of the log on disk.
     intact: Position,
 }
 
 impl Server {
-    /// Whether it holds less than it did.
+    /// Whether the readable log is shorter than it once was.
     fn repairing(&self) -> bool {
         self.intact != self.durable
     }
 
-    /// From where on a write cuts a log that ends at `last`; what `Repair` cuts is no part of it.
+    /// The index from which `write` truncates a log that ends at `last`. Removing damaged entries (`Repair`) does not
+    /// count.
     fn cut(&self, last: Position, write: &StreamBatch) -> Option<Index> {
         write.truncate_from.filter(|first| *first <= last.index || !self.repairing())
     }
@@ -75,19 +78,23 @@ impl Model<Raft> for RaftModel {
         if writes.is_empty() && (term, leads, last, commit) == (before.term, before.leads, before.last, before.commit) {
             return Ok(());
         }
+
         if term != before.term {
             self.take_term(&before, term, role, writes)?;
         }
         if leads && !(before.leads && before.term == term) {
             self.become_leader(node, replica, &before)?;
         }
-        let log = match leads {
-            true => self.client_request(term, before.last, writes)?,
-            false => self.append_entries(term, &before, writes)?,
+
+        let log = if leads {
+            self.client_request(term, before.last, writes)?
+        } else {
+            self.append_entries(term, &before, writes)?
         };
         if log != last {
             return Err(format!("its log ends at {last:?}, after these writes at {log:?}"));
         }
+
         let led = leads || before.leads && before.term == term;
         if commit > before.commit {
             self.advance(replica, led.then_some(term), last, commit)?;
@@ -168,7 +175,7 @@ impl RaftModel {
         }
     }
 
-    /// Where the log of the leader of `term` ends after these writes.
+    /// `ClientRequest`: returns where the log of the leader of `term` ends after these writes.
     fn client_request(&mut self, term: Epoch, last: Position, writes: &[StreamBatch]) -> Result<Position, String> {
         let mut last = last;
         let history = self.history.get_mut(&term).ok_or("ClientRequest: it never became leader")?;
@@ -187,7 +194,8 @@ impl RaftModel {
         Ok(last)
     }
 
-    /// Where the log of a follower in `term` ends after these writes.
+    /// `AppendEntries`, `Pull` or `InstallSnapshot`: returns where the log of a follower in `term` ends after these
+    /// writes.
     fn append_entries(&self, term: Epoch, before: &Server, writes: &[StreamBatch]) -> Result<Position, String> {
         let mut last = before.last;
         for batch in writes {
@@ -247,11 +255,11 @@ impl RaftModel {
             if at(history, commit) != Some(term) {
                 return Err(format!("AdvanceCommit: the entry at {commit:?} is of another term"));
             }
-            let holds = |node: NodeId| {
+            let has_stored = |node: NodeId| {
                 let durable = self.servers.get(&node).map_or(Position::ZERO, |server| server.durable);
                 durable.index >= commit && self.log_of(durable).is_ok_and(|log| at(log, commit) == Some(term))
             };
-            if !replica.configuration().1.is_commit_quorum(holds) {
+            if !replica.configuration().1.is_commit_quorum(has_stored) {
                 return Err(format!("AdvanceCommit: {commit:?} is not on the disks of a quorum"));
             }
             let known = self.committed.len();
@@ -259,6 +267,7 @@ impl RaftModel {
                 history.get(known..usize::try_from(commit.0).unwrap_or(usize::MAX)).unwrap_or_default().to_vec();
             self.committed.extend(newly);
         }
+
         let ours = at(self.log_of(last)?, commit);
         if ours != self.committed_at(commit) {
             return Err(format!("LearnCommit: its entry at {commit:?} is not the committed one"));

@@ -17,15 +17,15 @@ use crate::{Config, Configuration, Hashed, Protocol, Role, StateHash};
 /// A compact summary of a replica, which observers compare between steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct State {
-    /// `Leader` only once it is established and may commit.
+    /// The replica's role. It is `Leader` only once the replica is established and may commit.
     pub role: Role,
-    /// Its term, promised ballot or accepted epoch. Never decreases.
+    /// The term, promised ballot or accepted epoch. Never decreases.
     pub epoch: Epoch,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
-    /// Its last entry.
+    /// The position of the last log entry.
     pub last: Position,
-    /// Known committed.
+    /// The highest index known to be committed.
     pub commit: Index,
     /// The highest applied index.
     pub applied: Index,
@@ -40,8 +40,8 @@ pub struct State {
 pub struct Claim {
     /// The sender takes part in this epoch, durably. `None`: the message promises nothing.
     pub epoch: Option<Epoch>,
-    /// The sender durably holds the log of the leader of that epoch up to here.
-    pub holds: Option<Index>,
+    /// The sender has durably stored the log of that epoch's leader up to this index.
+    pub stored: Option<Index>,
 }
 
 /// What the checker, the seeded world and the exhaustive search need of a protocol beyond [`Protocol`].
@@ -84,10 +84,10 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
     /// The state of this replica on one line.
     fn summary(&self) -> String;
 
-    /// Whether the nodes that satisfy `holds` let this leader commit the entry at `index`.
-    fn commits(&self, index: Index, holds: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether the nodes that satisfy `has_stored` let this leader commit the entry at `index`.
+    fn commits(&self, index: Index, has_stored: impl Fn(NodeId) -> bool) -> bool {
         let _ = index;
-        self.configuration().1.is_commit_quorum(holds)
+        self.configuration().1.is_commit_quorum(has_stored)
     }
 
     /// What a message asserts about its sender's disk.
@@ -105,46 +105,46 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
 
 /// A view of the whole cluster that only the checker has.
 pub trait Cluster<S> {
-    /// The replica, while it is up.
+    /// The replica of `node`, unless it is down.
     fn replica(&self, node: NodeId) -> Option<&S>;
-    /// What its disk durably holds, up or not.
+    /// The durable contents of the disk of `node`, also while it is down.
     fn image(&self, node: NodeId) -> Option<&Image>;
 }
 
 /// Checks protocol-specific invariants after the common ones. A violation panics with the invariant's name.
 pub trait Watch<S: Subject>: Clone + fmt::Debug + Default {
-    /// `replica` requested a write in its last step. The write is not durable yet.
+    /// Checks a write that `replica` requested in its last step. The write is not durable yet.
     fn written(&mut self, node: NodeId, replica: &S, batch: &StreamBatch) {
         let _ = (node, replica, batch);
     }
 
-    /// The image of `node` just became `image`.
+    /// Checks the new durable contents of the disk of `node`.
     fn durable(&mut self, node: NodeId, image: &Image) {
         let _ = (node, image);
     }
 
-    /// A message leaves `from`.
+    /// Checks a message that leaves `from`.
     fn sent(&mut self, from: NodeId, to: NodeId, msg: &S::Msg, ledger: &Ledger, cluster: &impl Cluster<S>) {
         let _ = (from, to, msg, ledger, cluster);
     }
 
-    /// A replica took an input.
+    /// Checks a replica's states before and after one input.
     fn stepped(&mut self, node: NodeId, replica: &S, before: &State, after: &State) {
         let _ = (node, replica, before, after);
     }
 
-    /// A leader is about to commit new entries, up to `after.commit`.
+    /// Checks a leader that has committed new entries, up to `after.commit`.
     fn commits(&mut self, node: NodeId, replica: &S, after: &State, cluster: &impl Cluster<S>) {
         let _ = (node, replica, after, cluster);
     }
 
-    /// A committed entry is handed to the state machine of `node`.
+    /// Checks an entry that `node` passes to its state machine.
     fn applied(&mut self, node: NodeId, entry: &Entry) {
         let _ = (node, entry);
     }
 
     /// Checks the leader invariants that hold between steps.
-    fn hold_leader(&self, node: NodeId, replica: &S, cluster: &impl Cluster<S>) {
+    fn check_leader(&self, node: NodeId, replica: &S, cluster: &impl Cluster<S>) {
         let _ = (node, replica, cluster);
     }
 

@@ -4,14 +4,14 @@
 //! |--|--|--|
 //! | Z1 | one leader is elected an epoch, and only it speaks as its leader | `sent` |
 //! | Z2 | f.a ≤ f.p on every disk, neither goes back, an epoch is promised to one leader | `durable` |
-//! | Z3 | the initial history of an epoch holds all that is committed | `sent` (NEWLEADER) |
+//! | Z3 | the initial history of an epoch has every committed entry | `sent` (NEWLEADER) |
 //! | Z4 | ACK-LD: history and f.a are on the sender's disk | `sent` |
 //! | Z5 | agreement, total order, integrity | the common checks (G1, G2) |
-//! | Z6 | a transaction enters the world through the leader of its epoch | `written` |
+//! | Z6 | only the leader of its epoch creates a transaction | `written` |
 //! | Z7 | DIFF, NEWLEADER and proposals of one synchronization leave no gap, no commit comes before its proposal | `sent` |
 //! | Z8 | TRUNC cuts nothing that is committed | `sent` |
 //! | Z9 | no counter passes its end | [`Zab::check_invariants`] |
-//! | Z10, G10 | `matched` is never too high | `hold_leader` |
+//! | Z10, G10 | `matched` is never too high | `check_leader` |
 
 use std::collections::BTreeMap;
 
@@ -66,17 +66,17 @@ impl Subject for Zab {
     }
 
     /// A change of the configuration needs quorums of the old and of the new.
-    fn commits(&self, index: Index, holds: impl Fn(NodeId) -> bool) -> bool {
-        self.configurations_deciding(index).all(|config| config.is_commit_quorum(&holds))
+    fn commits(&self, index: Index, has_stored: impl Fn(NodeId) -> bool) -> bool {
+        self.configurations_deciding(index).all(|config| config.is_commit_quorum(&has_stored))
     }
 
     fn claim(msg: &ZabMsg) -> Claim {
-        let holds = match msg {
+        let stored = match msg {
             ZabMsg::AckLeader { last: index, .. } | ZabMsg::Ack { index, .. } => Some(*index),
             ZabMsg::AckEpoch { claim, .. } => Some(claim.last.index),
             _ => None,
         };
-        Claim { epoch: msg.epoch(), holds }
+        Claim { epoch: msg.epoch(), stored }
     }
 
     fn durable_epoch(state: &Bytes) -> Epoch {
@@ -97,13 +97,21 @@ pub struct ZabWatch {
     promises: BTreeMap<(NodeId, Epoch), NodeId>,
     /// The elected leader of each epoch.
     elected: BTreeMap<Epoch, NodeId>,
-    /// The last position sent in each follower's newest synchronization.
-    lines: BTreeMap<(NodeId, NodeId), (SyncId, Option<Position>)>,
+    /// For each leader and follower, the newest synchronization between them.
+    streams: BTreeMap<(NodeId, NodeId), SyncStream>,
     /// Which epoch a replica leads, or led before its step.
     leads: BTreeMap<NodeId, Epoch>,
     /// The newest transaction of an epoch.
     proposed: BTreeMap<Epoch, Index>,
     model: Model,
+}
+
+/// The messages that a leader has sent in one synchronization.
+#[derive(Clone, Copy, Debug, Default)]
+struct SyncStream {
+    sync: SyncId,
+    /// The last position sent, if it is known.
+    last: Option<Position>,
 }
 
 impl Watch<Zab> for ZabWatch {
@@ -157,45 +165,45 @@ impl Watch<Zab> for ZabWatch {
                 assert_eq!(repairing, Index::ZERO, "G12: {from} says ACK-LD, its disk's history is damaged");
                 let current = self.epochs.get(&from).map(|(_, current)| *current);
                 assert!(current >= Some(*epoch), "Z4: {from} says ACK-LD, its disk's f.a is {current:?}");
-                let held = image.last().index.max(image.applied.index);
+                let stored = image.last().index.max(image.applied.index);
                 assert!(
-                    current > Some(*epoch) || held >= *last,
-                    "Z4: {from} says ACK-LD for {last:?}, its disk ends at {held:?}"
+                    current > Some(*epoch) || stored >= *last,
+                    "Z4: {from} says ACK-LD for {last:?}, its disk ends at {stored:?}"
                 );
             }
             ZabMsg::Trunc { sync, to: place, epoch, .. } => {
                 self.check_leader_message(from, *epoch);
-                self.lines.insert((from, to), (*sync, Some(*place)));
-                cuts_nothing_committed(to, *epoch, *place, ledger, cluster);
+                self.streams.insert((from, to), SyncStream { sync: *sync, last: Some(*place) });
+                check_trunc(to, *epoch, *place, ledger, cluster);
             }
             ZabMsg::Diff { epoch, sync, prev, entries } | ZabMsg::Inform { epoch, sync, prev, entries } => {
                 self.check_leader_message(from, *epoch);
-                self.continues(from, to, *sync, *prev, end_of(*prev, entries));
+                self.check_no_gap(from, to, *sync, *prev, end_of(*prev, entries));
             }
             ZabMsg::NewLeader { epoch, sync, last, .. } => {
                 self.check_leader_message(from, *epoch);
-                self.continues(from, to, *sync, *last, *last);
-                holds_committed(from, *epoch, ledger, cluster);
+                self.check_no_gap(from, to, *sync, *last, *last);
+                check_has_committed(from, *epoch, ledger, cluster);
             }
             ZabMsg::Propose { epoch, sync, prev, commit, entries } => {
                 self.check_leader_message(from, *epoch);
                 let last = end_of(*prev, entries);
-                self.continues(from, to, *sync, *prev, last);
+                self.check_no_gap(from, to, *sync, *prev, last);
                 assert!(*commit <= last.index, "Z7: {from} commits {commit:?} at {to} before it proposed it");
             }
             ZabMsg::Offer { meta, .. } => {
                 // The stream continues after the snapshot. It may already have, because only the offer waits for a
                 // write.
                 let place = meta.mark.position;
-                if let Some(line) = self.lines.get_mut(&(from, to)) {
-                    line.1 = line.1.filter(|said| *said >= place);
+                if let Some(stream) = self.streams.get_mut(&(from, to)) {
+                    stream.last = stream.last.filter(|last| *last >= place);
                 }
             }
             ZabMsg::Commit { epoch, sync, commit } | ZabMsg::UpToDate { epoch, sync, commit } => {
                 self.check_leader_message(from, *epoch);
-                let said = self.lines.get(&(from, to)).filter(|(of, _)| of == sync).and_then(|(_, last)| *last);
-                let said = said.map(|last| last.index);
-                assert!(said >= Some(*commit), "Z7: {from} commits {commit:?} at {to} before it proposed it");
+                let stream = self.streams.get(&(from, to)).filter(|stream| stream.sync == *sync);
+                let sent = stream.and_then(|stream| stream.last).map(|last| last.index);
+                assert!(sent >= Some(*commit), "Z7: {from} commits {commit:?} at {to} before it proposed it");
             }
             _ => {}
         }
@@ -210,29 +218,30 @@ impl Watch<Zab> for ZabWatch {
     }
 
     fn commits(&mut self, node: NodeId, replica: &Zab, _: &State, cluster: &impl Cluster<Zab>) {
-        self.hold_leader(node, replica, cluster);
+        self.check_leader(node, replica, cluster);
     }
 
-    fn hold_leader(&self, node: NodeId, replica: &Zab, cluster: &impl Cluster<Zab>) {
+    fn check_leader(&self, node: NodeId, replica: &Zab, cluster: &impl Cluster<Zab>) {
         let epoch = replica.state().accepted;
         for peer in replica.view().detail.peers.iter().filter(|peer| peer.synced) {
             let Some(image) = cluster.image(peer.node) else { continue };
             let Some((accepted, _, current)) = image.state.as_ref().and_then(hard_state_of) else { continue };
             assert!(current >= epoch, "Z4: {node} believes that {} took its history, its disk did not", peer.node);
-            let held = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
-            let kept = accepted > epoch || held.is_none_or(|held| answers_for::<Zab>(image, held));
-            assert!(kept, "Z10: {node} believes that {} holds {held:?}, its disk does not", peer.node);
+            let stored = replica.epoch_at(peer.matched).map(|epoch| Position { epoch, index: peer.matched });
+            let kept = accepted > epoch || stored.is_none_or(|stored| answers_for::<Zab>(image, stored));
+            assert!(kept, "Z10: {node} believes that {} holds {stored:?}, its disk does not", peer.node);
         }
     }
 
     fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { epochs, promises, elected, lines, leads, proposed, model } = self;
+        let Self { epochs, promises, elected, streams, leads, proposed, model } = self;
         hash.by_node(epochs, |hash, (accepted, current)| {
             hash.number(accepted.0);
             hash.number(current.0);
         });
         hash.by_node(leads, |hash, epoch| hash.number(epoch.0));
         model.hash_into(hash);
+        // A sum does not depend on the order of the items, which changes when nodes are renamed.
         let mut bag = 0_u128;
         for ((node, epoch), leader) in promises {
             let mut one = hash.empty();
@@ -241,7 +250,7 @@ impl Watch<Zab> for ZabWatch {
             one.node(*leader);
             bag = bag.wrapping_add(one.finish());
         }
-        for ((from, to), (sync, last)) in lines {
+        for ((from, to), SyncStream { sync, last }) in streams {
             let mut one = hash.empty();
             one.node(*from);
             one.node(*to);
@@ -271,15 +280,15 @@ impl ZabWatch {
     }
 
     /// Z7: the messages of one synchronization have no gaps.
-    fn continues(&mut self, from: NodeId, to: NodeId, sync: SyncId, prev: Position, last: Position) {
-        let line = self.lines.entry((from, to)).or_default();
-        if line.0 != sync {
-            *line = (sync, None);
+    fn check_no_gap(&mut self, from: NodeId, to: NodeId, sync: SyncId, prev: Position, last: Position) {
+        let stream = self.streams.entry((from, to)).or_default();
+        if stream.sync != sync {
+            *stream = SyncStream { sync, last: None };
         }
-        if let Some(said) = line.1 {
-            assert_eq!(said, prev, "Z7: {from} leaves a gap on its line to {to}");
+        if let Some(sent) = stream.last {
+            assert_eq!(sent, prev, "Z7: {from} leaves a gap in its messages to {to}");
         }
-        line.1 = Some(last);
+        stream.last = Some(last);
     }
 }
 
@@ -293,20 +302,22 @@ fn end_of(prev: Position, entries: &[Entry]) -> Position {
     last
 }
 
-/// Z3: the history that an elected leader gives out holds all that was committed, unless its epoch is over.
-fn holds_committed(node: NodeId, epoch: Epoch, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
+/// Z3: checks that an elected leader's history contains every committed entry, unless its epoch is over.
+fn check_has_committed(node: NodeId, epoch: Epoch, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
     let Some(replica) = cluster.replica(node).filter(|_| ledger.leaders_after(epoch) == 0) else {
         return;
     };
-    let (base, last) = (replica.state().base, ledger.committed_max());
+    let base = replica.state().base;
+    let last = ledger.committed_max();
     for index in (base.0..=last.0).map(Index) {
-        let (held, committed) = (replica.epoch_at(index), ledger.committed_epoch(index));
-        assert!(committed.is_none() || held == committed, "Z3: {node}, elected in {epoch:?}, lacks {index:?}");
+        let stored = replica.epoch_at(index);
+        let committed = ledger.committed_epoch(index);
+        assert!(committed.is_none() || stored == committed, "Z3: {node}, elected in {epoch:?}, lacks {index:?}");
     }
 }
 
 /// Z8: a TRUNC of epoch `sent_in` cuts nothing committed at a node that could still obey it.
-fn cuts_nothing_committed(node: NodeId, sent_in: Epoch, place: Position, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
+fn check_trunc(node: NodeId, sent_in: Epoch, place: Position, ledger: &Ledger, cluster: &impl Cluster<Zab>) {
     let Some(image) = cluster.image(node) else {
         return;
     };

@@ -1,16 +1,17 @@
-//! Zab as the paper's phases, over disks alone: every write that becomes durable must be a step of this machine.
+//! A specification of Zab that looks only at disks: every write that becomes durable must be one of its steps.
+//! [`super::ZabWatch`] calls it.
 //!
-//! A disk is (f.p, f.a, h). An epoch begins when its leader accepts its own history: then I_e is fixed, and β_e grows
-//! by what the leader proposes.
+//! A disk has the promised epoch f.p, the current epoch f.a and a history h. An epoch e begins when its leader adopts
+//! its own history. That fixes the initial history I_e, and β_e grows by what the leader proposes. ∘ is concatenation.
 //!
 //! | step | before → after | allowed when |
 //! |--|--|--|
 //! | promise (f.1.2) | f.p → e | e > f.p |
-//! | become (phase 2, or the pull of phase 1) | h → h' | f.a < f.p; towards I_e ∘ β_e, if e = f.p is born |
+//! | become (phase 2, or the pull of phase 1) | h → h' | f.a < f.p; towards I_e ∘ β_e, if e = f.p has begun |
 //! | take (f.2.1) | f.a → e | f.p = e, and I_e is a prefix of h, h one of I_e ∘ β_e |
 //! | accept (f.3.2) | h grows | f.a = f.p = e, and h stays a prefix of I_e ∘ β_e |
 //! | install (SNAP) | h → nothing after a mark | the mark is committed (checked where it is installed) |
-//! | repair | h → what was left of it, and grows | it was damaged, and its own mark says so until it is whole |
+//! | repair | h → what was left of it, and grows | it was damaged, and its hard state says so until the repair ends |
 //!
 //! Several may be one write. While it is repaired, h still counts as it was. Not modelled: quorum membership (checked
 //! where something is committed).
@@ -33,15 +34,15 @@ pub(super) struct Model {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Disk {
-    /// f.p.
+    /// The promised epoch, f.p.
     accepted: Epoch,
-    /// f.a.
+    /// The current epoch, f.a.
     current: Epoch,
     /// The end of h; while that is repaired, where it ended before.
     last: Position,
 }
 
-/// I_e ∘ β_e.
+/// The history of one epoch's leader: I_e ∘ β_e.
 #[derive(Clone, Debug)]
 struct History {
     leader: NodeId,
@@ -54,13 +55,13 @@ struct History {
 }
 
 impl History {
-    fn holds(&self, position: Position) -> bool {
+    fn contains(&self, position: Position) -> bool {
         position.index <= self.base || self.epochs.get(&position.index) == Some(&position.epoch)
     }
 }
 
 impl Model {
-    /// A replica asked for a write.
+    /// Records a requested write, which may begin an epoch or extend its history.
     pub(super) fn written(&mut self, node: NodeId, replica: &Zab, batch: &StreamBatch) {
         let state = batch.state.as_ref().and_then(hard_state_of);
         if let Some((accepted, Some(promised), current)) = state
@@ -77,7 +78,7 @@ impl Model {
         }
     }
 
-    /// A disk holds more than before.
+    /// Checks that the new contents of a disk follow from the old ones by the steps of the specification.
     pub(super) fn durable(&mut self, node: NodeId, image: &Image) {
         let Some((accepted, _, current)) = image.state.as_ref().and_then(hard_state_of) else {
             return;
@@ -88,7 +89,7 @@ impl Model {
         let after = Disk { accepted, current, last };
         assert!(accepted >= before.accepted, "promise: f.p of {node} goes back");
         if repairing || after.last != before.last || current != before.current {
-            self.became(node, &before, &after, image);
+            self.check_history_change(node, &before, &after, image);
         }
         self.disks.insert(node, after);
     }
@@ -113,25 +114,28 @@ impl Model {
         });
     }
 
-    fn became(&self, node: NodeId, before: &Disk, after: &Disk, image: &Image) {
+    /// Checks a change of the history or of f.a.
+    fn check_history_change(&self, node: NodeId, before: &Disk, after: &Disk, image: &Image) {
         if after.current != before.current {
             assert!(after.current > before.current, "take: f.a of {node} goes back");
             let history = self.epochs.get(&after.current);
             let history =
                 history.unwrap_or_else(|| panic!("take: {node} takes {:?}, which is not born", after.current));
-            let whole = after.last.index >= history.initial;
-            assert!(whole, "take: {node} takes {:?} with a part of its initial history", after.current);
+            let is_complete = after.last.index >= history.initial;
+            assert!(is_complete, "take: {node} takes {:?} with a part of its initial history", after.current);
         } else if after.current == after.accepted {
             assert!(after.last >= before.last, "accept: the history of {node} shrinks in {:?}", after.current);
         }
+
         // While f.a is older, the history moves towards the promised epoch's. A pull precedes the start of that epoch.
         let towards = self.epochs.get(&after.current).filter(|_| after.current == after.accepted);
         let Some(history) = towards else {
             return;
         };
+
         for entry in image.entries.iter().filter(|entry| entry.position.index > image.applied.index) {
-            let of_it = history.holds(entry.position);
-            assert!(of_it, "{node} holds {:?}, which is not of {:?}", entry.position, after.current);
+            let is_in_history = history.contains(entry.position);
+            assert!(is_in_history, "{node} holds {:?}, which is not of {:?}", entry.position, after.current);
         }
     }
 }

@@ -13,11 +13,11 @@ use crate::{Config, WireError};
 /// The response of a follower or acceptor to an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// Its log equals the leader's up to here, durably.
+    /// The follower's log durably equals the leader's up to this index.
     Matched(Index),
-    /// It has no such previous entry.
+    /// The follower's log does not contain the position before the new entries.
     Rejected {
-        /// The previous index it was asked for.
+        /// The index before the new entries, copied from the append.
         prev: Index,
         /// The last position where the two logs can agree.
         hint: Position,
@@ -25,8 +25,8 @@ pub enum AppendOutcome {
 }
 
 impl AppendOutcome {
-    /// The last position where that peer's log and this one can agree.
-    pub(crate) fn agreed(&self, log: &Log) -> Index {
+    /// The last index at which the peer's log and the leader's `log` can agree.
+    fn agreed(&self, log: &Log) -> Index {
         match self {
             Self::Rejected { hint, .. } if hint.index >= log.base().index => {
                 log.last_at_most(hint.index, hint.epoch).index
@@ -65,11 +65,11 @@ impl AppendOutcome {
 pub struct PeerDetail {
     /// The peer's disk id.
     pub node: NodeId,
-    /// Its log equals the leader's up to here, durably.
+    /// The peer's log durably equals the leader's up to this index.
     pub matched: Index,
-    /// It is being sent a snapshot.
+    /// Whether the peer is being sent a snapshot.
     pub snapshot: bool,
-    /// When it was last heard, by the leader's clock.
+    /// When the peer's last message arrived, by the leader's clock.
     pub heard_at: Nanos,
 }
 
@@ -78,30 +78,25 @@ impl Progress {
         PeerDetail { node, matched: self.matched, snapshot: self.state == State::Snapshot, heard_at: self.heard_at }
     }
 
-    /// Handles a response. The logs may agree up to `agreed`, and ours ends at `last`. Returns whether `matched`
-    /// advanced.
-    pub(crate) fn answered(
-        &mut self,
-        from: NodeId,
-        outcome: AppendOutcome,
-        (agreed, last): (Index, Index),
-        now: Nanos,
-    ) -> bool {
+    /// Handles the peer's response to an append. `log` is the leader's. Returns whether `matched` advanced.
+    pub(crate) fn on_append_outcome(&mut self, from: NodeId, outcome: AppendOutcome, log: &Log, now: Nanos) -> bool {
         self.heard_at = now;
         match outcome {
-            AppendOutcome::Matched(index) if index > last => {
+            AppendOutcome::Matched(index) if index > log.last().index => {
                 tracing::warn!(peer = %from, "a peer acknowledged entries beyond the end of the leader's log");
                 false
             }
             AppendOutcome::Matched(index) => self.confirm(index, now),
             AppendOutcome::Rejected { prev, .. } => {
-                let late = match self.state {
+                let is_stale = match self.state {
                     State::Probe => prev.next() != self.next,
                     State::Replicate => prev <= self.matched,
                     State::Snapshot => true,
                 };
-                if !late {
-                    self.probe(agreed.min(prev.prev()).next());
+                if !is_stale {
+                    // The hint skips whole epochs. Go back at least one entry, so that probing always ends.
+                    let agreed = outcome.agreed(log).min(prev.prev());
+                    self.probe(agreed.next());
                 }
                 false
             }
@@ -110,11 +105,12 @@ impl Progress {
 
     /// Returns to probing when messages in flight seem lost. A probe times out sooner than a window.
     pub(crate) fn probe_if_stalled(&mut self, now: Nanos, cfg: &Config) {
-        let quick = Nanos(cfg.heartbeat.0 * 2);
-        let timeout = if self.state == State::Probe { quick } else { Nanos(cfg.election_min.0 / 2).max(quick) };
-        if self.stalled(now, timeout) {
-            let next = if self.state == State::Probe { self.next } else { self.matched.next() };
-            self.probe(next);
+        let probe_timeout = Nanos(cfg.heartbeat.0 * 2);
+        let window_timeout = Nanos(cfg.election_min.0 / 2).max(probe_timeout);
+        match self.state {
+            State::Probe if self.is_stalled(now, probe_timeout) => self.probe(self.next),
+            State::Replicate if self.is_stalled(now, window_timeout) => self.probe(self.matched.next()),
+            _ => {}
         }
     }
 

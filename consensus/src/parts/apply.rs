@@ -1,40 +1,49 @@
 //! Passes committed entries to the state machine in order, with a bounded backlog, and only once they are durable.
 //!
+//! Each protocol calls [`Applying::emit`] at the end of a step. Entries come from the log's cache or, if they were
+//! evicted, from a read of the disk.
+//!
 //! ```text
-//!        applied           handed            commit
+//!        applied           emitted            commit
 //!  ─────────│─────────────────│─────────────────│────►
-//!           │ ahead: its steps│ from the cache, or fetched
+//!           │     backlog     │ not yet emitted │
 //! ```
-//! 1. `applied ≤ handed ≤ commit`.
-//! 2. An entry is handed over with the write that makes it durable here (G7: applied ≤ durable).
+//! 1. `applied ≤ emitted ≤ commit`.
+//! 2. Each [`Effect::Apply`] waits for the write that makes its entries durable on this replica (G7).
 
 use std::collections::VecDeque;
 
 use triune_storage::{Entry, Index, IoSeq};
 
-use super::{Fetches, Io, Log, StateHash, cost};
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::{Fetches, Io, Log, cost};
 use crate::{Effect, Effects, FetchId};
 
-/// Payload in one [`Effect::Apply`].
+/// The limit on the payload of one [`Effect::Apply`].
 const APPLY_BYTES_MAX: usize = 4 << 20;
-/// Payload handed to the state machine and not yet reported applied.
-const APPLY_AHEAD_BYTES_MAX: usize = 64 << 20;
+/// The limit on payload that was emitted and not yet reported as applied.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// What was handed to the state machine, and what it has applied.
+/// How far the state machine has been given entries, and how far it has applied them.
 #[derive(Clone, Debug)]
 pub(crate) struct Applying {
-    handed: Index,
+    /// The last index passed on in an [`Effect::Apply`].
+    emitted: Index,
+    /// The last index that the state machine has reported as applied.
     applied: Index,
-    ahead: VecDeque<(Index, usize)>,
-    /// Invariant: the sum of `ahead`.
-    ahead_bytes: usize,
+    /// The last index and the size of each emitted batch that is not applied yet.
+    backlog: VecDeque<(Index, usize)>,
+    /// Invariant: the sum of `backlog`.
+    backlog_bytes: usize,
+    /// The pending disk read for entries that are no longer cached.
     fetch: Option<FetchId>,
 }
 
-/// How the apply path handled fetched entries.
+/// What [`Applying::on_entries`] did with fetched entries.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Fetched {
-    /// Taken, or dropped since the log has changed.
+    /// The entries were emitted, or dropped because the log has changed.
     Taken,
     /// Required entries are missing from the disk.
     Gone,
@@ -45,7 +54,7 @@ pub(crate) enum Fetched {
 impl Applying {
     /// Starts with the state machine at `applied`.
     pub(crate) const fn new(applied: Index) -> Self {
-        Self { handed: applied, applied, ahead: VecDeque::new(), ahead_bytes: 0, fetch: None }
+        Self { emitted: applied, applied, backlog: VecDeque::new(), backlog_bytes: 0, fetch: None }
     }
 
     /// The highest applied index.
@@ -53,12 +62,13 @@ impl Applying {
         self.applied
     }
 
-    /// Whether it has applied all it was given.
+    /// Whether the state machine has applied all emitted entries.
     pub(crate) fn is_idle(&self) -> bool {
-        self.applied == self.handed
+        self.applied == self.emitted
     }
 
-    /// Emits committed entries; each batch waits until it is durable here, unless `ungated` (a known bug).
+    /// Emits the entries up to `commit`, as far as the backlog allows. `ungated` plants a bug: the entries do not wait
+    /// for their write.
     pub(crate) fn emit<M>(
         &mut self,
         log: &Log,
@@ -68,11 +78,11 @@ impl Applying {
         ungated: bool,
         out: &mut Effects<M>,
     ) {
-        while self.handed < commit && self.ahead_bytes < APPLY_AHEAD_BYTES_MAX && self.fetch.is_none() {
-            let first = self.handed.next();
+        while self.emitted < commit && self.backlog_bytes < BACKLOG_BYTES_MAX && self.fetch.is_none() {
+            let first = self.emitted.next();
             let mut entries = out.spare_entries();
             match log.cached(first, commit, APPLY_BYTES_MAX, &mut entries) {
-                Some(bytes) => self.hand_over(entries, bytes, io, ungated, out),
+                Some(bytes) => self.emit_batch(entries, bytes, io, ungated, out),
                 None => {
                     out.recycle(entries);
                     let req = fetches.next();
@@ -84,32 +94,35 @@ impl Applying {
         }
     }
 
-    fn hand_over<M>(&mut self, entries: Vec<Entry>, bytes: usize, io: &Io, ungated: bool, out: &mut Effects<M>) {
+    fn emit_batch<M>(&mut self, entries: Vec<Entry>, bytes: usize, io: &Io, ungated: bool, out: &mut Effects<M>) {
         let Some(last) = entries.last().map(|entry| entry.position.index) else {
             unreachable!("an apply of nothing");
         };
-        self.handed = last;
-        self.ahead.push_back((last, bytes));
-        self.ahead_bytes += bytes;
+        self.emitted = last;
+        self.backlog.push_back((last, bytes));
+        self.backlog_bytes += bytes;
         let after = if ungated { IoSeq::NONE } else { io.covers(last) };
         out.push(Effect::Apply { entries, after });
     }
 
-    /// The state machine has applied everything ≤ `upto`.
+    /// Records that the state machine has applied everything ≤ `upto`.
     pub(crate) fn on_applied(&mut self, upto: Index) {
-        assert!(upto <= self.handed, "the state machine reports what it was not given");
+        assert!(upto <= self.emitted, "the state machine reports what it was not given");
         self.applied = self.applied.max(upto);
-        while self.ahead.front().is_some_and(|(last, _)| *last <= upto) {
-            self.ahead_bytes -= self.ahead.pop_front().map_or(0, |(_, bytes)| bytes);
+        while let Some((_, bytes)) = self.backlog.pop_front_if(|(last, _)| *last <= upto) {
+            self.backlog_bytes -= bytes;
         }
     }
 
     /// Handles fetched entries. They are dropped if the log has changed since the request.
+    #[expect(clippy::too_many_arguments, reason = "borrows separate fields of the replica")]
     pub(crate) fn on_entries<M>(
         &mut self,
         req: FetchId,
         entries: Option<Vec<Entry>>,
-        (log, io, commit): (&Log, &Io, Index),
+        log: &Log,
+        io: &Io,
+        commit: Index,
         ungated: bool,
         out: &mut Effects<M>,
     ) -> Fetched {
@@ -118,10 +131,10 @@ impl Applying {
         }
         self.fetch = None;
         match entries {
-            Some(mut entries) if log.confirms(self.handed.next(), &entries) => {
+            Some(mut entries) if log.confirms(self.emitted.next(), &entries) => {
                 entries.retain(|entry| entry.position.index <= commit);
                 let bytes = entries.iter().map(cost).sum();
-                self.hand_over(entries, bytes, io, ungated, out);
+                self.emit_batch(entries, bytes, io, ungated, out);
                 Fetched::Taken
             }
             Some(_) => Fetched::Taken,
@@ -134,21 +147,23 @@ impl Applying {
         self.fetch = None;
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { handed, applied, ahead, ahead_bytes: _, fetch } = self;
-        hash.index(*handed);
+        let Self { emitted, applied, backlog, backlog_bytes: _, fetch } = self;
+        hash.index(*emitted);
         hash.index(*applied);
-        hash.each(ahead.iter(), |hash, (index, bytes)| {
+        hash.each(backlog.iter(), |hash, (index, bytes)| {
             hash.index(*index);
             hash.number(*bytes as u64);
         });
         hash.option(*fetch, |hash, req| hash.number(req.0));
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self, log: &Log, commit: Index) {
         assert!(log.base().index <= self.applied, "G7: released beyond what is applied");
-        assert!(self.applied <= self.handed, "G7: applied what was not handed over");
-        assert!(self.handed <= commit, "G7: applying beyond the commit");
+        assert!(self.applied <= self.emitted, "G7: applied what was not handed over");
+        assert!(self.emitted <= commit, "G7: applying beyond the commit");
         assert!(commit <= log.last().index, "G7: committed beyond the log");
     }
 }

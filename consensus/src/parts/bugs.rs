@@ -1,4 +1,5 @@
-//! The switch for known bugs, which only simulated replicas have.
+//! The switch for planted bugs. The protocols write `has_bug!(cfg, Name)` where a known bug would deviate, and tests
+//! check that the simulator finds each. Without the feature `mutants` it is always false.
 
 /// Whether these settings enable a [`crate::Mutant`].
 #[cfg(feature = "mutants")]

@@ -1,16 +1,18 @@
-//! The configurations of a log: the one in force at its base, and those above.
+//! The configurations in a replica's log: the one that is active at the log's base, and those of later entries.
 //!
 //! Each protocol decides when a configuration takes effect: Raft at append, Paxos when the stop-sign is decided, Zab at
 //! commit. The stack keeps them in log order and removes truncated ones.
 
 use triune_storage::Index;
 
-use super::{Log, StateHash};
+use super::Log;
+#[cfg(feature = "check")]
+use super::StateHash;
 use crate::{Configuration, Effect, Effects, RecoverError};
 
-/// The configurations above the log's base, oldest first, and the one in force at the base.
+/// Configurations with the index of their entry, oldest first.
 ///
-/// Invariant: never empty; indexes strictly rise; all but the first are above the base.
+/// Invariant: never empty; indexes strictly rise; all but the first are above the log's base.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConfigStack(Vec<(Index, Configuration)>);
 
@@ -19,6 +21,7 @@ impl ConfigStack {
         Self(vec![(index, config)])
     }
 
+    /// Rebuilds the stack from a hard state, and checks the invariant.
     pub(crate) fn recover(stack: Vec<(Index, Configuration)>) -> Result<Self, RecoverError> {
         let rising = stack.iter().zip(stack.iter().skip(1)).all(|((a, _), (b, _))| a < b);
         if stack.is_empty() || !rising {
@@ -27,24 +30,24 @@ impl ConfigStack {
         Ok(Self(stack))
     }
 
-    /// The newest, committed or not.
+    /// The newest configuration, committed or not.
     pub(crate) fn latest(&self) -> &(Index, Configuration) {
         self.0.last().expect("the stack is never empty")
     }
 
-    /// The newest at or below `index`; the oldest, where all are above.
+    /// The newest configuration at or below `index`, or the oldest if all are above it.
     pub(crate) fn at(&self, index: Index) -> &(Index, Configuration) {
         self.0.iter().rev().find(|(at, _)| *at <= index).unwrap_or_else(|| self.oldest())
     }
 
-    /// The one in force at `index`, and all above.
+    /// The configuration that is active at `index`, and all later ones.
     #[cfg(feature = "paxos")]
     pub(crate) fn since(&self, index: Index) -> impl Iterator<Item = &Configuration> {
         let first = self.at(index).0;
         self.iter().filter(move |(at, _)| *at >= first).map(|(_, config)| config)
     }
 
-    /// The one before the newest, if the stack still holds it.
+    /// The configuration before the newest, unless it was released.
     #[cfg(feature = "raft")]
     pub(crate) fn previous(&self) -> Option<&Configuration> {
         self.0.iter().rev().nth(1).map(|(_, config)| config)
@@ -87,15 +90,17 @@ impl ConfigStack {
         self.0.drain(..keep);
     }
 
+    #[cfg(any(feature = "check", feature = "paxos", feature = "zab"))]
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(Index, Configuration)> {
         self.0.iter()
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        self.iter().for_each(|(index, config)| {
+        for (index, config) in self.iter() {
             hash.index(*index);
             hash.config(config);
-        });
+        }
     }
 
     pub(crate) fn to_vec(&self) -> Vec<(Index, Configuration)> {

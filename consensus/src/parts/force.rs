@@ -3,8 +3,8 @@
 //! has an id unknown to the old cluster.
 //!
 //! ```text
-//! log     ─ … ─ entries nobody can decide any more ─│─ configuration {node} ─
-//! commit                                            ╰──────────────────────► here: all of it
+//! log     ─ … ─ entries that no quorum can decide ──│─ configuration {node} ─
+//! commit                                            ╰──────────────────────► everything is committed
 //! ```
 //! 1. All entries in this replica's log are kept.
 //! 2. The change is one atomic, idempotent write. A crash leaves either the old cluster or the new one.
@@ -33,47 +33,56 @@ pub struct Forced {
 
 /// The protocol-independent part of a hard state. The default means that there is none.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
-    /// The newest epoch it ever took part in.
+pub(crate) struct PriorState {
+    /// The newest epoch that the replica has taken part in.
     pub(crate) epoch: Epoch,
     /// A lower bound on the commit index.
     pub(crate) committed: Index,
     /// The repair target: the last index before the damage, or 0 if the log is intact.
-    pub(crate) held: Index,
+    pub(crate) repair_target: Index,
+    /// The stored configurations, each with its log index.
     pub(crate) configs: Vec<(Index, Configuration)>,
 }
 
-/// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
-/// `known` reads its hard state; `leads` builds the hard state for the new epoch and the given committed
-/// configurations.
+/// Makes `node` the only voter of `group`, given the contents of the stopped replica's disk. `context` goes into the
+/// new configuration entry.
+///
+/// `decode_state` reads the protocol's old hard state. `encode_state` builds the new one from the position of that
+/// entry and the committed configurations.
 pub(crate) fn force(
     group: GroupId,
     from: Recovered,
     node: NodeId,
     context: Bytes,
-    known: impl FnOnce(Bytes) -> Result<Known, RecoverError>,
-    leads: impl FnOnce(Position, Vec<(Index, Configuration)>) -> Bytes,
+    decode_state: impl FnOnce(Bytes) -> Result<PriorState, RecoverError>,
+    encode_state: impl FnOnce(Position, Vec<(Index, Configuration)>) -> Bytes,
 ) -> Result<Forced, RecoverError> {
     assert!(node.0 != 0, "node id 0 is reserved");
     let Intact { base, runs, lost } = intact(&from);
     if let Some((first, last)) = lost {
         return Err(RecoverError::Faulty { first, last });
     }
+
     let mut log = Log::recover(base, runs)?;
-    let Known { epoch, committed, held, configs: stack } =
-        from.state.clone().map_or_else(|| Ok(Known::default()), known)?;
-    if held > log.last().index {
-        return Err(RecoverError::Faulty { first: log.last().index.next(), last: held });
+    let PriorState { epoch, committed, repair_target, configs: stack } = match from.state.clone() {
+        Some(bytes) => decode_state(bytes)?,
+        None => PriorState::default(),
+    };
+    if repair_target > log.last().index {
+        return Err(RecoverError::Faulty { first: log.last().index.next(), last: repair_target });
     }
+
     let applied = recover_applied(&from, &log)?;
     let (mut configs, Batch { reset, .. }) = recover_configs(&from, &mut log, stack)?;
     let last = log.last();
     let commit = committed.min(last.index).max(applied);
     let sole = Configuration::of([node]);
     let (newest, was) = configs.latest().clone();
-    if was == sole && newest == last.index && newest == commit && reset.is_none() {
+    let is_already_forced = was == sole && newest == last.index && newest == commit && reset.is_none();
+    if is_already_forced {
         return Ok(Forced { batch: None, at: last, was, commit });
     }
+
     let at = Position { epoch: epoch.max(last.epoch).next(), index: last.index.next() };
     configs.push(at.index, sole.clone());
     let head = ConfigEntry { config: sole, context }.encode();
@@ -85,13 +94,13 @@ pub(crate) fn force(
         reset,
         truncate_from: None,
         entries: vec![entry],
-        state: Some(leads(at, configs.to_vec())),
+        state: Some(encode_state(at, configs.to_vec())),
     };
     assert!(commit < at.index, "the new configuration follows all there is");
     Ok(Forced { batch: Some(batch), at, was, commit })
 }
 
-/// What the disk of a stopped replica holds after the write, for the tests of each protocol.
+/// Returns the contents of the disk after `batch` is written, for the tests of each protocol.
 #[cfg(test)]
 pub(crate) fn written(group: GroupId, before: &Recovered, batch: &StreamBatch) -> Recovered {
     use triune_storage::{RecoveredStream, Run};

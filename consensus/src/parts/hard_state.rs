@@ -32,7 +32,9 @@ impl StateFormat {
         let mut buf = BytesMut::with_capacity(128);
         buf.put_u8(self.tag);
         buf.put_u8(self.layout + u8::from(repairing));
-        fields.iter().for_each(|field| buf.put_u64_le(*field));
+        for field in fields {
+            buf.put_u64_le(*field);
+        }
         if repairing {
             buf.put_u64_le(repair.0);
         }

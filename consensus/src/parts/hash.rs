@@ -27,11 +27,15 @@ pub trait Hashed {
 /// A 128-bit state hash that can rename nodes.
 #[derive(Clone, Debug)]
 pub struct StateHash<'a> {
+    /// The renaming: a node is hashed as its position in this list.
     order: Option<&'a [NodeId]>,
     low: u64,
     high: u64,
+    /// The reference time, from which ages are measured.
     now: Nanos,
+    /// Ages above this one are hashed as equal.
     age_max: Nanos,
+    /// The reference write, from which pending writes are counted.
     durable: IoSeq,
 }
 
@@ -55,7 +59,7 @@ impl<'a> StateHash<'a> {
         Self::new(self.order)
     }
 
-    /// All 128 bits.
+    /// Returns the hash of everything added so far.
     pub const fn finish(&self) -> u128 {
         (mix(self.high) as u128) << 64 | mix(self.low ^ self.high.rotate_left(32)) as u128
     }
@@ -92,7 +96,8 @@ impl<'a> StateHash<'a> {
     /// Sets a replica's reference points: its time, the largest relevant age and its last durable write.
     pub(crate) fn begin(&mut self, now: Nanos, age_max: Nanos, durable: IoSeq) {
         self.now = self.now.max(now);
-        (self.age_max, self.durable) = (age_max, durable);
+        self.age_max = age_max;
+        self.durable = durable;
     }
 
     pub(crate) const fn index(&mut self, index: Index) {
@@ -142,10 +147,12 @@ impl<'a> StateHash<'a> {
 
     pub(crate) fn each<T>(&mut self, values: impl ExactSizeIterator<Item = T>, mut one: impl FnMut(&mut Self, T)) {
         self.number(values.len() as u64);
-        values.for_each(|value| one(self, value));
+        for value in values {
+            one(self, value);
+        }
     }
 
-    /// A map by node, in the order of the names.
+    /// Adds a map by node, in the order of the renamed nodes.
     pub(crate) fn by_node<T>(&mut self, map: &BTreeMap<NodeId, T>, mut one: impl FnMut(&mut Self, &T)) {
         self.number(map.len() as u64);
         let mut left = map.len();
@@ -155,10 +162,17 @@ impl<'a> StateHash<'a> {
             left -= 1;
         };
         match self.order {
-            None => map.iter().for_each(|(node, value)| add(self, *node, value)),
+            None => {
+                for (node, value) in map {
+                    add(self, *node, value);
+                }
+            }
             Some(order) => {
-                let known = order.iter().filter_map(|node| map.get(node).map(|value| (*node, value)));
-                known.for_each(|(node, value)| add(self, node, value));
+                for node in order {
+                    if let Some(value) = map.get(node) {
+                        add(self, *node, value);
+                    }
+                }
             }
         }
         assert_eq!(left, 0, "the order holds every node");
@@ -167,13 +181,20 @@ impl<'a> StateHash<'a> {
     pub(crate) fn nodes(&mut self, set: &BTreeSet<NodeId>) {
         self.number(set.len() as u64);
         match self.order {
-            None => set.iter().for_each(|node| self.node(*node)),
-            Some(order) => order.iter().filter(|node| set.contains(node)).for_each(|node| self.node(*node)),
+            None => {
+                for node in set {
+                    self.node(*node);
+                }
+            }
+            Some(order) => {
+                for node in order.iter().filter(|node| set.contains(node)) {
+                    self.node(*node);
+                }
+            }
         }
     }
 
-    /// The configurations of a hard state or a claim.
-    #[cfg(any(feature = "check", feature = "zab"))]
+    /// Adds the configurations of a hard state or of a Zab claim.
     pub(crate) fn configs(&mut self, configs: &[(Index, Configuration)]) {
         self.each(configs.iter(), |hash, (index, config)| {
             hash.index(*index);
@@ -188,7 +209,8 @@ impl<'a> StateHash<'a> {
         self.nodes(learners);
         self.flag(quorums.are_majorities());
         if !quorums.are_majorities() {
-            [quorums.incoming(), quorums.outgoing()].into_iter().for_each(|system| self.quorums(system));
+            self.quorums(quorums.incoming());
+            self.quorums(quorums.outgoing());
         }
     }
 
@@ -230,7 +252,8 @@ impl<'a> StateHash<'a> {
     /// Nodes cannot be renamed inside an encoding. `take_nodes` therefore moves each field that can name a node out of
     /// a copy of the message, and hashes it.
     pub(crate) fn encoded<M: Wire>(&mut self, msg: &M, take_nodes: impl FnOnce(&mut Self, &mut M)) {
-        let (mut rest, mut taken) = (msg.clone(), self.empty());
+        let mut rest = msg.clone();
+        let mut taken = self.empty();
         take_nodes(&mut taken, &mut rest);
         let mut buf = BytesMut::with_capacity(rest.encoded_len());
         rest.encode(&mut buf);

@@ -1,6 +1,9 @@
-//! A replica's writes: the current step's batch and the writes in progress.
+//! A replica's writes: the batch of the current step, and the writes that are not durable yet.
 //!
-//! 1. At most one `Persist` per step; writes are numbered without gap.
+//! Handlers collect their changes in a [`Batch`]. At the end of the step, [`Io::flush`] emits it as one numbered write.
+//! A message that depends on a write carries its number, and the gate delays the message until that write is durable.
+//!
+//! 1. There is at most one `Persist` per step, and writes are numbered without gaps.
 //! 2. [`Io::covers`] returns the write that makes an index durable. After a truncation, only the write of the
 //!    replacement entry covers the index.
 
@@ -10,54 +13,68 @@ use bytes::Bytes;
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position, StreamBatch, StreamId};
 use triune_transport::GroupId;
 
+#[cfg(feature = "check")]
 use super::StateHash;
 use crate::{Effect, Effects, FetchId};
 
 /// What this step must make durable, as one write.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Batch {
+    /// Discards the whole log, which then starts after this position.
     pub(crate) reset: Option<Position>,
+    /// Discards the entries from this index on, before `entries` are appended.
     pub(crate) truncate_from: Option<Index>,
     pub(crate) entries: Vec<Entry>,
-    /// The hard state changed.
-    pub(crate) state: bool,
+    /// Whether the hard state must be written.
+    pub(crate) hard_state_changed: bool,
 }
 
 impl Batch {
     pub(crate) const fn is_empty(&self) -> bool {
-        self.reset.is_none() && self.truncate_from.is_none() && self.entries.is_empty() && !self.state
+        self.reset.is_none() && self.truncate_from.is_none() && self.entries.is_empty() && !self.hard_state_changed
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { reset, truncate_from, entries, state } = self;
+        let Self { reset, truncate_from, entries, hard_state_changed } = self;
         hash.option(*reset, StateHash::position);
         hash.option(*truncate_from, StateHash::index);
         hash.each(entries.iter(), StateHash::entry);
-        hash.flag(*state);
+        hash.flag(*hard_state_changed);
     }
 }
 
-/// The writes in progress.
+/// Numbers a replica's writes, and tracks which of them are durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Io {
-    /// The newest write asked for.
+    /// The newest write that was requested.
     last: IoSeq,
+    /// Every write up to this one is durable.
     durable: IoSeq,
-    /// The write that holds the hard state as it is now.
-    hard: IoSeq,
-    /// Pending writes that contain entries, with the indexes that each still covers. Ascending.
-    pending: VecDeque<(IoSeq, Index, Index)>,
+    /// The write that contains the current hard state.
+    hard_state_write: IoSeq,
+    /// The pending writes that contain entries, oldest first.
+    pending: VecDeque<PendingWrite>,
     /// The log is durable up to here.
     durable_last: Index,
+}
+
+/// A write that is not durable yet, with the range of indexes that it still covers.
+#[derive(Clone, Copy, Debug)]
+struct PendingWrite {
+    seq: IoSeq,
+    first: Index,
+    last: Index,
 }
 
 impl Io {
     /// Starts without pending writes. Numbering continues after `last`, and the log is durable up to `durable_last`.
     pub(crate) const fn new(last: IoSeq, durable_last: Index) -> Self {
-        Self { last, durable: last, hard: IoSeq::NONE, pending: VecDeque::new(), durable_last }
+        Self { last, durable: last, hard_state_write: IoSeq::NONE, pending: VecDeque::new(), durable_last }
     }
 
-    /// The newest write asked for.
+    /// The newest write that was requested.
+    #[cfg(any(feature = "check", feature = "zab"))]
     pub(crate) const fn last(&self) -> IoSeq {
         self.last
     }
@@ -77,14 +94,14 @@ impl Io {
         self.durable_last
     }
 
-    /// The write that holds the hard state as of the last step.
-    pub(crate) const fn hard(&self) -> IoSeq {
-        self.hard
+    /// The write that contains the hard state as of the previous step.
+    pub(crate) const fn hard_state_write(&self) -> IoSeq {
+        self.hard_state_write
     }
 
     /// The write after which the hard state, as this step leaves it, is durable.
-    pub(crate) const fn after_hard(&self, batch: &Batch) -> IoSeq {
-        if batch.state { self.last.next() } else { self.hard }
+    pub(crate) const fn after_hard_state(&self, batch: &Batch) -> IoSeq {
+        if batch.hard_state_changed { self.last.next() } else { self.hard_state_write }
     }
 
     /// The write after which the log is durable up to `index`.
@@ -92,20 +109,21 @@ impl Io {
         if index <= self.durable_last {
             return IoSeq::NONE;
         }
-        let pending = self.pending.iter().find(|(_, first, last)| *first <= index && index <= *last);
-        pending.map_or(self.last.next(), |(seq, _, _)| *seq)
+        // An index in no pending write was appended in this step, so this step's write covers it.
+        let pending = self.pending.iter().find(|write| write.first <= index && index <= write.last);
+        pending.map_or(self.last.next(), |write| write.seq)
     }
 
-    /// Entries from `index` on were overwritten, so pending writes no longer cover them.
+    /// Records that the entries from `index` on were truncated, so pending writes no longer cover them.
     pub(crate) fn truncate_from(&mut self, index: Index) {
-        self.pending.retain_mut(|(_, first, last)| {
-            *last = (*last).min(index.prev());
-            first <= last
-        });
+        for write in &mut self.pending {
+            write.last = write.last.min(index.prev());
+        }
+        self.pending.retain(|write| write.first <= write.last);
         self.durable_last = self.durable_last.min(index.prev());
     }
 
-    /// The log restarts after `base`, once this step's write is durable.
+    /// Records that the log restarts after `base`. That index counts as durable only once this step's write is.
     pub(crate) fn reset(&mut self, base: Index) {
         self.pending.clear();
         self.durable_last = base.prev();
@@ -118,13 +136,14 @@ impl Io {
             return false;
         }
         self.durable = seq;
-        while let Some((_, _, last)) = self.pending.pop_front_if(|(at, _, _)| *at <= seq) {
-            self.durable_last = self.durable_last.max(last);
+        while let Some(write) = self.pending.pop_front_if(|write| write.seq <= seq) {
+            self.durable_last = self.durable_last.max(write.last);
         }
         true
     }
 
-    /// Writes the step's batch as one record; `last` is the end of the log, `state` the hard state if it changed.
+    /// Emits the step's batch as one write, unless it is empty. `last` is the end of the log. `state` encodes the hard
+    /// state, and is called only if that has changed.
     pub(crate) fn flush<M>(
         &mut self,
         batch: &mut Batch,
@@ -137,27 +156,28 @@ impl Io {
         if batch.is_empty() {
             return;
         }
-        let Batch { reset, truncate_from, entries, state: changed } = std::mem::take(batch);
+        let Batch { reset, truncate_from, entries, hard_state_changed } = std::mem::take(batch);
         let seq = self.last.next();
         self.last = seq;
         let first = reset.map(|base| base.index).or_else(|| entries.first().map(|entry| entry.position.index));
         if let Some(first) = first {
-            self.pending.push_back((seq, first, last));
+            self.pending.push_back(PendingWrite { seq, first, last });
         }
-        if changed {
-            self.hard = seq;
+        if hard_state_changed {
+            self.hard_state_write = seq;
         }
-        let state = changed.then(state);
+        let state = hard_state_changed.then(state);
         let stream = StreamId(group.0);
         out.push(Effect::Persist(StreamBatch { stream, seq, epoch, reset, truncate_from, entries, state }));
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // All writes are counted from the newest durable one.
-        let Self { last, durable: _, hard, pending, durable_last } = self;
+        let Self { last, durable: _, hard_state_write, pending, durable_last } = self;
         hash.write(*last);
-        hash.write(*hard);
-        hash.each(pending.iter(), |hash, (seq, first, last)| {
+        hash.write(*hard_state_write);
+        hash.each(pending.iter(), |hash, PendingWrite { seq, first, last }| {
             hash.write(*seq);
             hash.index(*first);
             hash.index(*last);

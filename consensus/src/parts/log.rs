@@ -1,13 +1,17 @@
-//! The replicated log as the core sees it: the epochs of all entries, and the recent entries themselves.
+//! The replicated log as a replica keeps it in memory: the epochs of all entries, and the recent entries themselves.
+//!
+//! The log does no I/O. The protocols change it together with the step's `Batch`, which carries the same change to the
+//! disk. A *run* is a range of consecutive entries of one epoch. The *base* is the position before the first entry;
+//! everything up to it was *released* (compacted).
 //!
 //! ```text
 //!   base            cache_first                    last
 //!    │ ───────── runs (epoch of every index) ────── │
-//!    ·                 │ ─────── cache ───────────── │
-//!    released          on disk and in memory
-//!          on disk only: asked back with `Effect::Fetch`
+//!    │ ─ on disk only ─ │ ─────── cache ─────────── │
+//!      (`Effect::Fetch`)
 //! ```
-//! 1. `runs` covers `base.index + 1 ..= last.index` without gap, epochs strictly rising, the first ≥ `base.epoch`.
+//! 1. `runs` covers `base.index + 1 ..= last.index` without gaps. Epochs strictly rise, and the first is ≥
+//! `base.epoch`.
 //! 2. `cache` is a suffix of the log: empty, or ending at `last`.
 //! 3. Entries that are not durable are cached. Only [`Log::evict`] removes entries, up to a limit from its caller.
 //! 4. `marks` track the bytes appended since startup. Older entries count as zero bytes and are released first.
@@ -16,6 +20,7 @@ use std::collections::VecDeque;
 
 use triune_storage::{Entry, Epoch, Index, Position, Run};
 
+#[cfg(feature = "check")]
 use super::StateHash;
 use crate::{Config, RecoverError};
 
@@ -28,6 +33,7 @@ pub(crate) struct Log {
     last: Position,
     runs: VecDeque<Run>,
     cache: VecDeque<Entry>,
+    /// Invariant: the sum of the [`cost`] of the cached entries.
     cache_bytes: usize,
     /// Bytes appended since the start.
     appended: u64,
@@ -36,6 +42,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
+    /// Rebuilds the log from the runs that were found on disk. The cache starts empty.
     pub(crate) fn recover(base: Position, runs: Vec<Run>) -> Result<Self, RecoverError> {
         let mut last = base;
         let mut merged: VecDeque<Run> = VecDeque::with_capacity(runs.len());
@@ -75,6 +82,7 @@ impl Log {
         self.last
     }
 
+    /// The first cached index, or the index after the log if the cache is empty.
     pub(crate) fn cache_first(&self) -> Index {
         Index(self.last.index.0 + 1 - self.cache.len() as u64)
     }
@@ -151,19 +159,19 @@ impl Log {
         self.last = position;
     }
 
-    /// The greatest index after which at least `bytes` were appended, to within [`MARK_BYTES`]; 0: there is none.
+    /// The greatest index after which at least `bytes` were appended, to within [`MARK_BYTES`]. 0 if there is none.
     pub(crate) fn behind(&self, bytes: u64) -> Index {
-        let light = |(_, at): &(Index, u64)| self.appended - at >= bytes;
-        let heavy = self.marks.partition_point(light);
-        heavy.checked_sub(1).and_then(|at| self.marks.get(at)).map_or(Index::ZERO, |(index, _)| *index)
+        let far_enough = self.marks.partition_point(|(_, appended)| self.appended - appended >= bytes);
+        let newest = far_enough.checked_sub(1).and_then(|at| self.marks.get(at));
+        newest.map_or(Index::ZERO, |(index, _)| *index)
     }
 
     /// Forgets the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: Index) {
         assert!(index > self.base.index, "a truncation reaches below the base");
         assert!(index <= self.last.index, "a truncation beyond the end");
-        while self.cache.back().is_some_and(|entry| entry.position.index >= index) {
-            self.cache_bytes -= self.cache.pop_back().as_ref().map_or(0, cost);
+        while let Some(entry) = self.cache.pop_back_if(|entry| entry.position.index >= index) {
+            self.cache_bytes -= cost(&entry);
         }
         while self.runs.back().is_some_and(|run| run.first >= index) {
             self.runs.pop_back();
@@ -183,7 +191,7 @@ impl Log {
         *self = Self::new(base);
     }
 
-    /// The log now starts after `upto`, which is in it.
+    /// Makes `upto` the new base. The log must contain that index.
     pub(crate) fn release(&mut self, upto: Index) {
         let Some(base) = self.position_at(upto) else {
             unreachable!("a release beyond the log");
@@ -202,18 +210,21 @@ impl Log {
         }
     }
 
-    /// Keeps the cache within its limit, by forgetting entries ≤ `upto` (the caller knows them durable).
+    /// Keeps the cache within its limit by evicting entries ≤ `upto`, which must be durable.
     ///
-    /// Entries ≤ `spent` are applied, and no follower waits for them. Only a change of leader can make them useful again.
+    /// Entries ≤ `spent` are applied, and no follower waits for them. Only a change of leader can make them useful
+    /// again, so they get an eighth of the limit.
     pub(crate) fn trim(&mut self, cfg: &Config, upto: Index, spent: Index) {
         self.evict(upto, cfg.cache_bytes_max);
         self.evict(upto.min(spent), cfg.cache_bytes_max / 8);
     }
 
-    /// Forgets cached entries ≤ `upto` (the caller knows them durable), oldest first, until ≤ `bytes_max` are left.
+    /// Evicts cached entries ≤ `upto`, oldest first, until at most `bytes_max` are left. The entries must be durable.
     pub(crate) fn evict(&mut self, upto: Index, bytes_max: usize) {
-        while self.cache_bytes > bytes_max && self.cache.front().is_some_and(|entry| entry.position.index <= upto) {
-            self.cache_bytes -= self.cache.pop_front().as_ref().map_or(0, cost);
+        while self.cache_bytes > bytes_max
+            && let Some(entry) = self.cache.pop_front_if(|entry| entry.position.index <= upto)
+        {
+            self.cache_bytes -= cost(&entry);
         }
     }
 
@@ -224,6 +235,7 @@ impl Log {
         if first < cache_first || first > last || last > self.last.index {
             return None;
         }
+
         let skip = usize::try_from(first.0 - cache_first.0).ok()?;
         let want = usize::try_from(last.0 - first.0 + 1).ok()?;
         let mut bytes = 0;
@@ -247,25 +259,35 @@ impl Log {
             })
     }
 
-    /// How many of `entries`, from the first on, this log holds already.
+    /// Counts the leading `entries` that this log already contains.
     pub(crate) fn known(&self, entries: &[Entry]) -> usize {
         entries.iter().position(|entry| !self.matches(entry.position)).unwrap_or(entries.len())
     }
 
-    /// How much of the durably applied log may be released. Keeps entries that lagging followers probably need, and
-    /// within wider limits those above each [held index](super::Progress::held_index).
-    pub(crate) fn release_target(&self, cfg: &Config, upto: Index, held: impl Iterator<Item = Index>) -> Option<Index> {
-        let entries_max = cfg.keep_entries.max(HELD_ENTRIES_MIN).saturating_mul(8);
+    /// The index up to which the log may be released, given that `upto` is durably applied. `None` if that frees
+    /// nothing.
+    ///
+    /// The entries within `keep_entries` and `keep_bytes` stay for lagging followers. Those above each index in
+    /// `retained` (see [`super::Progress::retained_index`]) stay within wider limits.
+    pub(crate) fn release_target(
+        &self,
+        cfg: &Config,
+        upto: Index,
+        retained: impl Iterator<Item = Index>,
+    ) -> Option<Index> {
+        let entries_max = cfg.keep_entries.max(RETAINED_ENTRIES_MIN).saturating_mul(8);
         let mut oldest = self.base.index.max(Index(upto.0.saturating_sub(entries_max)));
         if cfg.keep_bytes > 0 {
             oldest = oldest.max(self.behind(cfg.keep_bytes.saturating_mul(4)));
         }
-        let target = held.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
-        Some(target).filter(|target| *target > self.base.index)
+        // An index below `oldest` is given up, so that one slow peer cannot fill the disk.
+        let target = retained.filter(|index| *index >= oldest).fold(self.beyond_keep(cfg, upto), Index::min);
+        (target > self.base.index).then_some(target)
     }
 
-    /// The release target on a full disk, where retained entries block all writes. Keeps only entries after `in_step`,
-    /// for followers that are keeping up, within the usual limits. Other followers need a snapshot later.
+    /// The release target on a full disk, where retained entries block all writes. `in_step` has the matched indexes of
+    /// the followers that are keeping up. Only their entries stay, within the usual limits. Other followers need a
+    /// snapshot later.
     pub(crate) fn squeeze_target(
         &self,
         cfg: &Config,
@@ -273,15 +295,16 @@ impl Log {
         in_step: impl Iterator<Item = Index>,
     ) -> Option<Index> {
         let target = in_step.min().unwrap_or(upto).min(upto).max(self.beyond_keep(cfg, upto));
-        Some(target).filter(|target| *target > self.base.index)
+        (target > self.base.index).then_some(target)
     }
 
-    /// The newest entry that need not be kept for followers, of those up to `upto`.
+    /// The newest index ≤ `upto` that lies outside `keep_entries` or `keep_bytes`.
     fn beyond_keep(&self, cfg: &Config, upto: Index) -> Index {
         let beyond = Index(upto.0.saturating_sub(cfg.keep_entries));
         if cfg.keep_bytes == 0 { beyond } else { beyond.max(self.behind(cfg.keep_bytes).min(upto)) }
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // Byte marks matter only for logs far larger than any searched scope.
         let Self { base, last, runs, cache, cache_bytes: _, appended: _, marks: _ } = self;
@@ -295,6 +318,7 @@ impl Log {
         hash.each(cache.iter(), StateHash::entry);
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self) {
         let mut last = self.base;
         for run in &self.runs {
@@ -312,7 +336,7 @@ impl Log {
 }
 
 /// Takes the place of a smaller `keep_entries` in the limit for the receiver of a snapshot.
-const HELD_ENTRIES_MIN: u64 = 1_024;
+const RETAINED_ENTRIES_MIN: u64 = 1_024;
 
 /// The granularity of the log's size accounting.
 const MARK_BYTES: u64 = 1 << 20;
@@ -391,7 +415,7 @@ mod tests {
         let cfg = Config { keep_bytes: 2 << 20, ..Config::new(GroupId(0), NodeId(1), 1) };
         let mut log = log(&[]);
         (1..=20).for_each(|index| log.append(Entry { sections: vec![vec![0; 1 << 20].into()], ..entry(1, index) }));
-        let target = |held| log.release_target(&cfg, Index(20), [Index(held)].into_iter());
+        let target = |retained| log.release_target(&cfg, Index(20), [Index(retained)].into_iter());
         assert_eq!([11, 12, 19].map(target), [18, 12, 18].map(|index| Some(Index(index))));
     }
 

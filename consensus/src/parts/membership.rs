@@ -9,7 +9,7 @@ use triune_transport::NodeId;
 use crate::{AdminError, ConfigChange, Configuration, Quorums};
 
 /// Returns the configuration after `change`. It is joint if a single step is unsafe ([`Configuration::settled`]), and
-/// the protocol decides when to leave it.
+/// the protocol decides when to leave it. `caught_up` and `alive` are the leader's view of each member.
 pub(crate) fn changed(
     config: &Configuration,
     change: &ConfigChange,
@@ -56,6 +56,7 @@ pub(crate) fn changed(
         }
         ConfigChange::Quorums(system) => next.quorums = Quorums::of((**system).clone()),
     }
+
     let next = config.settled(next)?;
     let changes_quorums = match change {
         ConfigChange::Remove(node) => config.voters.contains(node),

@@ -1,37 +1,40 @@
 //! Components shared by Raft, Multi-Paxos and Zab.
 //!
-//! Each component owns its state, takes its context as arguments and emits effects. None depends on a protocol, decides
-//! commits or elects leaders.
+//! Each protocol's replica has these components as fields and calls them from its `step`. A component owns its state,
+//! takes its context as arguments and emits effects. None depends on a protocol, decides commits or elects leaders.
 //!
 //! | module | responsibility |
 //! |--|--|
-//! | `log`, `configs` | the entries' epochs, the recent entries, the configurations above the base |
+//! | `log`, `configs` | the epochs of all entries, the recent entries, and the configurations among them |
 //! | `io` | what a step must make durable, and which write covers which index |
-//! | `progress` | what a leader knows of a peer's log, and the windows to it |
+//! | `progress` | what a leader knows of a peer's log, and flow control towards that peer |
 //! | `answer` | append responses and their effect on `progress` |
-//! | `uncommitted` | how much is proposed and not yet held by a quorum |
-//! | `apply` | what was handed to the state machine |
-//! | `reads` | which reads are linearizable, rounds and leases |
-//! | `snapshots` | how a replica far behind catches up |
+//! | `uncommitted` | the limit on bytes that are proposed and not yet committed |
+//! | `apply` | passing committed entries to the state machine |
+//! | `reads` | linearizable reads: heartbeat rounds and leases |
+//! | `snapshots` | sending and receiving snapshots |
 //! | `recovery` | rebuilding the log and its configurations after a restart |
 //! | `repair` | recovery from a damaged log |
-//! | `membership` | what configuration follows from a change |
+//! | `membership` | the configuration that results from a change |
 //! | `force` | turning a stopped replica into a single-member cluster |
 //! | `transfer`, `timer` | leadership transfer; the election timer |
 //! | `send_context` | the context for sending messages in one step |
 //! | `explain` | the wording of the election logs |
-//! | `bugs` | the switch for known bugs |
-//! | `wire`, `hard_state`, `hash` | the layout of messages and durable state; what an exhaustive search must know |
+//! | `bugs` | the switch for planted bugs |
+//! | `wire`, `hard_state` | the encoding of messages and of durable state |
+//! | `hash` | state hashing for exhaustive search |
+//!
+//! Labels such as G7, R9, P5 and Z4 name the invariants that the module `invariants` checks in simulations.
 
 #[cfg(any(feature = "raft", feature = "paxos"))]
 mod answer;
 mod apply;
 mod bugs;
 mod configs;
-#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) mod explain;
 mod force;
 mod hard_state;
+#[cfg(feature = "check")]
 mod hash;
 mod io;
 mod log;
@@ -39,7 +42,6 @@ mod membership;
 mod progress;
 mod reads;
 mod recovery;
-#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 mod repair;
 mod send_context;
 mod snapshots;
@@ -57,8 +59,9 @@ pub(crate) use configs::{ConfigStack, release};
 pub use force::Forced;
 #[cfg(test)]
 pub(crate) use force::written;
-pub(crate) use force::{Known, force};
+pub(crate) use force::{PriorState, force};
 pub(crate) use hard_state::StateFormat;
+#[cfg(feature = "check")]
 pub use hash::{Hashed, StateHash};
 pub(crate) use io::{Batch, Fetches, Io};
 pub(crate) use log::{Log, cost};
@@ -66,7 +69,6 @@ pub(crate) use membership::changed;
 pub(crate) use progress::{Progress, Sending, State};
 pub(crate) use reads::{ReadMsg, ReadRole, Reads, Rounds, ServesReads, lease_until};
 pub(crate) use recovery::{recover_applied, recover_configs, recover_log};
-#[cfg(any(feature = "raft", feature = "paxos", feature = "zab"))]
 pub(crate) use repair::{Intact, Repair, intact};
 pub(crate) use send_context::{SendContext, report_role};
 pub(crate) use snapshots::{Receiver, SnapshotMsg, Snapshots};

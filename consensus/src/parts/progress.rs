@@ -1,31 +1,39 @@
-//! What a leader knows of one peer's log (thesis 3.5, 10.2.1), and how much it may have in flight to it.
+//! What a leader knows of one peer's log, and how much it may have in flight to that peer (Raft thesis 3.5, 10.2.1).
+//!
+//! A leader has one [`Progress`] per peer, as in etcd's Raft library. [`Progress::send_appends`] sends the entries, and
+//! `answer` handles the responses.
 //!
 //! ```text
-//!             rejected, silent, new link
+//!             rejected, stalled, new link
 //!        ┌────────────────────────────────┐
 //!        ▼                                │
-//!      Probe ──── matched ──────────► Replicate
-//!        │  ▲                             │
-//!   entries │ installed, or gone     entries released
-//!   released│                             │
-//!        └► Snapshot ◄────────────────────┘
+//!      Probe ───── acknowledged ─────► Replicate
+//!        │                              │   ▲
+//!        │ entries released             │   │ snapshot acknowledged
+//!        └────────► Snapshot ◄──────────┘   │
+//!                      └────────────────────┘
 //! ```
-//! Probe: one message at a time, until the logs are known to agree. Replicate: a window, optimistic. Snapshot: chunks.
-//!
-//! 1. `matched < next`. 2. `matched` never decreases within a term and is at most what the peer holds durably.
+//! 1. `matched < next`.
+//! 2. `matched` never decreases within an epoch, and is at most what the peer has stored durably.
 
 use std::collections::VecDeque;
 
 use triune_storage::{Entry, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Fetches, Log, RoundId, Rounds, SendContext, StateHash, cost};
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::{Fetches, Log, RoundId, Rounds, SendContext, cost};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMeta};
 
+/// How the leader sends to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum State {
+    /// One append at a time, until the logs are known to agree.
     Probe,
+    /// Appends are pipelined within a window, without waiting for responses.
     Replicate,
+    /// The peer needs released entries, so it gets a snapshot and no appends.
     Snapshot,
 }
 
@@ -35,7 +43,7 @@ pub(crate) struct Sending {
     pub(crate) meta: SnapshotMeta,
     /// The bytes that the peer has stored. `None` until it answers the offer.
     pub(crate) kept: Option<u64>,
-    /// Sent up to here.
+    /// The offset of the next chunk to send.
     pub(crate) sent: u64,
     /// The last chunk was short, so the next one waits for its reply.
     pub(crate) ends_section: bool,
@@ -45,35 +53,41 @@ pub(crate) struct Sending {
     pub(crate) moved_at: Nanos,
 }
 
+/// The replication state of one peer.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
+    /// The peer's log durably equals the leader's up to this index (`matchIndex`).
     pub(crate) matched: Index,
+    /// The next index to send (`nextIndex`).
     pub(crate) next: Index,
     pub(crate) state: State,
+    /// The last index and the size of each unacknowledged append.
     inflight: VecDeque<(Index, usize)>,
+    /// Invariant: the sum of the sizes in `inflight`.
     inflight_bytes: usize,
     /// When the outstanding probe was sent.
     pub(crate) probed_at: Option<Nanos>,
     /// When `matched` last rose, or the window was last empty.
     pub(crate) moved_at: Nanos,
-    /// When its last message in this term arrived.
+    /// When the peer's last message in this epoch arrived.
     pub(crate) heard_at: Nanos,
-    /// The newest heartbeat round it answered.
+    /// The newest heartbeat round that the peer has answered.
     pub(crate) round: u64,
     /// The peer votes for no other leader before this time, by the leader's clock.
-    pub(crate) silent_until: Nanos,
-    /// Entries for it being read from our disk.
+    pub(crate) no_vote_until: Nanos,
+    /// The pending disk read of entries for this peer.
     pub(crate) fetch: Option<FetchId>,
-    /// The last commit index sent to it.
+    /// The last commit index sent to the peer.
     pub(crate) commit_sent: Index,
+    /// The snapshot transfer in progress.
     pub(crate) sending: Option<Sending>,
-    /// It needed a snapshot, and has not been sent the end of the log since.
-    is_catching_up: bool,
-    /// The snapshots that it has received since it began to catch up.
-    snapshots_received: u32,
+    /// `Some` from when the peer needs a snapshot until it has been sent the end of the log. Counts the snapshot
+    /// transfers that have ended in that time.
+    catch_up_snapshots: Option<u32>,
 }
 
 impl Progress {
+    /// Starts to probe a peer with the entry after `last`.
     pub(crate) fn new(last: Index, now: Nanos) -> Self {
         Self {
             matched: Index::ZERO,
@@ -85,22 +99,21 @@ impl Progress {
             moved_at: now,
             heard_at: now,
             round: 0,
-            silent_until: Nanos::ZERO,
+            no_vote_until: Nanos::ZERO,
             fetch: None,
             commit_sent: Index::ZERO,
             sending: None,
-            is_catching_up: false,
-            snapshots_received: 0,
+            catch_up_snapshots: None,
         }
     }
 
-    /// The peer answered this round, and will not vote for another leader for `silence`.
-    pub(crate) fn heard_round(&mut self, round: RoundId, silence: Nanos, rounds: &Rounds, now: Nanos, cfg: &Config) {
+    /// Records the peer's reply to a heartbeat round. The peer promises not to vote for `vote_delay`.
+    pub(crate) fn heard_round(&mut self, round: RoundId, vote_delay: Nanos, rounds: &Rounds, now: Nanos, cfg: &Config) {
         self.heard_at = now;
         if round.boot == cfg.boot && round.count >= self.round {
             self.round = round.count;
             // The promise began after the round was sent. An earlier, longer promise still holds.
-            self.silent_until = self.silent_until.max(rounds.silent_until(round.count, silence, cfg));
+            self.no_vote_until = self.no_vote_until.max(rounds.no_vote_until(round.count, vote_delay, cfg));
         }
     }
 
@@ -109,9 +122,9 @@ impl Progress {
         match self.state {
             State::Probe => self.probed_at.is_none() && self.fetch.is_none(),
             State::Replicate => {
-                self.fetch.is_none()
-                    && self.inflight.len() < cfg.inflight_msgs_max
-                    && (self.inflight_bytes < cfg.inflight_bytes_max || self.inflight.is_empty())
+                let has_message_room = self.inflight.len() < cfg.inflight_msgs_max;
+                let has_byte_room = self.inflight_bytes < cfg.inflight_bytes_max || self.inflight.is_empty();
+                self.fetch.is_none() && has_message_room && has_byte_room
             }
             State::Snapshot => false,
         }
@@ -136,23 +149,25 @@ impl Progress {
 
     /// Records an acknowledgement. Returns whether `matched` advanced.
     pub(crate) fn confirm(&mut self, matched: Index, now: Nanos) -> bool {
-        while self.inflight.front().is_some_and(|(last, _)| *last <= matched) {
-            self.inflight_bytes -= self.inflight.pop_front().map_or(0, |(_, bytes)| bytes);
+        while let Some((_, bytes)) = self.inflight.pop_front_if(|(last, _)| *last <= matched) {
+            self.inflight_bytes -= bytes;
         }
-        let news = matched > self.matched;
-        if news {
+
+        let has_advanced = matched > self.matched;
+        if has_advanced {
             self.matched = matched;
             self.moved_at = now;
         }
         self.next = self.next.max(matched.next());
+
+        // A late acknowledgement from before the snapshot must not end its transfer.
+        let needs_snapshot = self.sending_position().is_some_and(|position| matched < position.index);
         match self.state {
             State::Probe => self.replicate(),
-            State::Snapshot if self.sending.as_ref().is_none_or(|s| matched >= s.meta.mark.position.index) => {
-                self.replicate();
-            }
+            State::Snapshot if !needs_snapshot => self.replicate(),
             State::Replicate | State::Snapshot => {}
         }
-        news
+        has_advanced
     }
 
     fn replicate(&mut self) {
@@ -161,20 +176,22 @@ impl Progress {
         self.next = self.matched.next();
     }
 
-    /// Back to one message at a time, from `next` on.
+    /// Enters [`State::Probe`], and continues from `next`.
     pub(crate) fn probe(&mut self, next: Index) {
         self.clear_flight();
         self.state = State::Probe;
         self.next = next.max(self.matched.next());
     }
 
+    /// Enters [`State::Snapshot`].
     pub(crate) fn snapshot(&mut self) {
         self.clear_flight();
         self.state = State::Snapshot;
-        self.is_catching_up = true;
+        self.catch_up_snapshots.get_or_insert(0);
     }
 
-    /// The peer requests the entries after `after`, which are released. Starts a snapshot unless a useful one is in flight.
+    /// Handles a request for the entries after `after`, which are released. Starts a snapshot unless a useful one is in
+    /// flight.
     ///
     /// A peer that repairs its log or receives a handover never acknowledges a snapshot. If the log was released beyond
     /// that snapshot in the meantime, this request is the only sign that the peer needs a newer one.
@@ -185,21 +202,31 @@ impl Progress {
         }
     }
 
+    /// Forgets all appends, disk reads and snapshot chunks in flight.
     fn clear_flight(&mut self) {
         self.inflight.clear();
         self.inflight_bytes = 0;
         self.probed_at = None;
         self.fetch = None;
-        self.snapshots_received = self.snapshots_received.saturating_add(self.sending.take().is_some().into());
+        let ended = self.sending.take();
+        if ended.is_some()
+            && let Some(count) = &mut self.catch_up_snapshots
+        {
+            *count = count.saturating_add(1);
+        }
     }
 
-    /// The rate of its snapshot, or 0 for no limit. It doubles with each one after which the peer has not caught up.
-    pub(crate) const fn snapshot_bytes_per_s(&self, cfg: &Config) -> u64 {
-        cfg.snapshot_bytes_per_s.saturating_mul(2_u64.saturating_pow(self.snapshots_received))
+    /// The rate limit for this peer's snapshot, or 0 for no limit.
+    ///
+    /// It doubles with each snapshot after which the peer has not caught up. At a fixed rate, the log could outrun
+    /// every transfer.
+    pub(crate) fn snapshot_bytes_per_s(&self, cfg: &Config) -> u64 {
+        let doublings = self.catch_up_snapshots.unwrap_or(0);
+        cfg.snapshot_bytes_per_s.saturating_mul(2_u64.saturating_pow(doublings))
     }
 
-    /// Whether what was sent seems lost: nothing confirmed for `timeout` though something is out.
-    pub(crate) fn stalled(&self, now: Nanos, timeout: Nanos) -> bool {
+    /// Whether appends seem lost: some are in flight, and none was acknowledged within `timeout`.
+    pub(crate) fn is_stalled(&self, now: Nanos, timeout: Nanos) -> bool {
         match self.state {
             State::Probe => self.probed_at.is_some_and(|at| now.since(at) >= timeout),
             State::Replicate => !self.inflight.is_empty() && now.since(self.moved_at) >= timeout,
@@ -209,7 +236,7 @@ impl Progress {
 
     /// Sends missing entries within the peer's window, using `append` to build messages. Uncached entries are fetched,
     /// and released ones require a snapshot. Sends do not wait for the leader's own write.
-    pub(crate) fn fill<M>(
+    pub(crate) fn send_appends<M>(
         &mut self,
         node: NodeId,
         send_context: &SendContext<'_>,
@@ -218,12 +245,12 @@ impl Progress {
         append: impl Fn(&mut Self, Position, Vec<Entry>) -> M,
         out: &mut Effects<M>,
     ) {
-        self.fill_upto(log.last().index, node, send_context, log, fetches, append, out);
+        self.send_appends_upto(log.last().index, node, send_context, log, fetches, append, out);
     }
 
-    /// As [`Progress::fill`], and nothing beyond `last`.
-    #[expect(clippy::too_many_arguments, reason = "everything is somebody else's")]
-    pub(crate) fn fill_upto<M>(
+    /// Like [`Progress::send_appends`], but sends no entry beyond `last`.
+    #[expect(clippy::too_many_arguments, reason = "borrows separate fields of the replica")]
+    pub(crate) fn send_appends_upto<M>(
         &mut self,
         last: Index,
         node: NodeId,
@@ -240,19 +267,25 @@ impl Progress {
             };
             let mut entries = out.spare_entries();
             match log.cached(self.next, last, send_context.cfg.append_bytes_max, &mut entries) {
-                Some(bytes) => self.append(node, send_context, (prev, entries, bytes), &append, out),
+                Some(bytes) => {
+                    self.record_append(prev, &entries, bytes, send_context.now);
+                    let msg = append(self, prev, entries);
+                    send_context.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
+                }
                 None => {
                     out.recycle(entries);
                     let req = fetches.next();
                     self.fetch = Some(req);
-                    let (first, last) = (self.next, log.cache_first().prev().min(last));
+                    let first = self.next;
+                    let last = log.cache_first().prev().min(last);
                     out.push(Effect::Fetch { req, first, last, bytes_max: send_context.cfg.append_bytes_max });
                     return;
                 }
             }
         }
+
         if self.state == State::Replicate && self.next > log.last().index {
-            (self.is_catching_up, self.snapshots_received) = (false, 0);
+            self.catch_up_snapshots = None;
         }
     }
 
@@ -273,24 +306,18 @@ impl Progress {
             && let Some(prev) = log.position_at(self.next.prev())
         {
             let bytes = entries.iter().map(cost).sum();
-            self.append(node, send_context, (prev, entries, bytes), &append, out);
+            self.record_append(prev, &entries, bytes, send_context.now);
+            let msg = append(self, prev, entries);
+            send_context.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
         }
     }
 
-    fn append<M>(
-        &mut self,
-        node: NodeId,
-        send_context: &SendContext<'_>,
-        (prev, entries, bytes): (Position, Vec<Entry>, usize),
-        append: &impl Fn(&mut Self, Position, Vec<Entry>) -> M,
-        out: &mut Effects<M>,
-    ) {
+    /// Counts an append of `entries` after `prev` against the window.
+    fn record_append(&mut self, prev: Position, entries: &[Entry], bytes: usize, now: Nanos) {
         debug_assert_eq!(prev.index.next(), self.next, "an append starts where the peer's log is thought to end");
         if let Some(last) = entries.last() {
-            self.sent(last.position.index, bytes, send_context.now);
+            self.sent(last.position.index, bytes, now);
         }
-        let msg = append(self, prev, entries);
-        send_context.send_after(node, Channel::Log, msg, IoSeq::NONE, out);
     }
 
     /// The matched index, if the peer is keeping up.
@@ -298,12 +325,12 @@ impl Progress {
         (self.state == State::Replicate).then_some(self.matched)
     }
 
-    /// The entries above this index should stay beyond the usual limits, or the peer would need another snapshot.
+    /// The index above which entries should stay beyond the usual limits, so that the peer needs no further snapshot.
     ///
-    /// That holds during a snapshot, and afterwards until the peer has caught up or has fallen silent.
-    pub(crate) fn held_index(&self, now: Nanos, cfg: &Config) -> Option<Index> {
+    /// There is one during a snapshot, and afterwards until the peer has caught up or has stopped responding.
+    pub(crate) fn retained_index(&self, now: Nanos, cfg: &Config) -> Option<Index> {
         let is_heard = now.since(self.heard_at) < cfg.election_max;
-        let after_snapshot = (self.is_catching_up && is_heard).then_some(self.matched);
+        let after_snapshot = (self.catch_up_snapshots.is_some() && is_heard).then_some(self.matched);
         self.sending_position().map(|position| position.index).or(after_snapshot)
     }
 
@@ -312,23 +339,23 @@ impl Progress {
         self.sending.as_ref().map(|sending| sending.meta.mark.position)
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self {
             matched,
             next,
             state,
             inflight,
-            inflight_bytes: _, // the sum of those before
+            inflight_bytes: _, // follows from `inflight`
             probed_at,
             moved_at,
             heard_at,
             round,
-            silent_until,
+            no_vote_until,
             fetch,
             commit_sent,
             sending,
-            is_catching_up,
-            snapshots_received: _, // it affects only timing
+            catch_up_snapshots,
         } = self;
         hash.index(*matched);
         hash.index(*next);
@@ -341,10 +368,10 @@ impl Progress {
         hash.age(*moved_at);
         hash.age(*heard_at);
         hash.number(*round);
-        hash.until(*silent_until);
+        hash.until(*no_vote_until);
         hash.option(*fetch, |hash, req| hash.number(req.0));
         hash.index(*commit_sent);
-        hash.flag(*is_catching_up);
+        hash.flag(catch_up_snapshots.is_some()); // The count affects only timing.
         hash.option(sending.as_ref(), |hash, Sending { meta, kept, sent, ends_section, reading, moved_at }| {
             hash.meta(meta);
             hash.option(*kept, StateHash::number);
@@ -355,6 +382,7 @@ impl Progress {
         });
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self, cfg: &Config, last: Index) {
         assert!(self.matched < self.next, "R9: matched must stay below next");
         assert!(self.matched <= last, "R9: matched beyond the leader's own log");

@@ -1,13 +1,16 @@
-//! Linearizable reads (Raft thesis 6.4). A heartbeat round proves that no other leader exists. The commit index at the
-//! start of the round then covers every acknowledged write.
+//! Linearizable reads (Raft thesis 6.4), shared by all protocols through the trait [`ServesReads`].
 //!
-//! - All reads that arrive while a round is out share the next one.
-//! - A follower asks its leader for the index, one request at a time, and serves the read itself.
-//! - Lease reads (6.4.1): a follower's reply carries its *silence*, which is its minimum election timeout. If the round
-//!   was *sent* at t, the follower votes for no other candidate until t + silence, less the clock drift. This promise
-//!   survives a restart, so members can use different timeouts and change them.
+//! A leader notes its commit index and sends a *round* of heartbeats. If a quorum answers, no other leader existed when
+//! the round was sent. The noted index, the *read index*, then covers every acknowledged write.
 //!
-//! 1. A round's id (boot, count) is never reused. 2. A round confirms only reads that arrived before it was sent.
+//! - All reads that arrive during a round share the next one.
+//! - A follower asks its leader for the read index, one request at a time, and serves the read itself.
+//! - Lease reads (6.4.1) need no round. A follower's reply carries its *vote delay*, which is its minimum election
+//!   timeout. If the round was sent at t, the follower votes for no other candidate until t + delay, less the clock
+//!   drift. This promise survives a restart, so members can use different timeouts and change them.
+//!
+//! 1. A round's id (boot, count) is never reused.
+//! 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
 
 use std::collections::VecDeque;
@@ -15,18 +18,20 @@ use std::collections::VecDeque;
 use triune_storage::{Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{RoundId, SendContext, StateHash};
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::{RoundId, SendContext};
 use crate::{Config, Configuration, Effect, Effects, Protocol, ReadError, ReadId};
 
-/// Reads that may wait in one replica.
+/// The limit on reads that wait in one replica.
 const READS_MAX: usize = 65_536;
-/// Heartbeat rounds whose send time is remembered, for the lease.
+/// The number of heartbeat rounds whose send time is remembered, for the lease.
 const ROUNDS_MAX: usize = 64;
 
 /// Builds a protocol's read messages.
 pub(crate) trait ReadMsg: Sized {
     /// A follower's request for a read index.
-    fn question(ctx: RoundId) -> Self;
+    fn request(ctx: RoundId) -> Self;
 
     /// The response to a read-index request: reads are linearizable from `index` on.
     fn answer(ctx: RoundId, index: Index) -> Self;
@@ -35,12 +40,13 @@ pub(crate) trait ReadMsg: Sized {
 /// A replica's role in serving reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRole {
-    /// It leads and knows what is committed. `at_once`: no round is needed (the only voter, or a lease).
+    /// The replica leads and knows what is committed. `at_once` is set if no round is needed, because it is the only
+    /// voter or has a lease.
     Leader { commit: Index, at_once: bool },
-    /// It follows.
+    /// The replica follows this leader.
     Follower(NodeId),
-    /// No leader is known.
-    Nobody,
+    /// No leader is known, or it does not know the commit index yet.
+    NoLeader,
 }
 
 /// A replica that serves reads. The protocol says who leads and which replicas count; the provided methods do the rest.
@@ -65,7 +71,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
         if self.reads_mut().0.is_empty() {
             return;
         }
-        let (role, reused) = (self.read_role(), self.reuses_rounds());
+        let role = self.read_role();
+        let reused = self.reuses_rounds();
         let (reads, send_context) = self.reads_mut();
         if let Some(round) = reads.drive(role, &send_context, reused, out) {
             self.send_round(round, out);
@@ -74,7 +81,8 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
 
     /// Confirms the waiting reads if a quorum has answered their round.
     fn confirm_reads(&mut self, out: &mut Effects<Self::Msg>) {
-        if self.reads_mut().0.round().is_some_and(|round| self.quorum_answered(round)) {
+        let round = self.reads_mut().0.round();
+        if round.is_some_and(|round| self.quorum_answered(round)) {
             self.reads_mut().0.confirm(out);
             self.drive_reads(out);
         }
@@ -82,14 +90,19 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
 
     /// Handles the response to a follower's request. Only the current leader's counts.
     fn on_read_index_reply(&mut self, from: NodeId, ctx: RoundId, index: Index, out: &mut Effects<Self::Msg>) {
-        if self.read_role() == ReadRole::Follower(from) && self.reads_mut().0.on_answer(ctx, index, out) {
+        if self.read_role() != ReadRole::Follower(from) {
+            return;
+        }
+        let is_confirmed = self.reads_mut().0.on_answer(ctx, index, out);
+        if is_confirmed {
             self.drive_reads(out);
         }
     }
 
     /// Fails reads after an election timeout, and retransmits a follower's request.
     fn expire_reads(&mut self, out: &mut Effects<Self::Msg>) {
-        let (role, reused) = (self.read_role(), self.reuses_rounds());
+        let role = self.read_role();
+        let reused = self.reuses_rounds();
         let (reads, send_context) = self.reads_mut();
         reads.expire(send_context.now, send_context.cfg.election_max, out);
         if let ReadRole::Follower(leader) = role {
@@ -99,21 +112,24 @@ pub(crate) trait ServesReads: Protocol<Msg: ReadMsg> {
     }
 }
 
-/// Waiting reads. Remote ones are followers' requests, at most one per follower.
+/// Reads that wait together for one read index.
 #[derive(Clone, Debug, Default)]
-struct Batch {
+struct ReadBatch {
+    /// The reads of this replica's embedder.
     local: Vec<ReadId>,
+    /// The read-index requests of followers, at most one from each.
     remote: Vec<(NodeId, RoundId)>,
     /// When the first read arrived.
     since: Nanos,
 }
 
-impl Batch {
+impl ReadBatch {
     const fn is_empty(&self) -> bool {
         self.local.is_empty() && self.remote.is_empty()
     }
 
-    fn let_through<M: ReadMsg>(self, index: Index, out: &mut Effects<M>) {
+    /// Confirms all reads at `index`.
+    fn confirm<M: ReadMsg>(self, index: Index, out: &mut Effects<M>) {
         for id in self.local {
             out.push(Effect::Read { id, outcome: Ok(index) });
         }
@@ -123,12 +139,14 @@ impl Batch {
         }
     }
 
-    fn give_up<M>(self, out: &mut Effects<M>) {
+    /// Fails the local reads. Followers get no reply, and time out by themselves.
+    fn fail<M>(self, out: &mut Effects<M>) {
         for id in self.local {
             out.push(Effect::Read { id, outcome: Err(ReadError::NoLeader) });
         }
     }
 
+    #[cfg(feature = "check")]
     fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { local, remote, since } = self;
         hash.each(local.iter(), |hash, id| hash.number(id.0));
@@ -145,11 +163,11 @@ impl Batch {
 
 /// A batch that waits for confirmation.
 #[derive(Clone, Debug)]
-struct Asked {
-    batch: Batch,
+struct PendingRound {
+    batch: ReadBatch,
     /// The round (leader) or request (follower) that decides it.
     round: u64,
-    /// The commit at the round's start; a follower learns it from the answer.
+    /// The commit index at the start of the round. A follower learns it from the leader's reply instead.
     index: Index,
     /// When the request was sent.
     sent_at: Nanos,
@@ -159,16 +177,18 @@ struct Asked {
 #[derive(Clone, Debug)]
 pub(crate) struct Reads {
     boot: u64,
-    /// Counts rounds and questions of this boot. Invariant: never decreases.
+    /// Counts the rounds and read-index requests of this boot. Invariant: never decreases.
     count: u64,
-    waiting: Batch,
-    asked: Option<Asked>,
+    /// The reads that wait for the next round.
+    waiting: ReadBatch,
+    /// The reads of the round in progress.
+    in_flight: Option<PendingRound>,
 }
 
 impl Reads {
-    /// Round ids include `boot`.
+    /// Starts without reads. `boot` makes the round ids differ from those before a restart.
     pub(crate) fn new(boot: u64) -> Self {
-        Self { boot, count: 0, waiting: Batch::default(), asked: None }
+        Self { boot, count: 0, waiting: ReadBatch::default(), in_flight: None }
     }
 
     /// Allocates a round number. `reused` injects a bug.
@@ -188,8 +208,8 @@ impl Reads {
         RoundId { boot: self.boot, count }
     }
 
-    /// Queues reads; those beyond the bound are refused.
-    pub(crate) fn take<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
+    /// Queues local reads. Those beyond [`READS_MAX`] are refused.
+    pub(crate) fn push_local<M>(&mut self, ids: Vec<ReadId>, now: Nanos, out: &mut Effects<M>) {
         let room = READS_MAX - self.len();
         self.note_first(now);
         for (n, id) in ids.into_iter().enumerate() {
@@ -202,12 +222,13 @@ impl Reads {
     }
 
     /// Queues a follower's request, replacing its previous one.
-    pub(crate) fn take_question(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
+    pub(crate) fn push_remote(&mut self, from: NodeId, ctx: RoundId, now: Nanos) {
         self.note_first(now);
         self.waiting.remote.retain(|(node, _)| *node != from);
         self.waiting.remote.push((from, ctx));
     }
 
+    /// Starts the timeout of the waiting batch, if it is still empty.
     fn note_first(&mut self, now: Nanos) {
         if self.waiting.is_empty() {
             self.waiting.since = now;
@@ -222,20 +243,21 @@ impl Reads {
         reused: bool,
         out: &mut Effects<M>,
     ) -> Option<u64> {
-        if self.asked.is_some() || self.waiting.is_empty() {
+        if self.in_flight.is_some() || self.waiting.is_empty() {
             return None;
         }
+
         match read_role {
-            ReadRole::Nobody => None,
+            ReadRole::NoLeader => None,
             ReadRole::Leader { commit, at_once: true } => {
-                std::mem::take(&mut self.waiting).let_through(commit, out);
+                std::mem::take(&mut self.waiting).confirm(commit, out);
                 None
             }
             ReadRole::Leader { commit, at_once: false } => Some(self.begin_round(commit, send_context.now, reused)),
             ReadRole::Follower(leader) => {
                 debug_assert!(self.waiting.remote.is_empty(), "only a leader holds others' questions");
                 let round = self.begin_round(Index::ZERO, send_context.now, reused);
-                send_context.send(leader, Channel::Heartbeat, M::question(self.id(round)), out);
+                send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
                 None
             }
         }
@@ -243,58 +265,65 @@ impl Reads {
 
     fn begin_round(&mut self, index: Index, now: Nanos, reused: bool) -> u64 {
         let round = self.next_round(reused);
-        self.asked = Some(Asked { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
+        self.in_flight = Some(PendingRound { batch: std::mem::take(&mut self.waiting), round, index, sent_at: now });
         round
     }
 
     /// Handles the leader's response. Returns whether it matches the pending request.
     fn on_answer<M: ReadMsg>(&mut self, ctx: RoundId, index: Index, out: &mut Effects<M>) -> bool {
         let boot = self.boot;
-        let asked = self.asked.take_if(|asked| ctx == RoundId { boot, count: asked.round });
-        let ours = asked.is_some();
-        asked.into_iter().for_each(|asked| asked.batch.let_through(index, out));
-        ours
+        let Some(in_flight) = self.in_flight.take_if(|in_flight| ctx == RoundId { boot, count: in_flight.round })
+        else {
+            return false;
+        };
+        in_flight.batch.confirm(index, out);
+        true
     }
 
-    /// The round whose answers decide the reads that wait for it.
+    /// The number of the round in progress.
     fn round(&self) -> Option<u64> {
-        self.asked.as_ref().map(|asked| asked.round)
+        self.in_flight.as_ref().map(|in_flight| in_flight.round)
     }
 
-    /// A quorum answered the round.
+    /// Confirms the reads of the round in progress, after a quorum has answered it.
     fn confirm<M: ReadMsg>(&mut self, out: &mut Effects<M>) {
-        if let Some(asked) = self.asked.take() {
-            asked.batch.let_through(asked.index, out);
+        if let Some(in_flight) = self.in_flight.take() {
+            in_flight.batch.confirm(in_flight.index, out);
         }
     }
 
-    /// Moves a new leader's pending follower reads into its own rounds.
-    pub(crate) fn adopt(&mut self) {
-        if let Some(asked) = self.asked.take() {
-            let newer = std::mem::replace(&mut self.waiting, asked.batch);
+    /// Moves the reads of the round in progress back into the waiting batch. A new leader calls it for the reads that
+    /// it had sent to its predecessor.
+    pub(crate) fn requeue(&mut self) {
+        if let Some(in_flight) = self.in_flight.take() {
+            let newer = std::mem::replace(&mut self.waiting, in_flight.batch);
             self.waiting.local.extend(newer.local);
         }
     }
 
     /// Redirects local reads to a new leader. Followers repeat their own requests.
     pub(crate) fn reroute(&mut self) {
-        self.adopt();
+        self.requeue();
         self.waiting.remote.clear();
     }
 
-    /// Gives up reads that waited for too long.
+    /// Fails the reads that have waited for `timeout`.
     fn expire<M>(&mut self, now: Nanos, timeout: Nanos, out: &mut Effects<M>) {
-        let late = |batch: &Batch| !batch.is_empty() && now.since(batch.since) >= timeout;
-        let asked = self.asked.take_if(|asked| late(&asked.batch)).map(|asked| asked.batch);
-        let waiting = late(&self.waiting).then(|| std::mem::take(&mut self.waiting));
-        asked.into_iter().chain(waiting).for_each(|batch| batch.give_up(out));
+        let late = |batch: &ReadBatch| !batch.is_empty() && now.since(batch.since) >= timeout;
+        if let Some(in_flight) = self.in_flight.take_if(|in_flight| late(&in_flight.batch)) {
+            in_flight.batch.fail(out);
+        }
+        if late(&self.waiting) {
+            std::mem::take(&mut self.waiting).fail(out);
+        }
     }
 
     /// Fails all waiting reads, because the replica stops.
     pub(crate) fn abandon<M>(&mut self, out: &mut Effects<M>) {
-        let waiting = std::mem::take(&mut self.waiting);
-        let asked = self.asked.take().map(|asked| asked.batch);
-        asked.into_iter().chain([waiting]).for_each(|batch| batch.give_up(out));
+        if let Some(in_flight) = self.in_flight.take() {
+            in_flight.batch.fail(out);
+        }
+        std::mem::take(&mut self.waiting).fail(out);
     }
 
     /// Sends the read-index request again if its response is overdue.
@@ -306,41 +335,43 @@ impl Reads {
         out: &mut Effects<M>,
     ) {
         let SendContext { cfg, now, .. } = *send_context;
-        if self.asked.as_ref().is_none_or(|asked| now.since(asked.sent_at) < read_index_timeout(cfg)) {
+        if self.in_flight.as_ref().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
             return;
         }
         let round = self.next_round(reused);
-        if let Some(asked) = self.asked.as_mut() {
-            (asked.round, asked.sent_at) = (round, now);
+        if let Some(in_flight) = self.in_flight.as_mut() {
+            in_flight.round = round;
+            in_flight.sent_at = now;
         }
-        send_context.send(leader, Channel::Heartbeat, M::question(self.id(round)), out);
+        send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
     }
 
     /// When a follower retransmits its read-index request.
-    pub(crate) fn question_deadline(&self, cfg: &Config) -> Option<Nanos> {
-        self.asked.as_ref().map(|asked| asked.sent_at.after(read_index_timeout(cfg)))
+    pub(crate) fn read_index_deadline(&self, cfg: &Config) -> Option<Nanos> {
+        self.in_flight.as_ref().map(|in_flight| in_flight.sent_at.after(read_index_timeout(cfg)))
     }
 
     /// When the oldest read times out.
     pub(crate) fn deadline(&self, timeout: Nanos) -> Option<Nanos> {
-        let asked = self.asked.as_ref().map(|asked| &asked.batch);
-        let batches = asked.into_iter().chain(Some(&self.waiting));
+        let in_flight = self.in_flight.as_ref().map(|in_flight| &in_flight.batch);
+        let batches = in_flight.into_iter().chain(Some(&self.waiting));
         batches.filter(|batch| !batch.is_empty()).map(|batch| batch.since.after(timeout)).min()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.asked.is_none()
+        self.waiting.is_empty() && self.in_flight.is_none()
     }
 
     fn len(&self) -> usize {
-        self.waiting.local.len() + self.asked.as_ref().map_or(0, |asked| asked.batch.local.len())
+        self.waiting.local.len() + self.in_flight.as_ref().map_or(0, |in_flight| in_flight.batch.local.len())
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { boot: _, count, waiting, asked } = self;
+        let Self { boot: _, count, waiting, in_flight } = self;
         hash.number(*count);
         waiting.hash_into(hash);
-        hash.option(asked.as_ref(), |hash, Asked { batch, round, index, sent_at }| {
+        hash.option(in_flight.as_ref(), |hash, PendingRound { batch, round, index, sent_at }| {
             batch.hash_into(hash);
             hash.number(*round);
             hash.index(*index);
@@ -348,6 +379,7 @@ impl Reads {
         });
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn check_invariants(&self) {
         assert!(self.len() <= READS_MAX, "G11: reads that wait");
     }
@@ -362,6 +394,7 @@ const fn read_index_timeout(cfg: &Config) -> Nanos {
 pub(crate) struct Rounds(VecDeque<(u64, Nanos)>);
 
 impl Rounds {
+    /// Records when a round was sent.
     pub(crate) fn sent(&mut self, count: u64, now: Nanos) {
         if self.0.len() == ROUNDS_MAX {
             self.0.pop_front();
@@ -369,12 +402,14 @@ impl Rounds {
         self.0.push_back((count, now));
     }
 
-    /// The local time until which a peer that answered the round with `silence` votes for no other leader.
-    pub(crate) fn silent_until(&self, count: u64, silence: Nanos, cfg: &Config) -> Nanos {
+    /// The local time until which a peer that answered round `count` with `vote_delay` votes for no other leader. Zero
+    /// if the round is too old to be remembered.
+    pub(crate) fn no_vote_until(&self, count: u64, vote_delay: Nanos, cfg: &Config) -> Nanos {
         let sent_at = self.0.iter().find(|(round, _)| *round == count);
-        sent_at.map_or(Nanos::ZERO, |(_, at)| at.after(by_own_clock(silence, cfg)))
+        sent_at.map_or(Nanos::ZERO, |(_, at)| at.after(by_own_clock(vote_delay, cfg)))
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         hash.each(self.0.iter(), |hash, (count, at)| {
             hash.number(*count);
@@ -389,16 +424,18 @@ fn by_own_clock(other: Nanos, cfg: &Config) -> Nanos {
     other.since(Nanos(u64::try_from(drift.div_ceil(1_000_000)).unwrap_or(u64::MAX)))
 }
 
-/// The time until which a quorum votes for no other leader. `silent_until` gives that time for each peer of the leader.
+/// The end of the leader's lease: the time until which a quorum votes for no other leader. `no_vote_until` gives that
+/// time for each peer.
 pub(crate) fn lease_until(
     config: &Configuration,
     cfg: &Config,
     now: Nanos,
-    silent_until: impl Fn(NodeId) -> Option<Nanos>,
+    no_vote_until: impl Fn(NodeId) -> Option<Nanos>,
 ) -> Option<Nanos> {
     let own = now.after(by_own_clock(cfg.election_min, cfg));
-    let until = |node: NodeId| if node == cfg.node { own } else { silent_until(node).unwrap_or(Nanos::ZERO) };
+    let until = |node: NodeId| if node == cfg.node { own } else { no_vote_until(node).unwrap_or(Nanos::ZERO) };
     let voters = config.voters.iter().chain(&config.outgoing);
-    let silent = voters.map(|node| until(*node)).filter(|t| config.is_read_quorum(|n| until(n) >= *t)).max()?;
-    (silent > Nanos::ZERO).then_some(silent)
+    let promised_by_quorum = |end: &Nanos| config.is_read_quorum(|node| until(node) >= *end);
+    let end = voters.map(|node| until(*node)).filter(promised_by_quorum).max()?;
+    (end > Nanos::ZERO).then_some(end)
 }

@@ -7,7 +7,7 @@ use triune_storage::{Index, Position};
 use super::{Batch, ConfigStack, Intact, Log, intact};
 use crate::{Configuration, RecoverError, Recovered};
 
-/// The index that the state machine durably holds. The log must continue from there.
+/// The index that the state machine has durably applied. The log must continue from there.
 pub(crate) fn recover_applied(from: &Recovered, log: &Log) -> Result<Index, RecoverError> {
     let applied = from.applied.as_ref().map_or(Index::ZERO, |mark| mark.position.index);
     if applied < log.base().index {
@@ -37,7 +37,7 @@ pub(crate) fn recover_configs(
     // A crash after a snapshot's install and before the log's reset leaves the state machine ahead of the log.
     if let Some(mark) = from.applied.as_ref().filter(|mark| !log.matches(mark.position)) {
         log.reset(mark.position);
-        let batch = Batch { reset: Some(mark.position), state: true, ..Batch::default() };
+        let batch = Batch { reset: Some(mark.position), hard_state_changed: true, ..Batch::default() };
         return Ok((ConfigStack::new(mark.config_index, mark.config.clone()), batch));
     }
     let configs = if stored.is_empty() {

@@ -1,9 +1,12 @@
-//! Repair of a damaged log from the leader: finds the intact prefix and tracks the repair.
+//! Repair of a damaged log from the leader: finds the intact prefix at a restart, and tracks the repair.
+//!
+//! A *hole* is a range of entries that were once durable and can no longer be read. Each protocol fetches the
+//! replacements with its own messages.
 //!
 //! ```text
 //!  base      applied          first hole          upto
 //!   │ ───────── │ ──── intact ──── │ ? ? │ ─ ? ─── │
-//!               held, and works    kept on disk, untouched, until the leader's entries replace it
+//!               used as the log    stays on disk until the first write truncates it
 //! ```
 //! Damage at or below the durably applied index needs no repair. The log then starts after that index, and is reset if
 //! the hole spans it. Otherwise the replica fetches everything from the first hole onwards from the leader, in pieces.
@@ -23,7 +26,9 @@
 use triune_storage::{Index, Position, Run};
 use triune_transport::Nanos;
 
-use super::{Batch, StateHash};
+use super::Batch;
+#[cfg(feature = "check")]
+use super::StateHash;
 use crate::Recovered;
 
 /// The usable part of a recovered log.
@@ -31,54 +36,65 @@ use crate::Recovered;
 pub(crate) struct Intact {
     /// The log starts after this.
     pub(crate) base: Position,
-    /// Its epochs, without gap.
+    /// The epochs of the usable entries, without gaps.
     pub(crate) runs: Vec<Run>,
-    /// The first damaged index, and the last that was held.
+    /// The first damaged index and the former end of the log, if entries must be fetched again.
     pub(crate) lost: Option<(Index, Index)>,
 }
 
 /// Finds the usable part of a log with holes.
 pub(crate) fn intact(from: &Recovered) -> Intact {
-    let mark = from.applied.as_ref().map_or(from.base, |mark| mark.position);
-    let runs = from.runs.iter().map(|run| (run.first, run.last));
-    let last = runs.chain(from.holes.iter().copied()).map(|(_, last)| last).max().unwrap_or_default();
-    let held = |index: Index| from.runs.iter().find(|run| run.first <= index && index <= run.last);
-    // If the state machine is ahead of a pending log reset, the epoch at its index differs or is missing.
-    let is_at_mark = mark == from.base || held(mark.index).is_some_and(|run| run.epoch == mark.epoch);
-    let covers_mark = from.holes.iter().any(|(first, last)| *first <= mark.index && mark.index <= *last);
-    let below = from.holes.iter().any(|(first, _)| *first <= mark.index);
-    if covers_mark {
-        // Later entries may not continue the applied state, so the log is reset to the mark. If the hole stayed, new
-        // entries after it would be lost again at the next start.
-        let lost = Some((mark.index.next(), last)).filter(|(first, last)| first <= last);
+    let applied = from.applied.as_ref().map_or(from.base, |mark| mark.position);
+    let run_ends = from.runs.iter().map(|run| run.last);
+    let hole_ends = from.holes.iter().map(|(_, last)| *last);
+    let former_last = run_ends.chain(hole_ends).max().unwrap_or_default();
+
+    let hole_spans_applied = from.holes.iter().any(|(first, last)| *first <= applied.index && applied.index <= *last);
+    if hole_spans_applied {
+        // Later entries may not continue the applied state, so the log is reset to the applied position. If the hole
+        // stayed, new entries after it would be lost again at the next start.
+        let lost = (applied.index < former_last).then_some((applied.index.next(), former_last));
         return Intact { base: from.base, runs: Vec::new(), lost };
     }
-    let base = if below && is_at_mark { mark } else { from.base };
-    let above = from.holes.iter().find(|(_, last)| *last > base.index);
-    let first = above.map(|(first, _)| (*first).max(base.index.next()));
+
+    // If the state machine is ahead of a pending log reset, the epoch at its index differs or is missing.
+    let run_at_applied = from.runs.iter().find(|run| run.first <= applied.index && applied.index <= run.last);
+    let log_has_applied = applied == from.base || run_at_applied.is_some_and(|run| run.epoch == applied.epoch);
+    let has_hole_below_applied = from.holes.iter().any(|(first, _)| *first <= applied.index);
+    let base = if has_hole_below_applied && log_has_applied { applied } else { from.base };
+
+    // The usable entries lie between the base and the first hole above it.
+    let hole = from.holes.iter().find(|(_, last)| *last > base.index);
+    let first_damaged = hole.map(|(first, _)| (*first).max(base.index.next()));
     let clip = |run: &Run| {
-        let last = first.map_or(run.last, |first| run.last.min(first.prev()));
+        let last = first_damaged.map_or(run.last, |first| run.last.min(first.prev()));
         let run = Run { first: run.first.max(base.index.next()), last, ..*run };
         (run.first <= run.last).then_some(run)
     };
     let runs = from.runs.iter().filter_map(clip).collect();
+
     // A pending reset discards the entries after the hole anyway.
-    let lost = first.filter(|_| is_at_mark).map(|first| (first, last));
+    let lost = first_damaged.filter(|_| log_has_applied).map(|first| (first, former_last));
     Intact { base, runs, lost }
 }
 
 /// A log that is being repaired.
 #[derive(Clone, Debug)]
 pub(crate) struct Repair {
+    /// The repair target: the end of the log before the damage.
     upto: Index,
     /// The first damaged index that is still on disk.
     stale_from: Option<Index>,
     /// When the leader was last asked for more.
+    #[cfg_attr(
+        not(any(feature = "raft", feature = "paxos")),
+        allow(dead_code, reason = "Zab repairs by synchronizing")
+    )]
     asked_at: Option<Nanos>,
 }
 
 impl Repair {
-    /// The log reached `upto`, and is damaged from `stale_from` on.
+    /// Starts the repair of a log that ended at `upto` and is damaged from `stale_from` on.
     const fn new(upto: Index, stale_from: Option<Index>) -> Self {
         Self { upto, stale_from, asked_at: None }
     }
@@ -96,18 +112,19 @@ impl Repair {
     }
 
     /// Truncates the damaged part in this step's write, which also stores the repair target.
-    pub(crate) fn cut(&mut self, batch: &mut Batch) {
+    pub(crate) fn truncate_damage(&mut self, batch: &mut Batch) {
         let Some(stale) = self.stale_from.take() else {
             return;
         };
-        batch.state = true;
+        batch.hard_state_changed = true;
         // A reset leaves nothing to cut.
         if batch.reset.is_none() {
             batch.truncate_from = Some(batch.truncate_from.map_or(stale, |from| from.min(stale)));
         }
     }
 
-    /// Whether to ask now; noted as asked then. `timeout`: how long an answer may take.
+    /// Returns whether to send a request to the leader now, and if so records it. A request is repeated after
+    /// `timeout`.
     #[cfg(any(feature = "raft", feature = "paxos"))]
     pub(crate) fn ask(&mut self, now: Nanos, timeout: Nanos) -> bool {
         let due = self.asked_at.is_none_or(|at| now.since(at) >= timeout);
@@ -123,6 +140,7 @@ impl Repair {
         self.asked_at = None;
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { upto, stale_from, asked_at } = self;
         hash.index(*upto);

@@ -1,10 +1,14 @@
 //! The context for sending messages in one step: settings, time, epoch, and the write that makes the epoch durable.
+//!
+//! A replica builds a [`SendContext`] from its own fields and passes it to the shared components, which do not know its
+//! type.
 
 use triune_storage::{Epoch, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 use crate::{Config, Effect, Effects, RoleChange};
 
+/// What a shared component needs in order to send a message for its replica.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendContext<'a> {
     pub(crate) cfg: &'a Config,
@@ -27,11 +31,11 @@ impl SendContext<'_> {
     }
 }
 
-/// Reports the role if it has changed.
-pub(crate) fn report_role<M>(cfg: &Config, said: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
-    if change != *said {
-        tracing::debug!(node = %cfg.node, group = %cfg.group, from = ?said.role, ?change, "role changed");
-        said.clone_from(&change);
+/// Emits [`Effect::Role`] if `change` differs from the last `reported` one.
+pub(crate) fn report_role<M>(cfg: &Config, reported: &mut RoleChange, change: RoleChange, out: &mut Effects<M>) {
+    if change != *reported {
+        tracing::debug!(node = %cfg.node, group = %cfg.group, from = ?reported.role, ?change, "role changed");
+        reported.clone_from(&change);
         out.push(Effect::Role(change));
     }
 }

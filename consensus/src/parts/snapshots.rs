@@ -1,28 +1,33 @@
-//! Snapshots (Raft thesis 5, figure 5.3): in chunks, resumable, at most a window in flight. The embedder owns the bytes.
+//! Snapshot transfer (Raft thesis 5, figure 5.3): in chunks, resumable, with a window in flight.
+//!
+//! [`Snapshots`] is the sender and [`Receiver`] the receiver. Neither touches a snapshot's bytes: they ask the embedder
+//! with a [`SnapshotOp`], and the protocol passes its answers back.
 //!
 //! ```text
-//!   leader                                         follower
-//!   Take ─► Taken(meta)   ── offer(meta) ──►       do I need it?   no: it says what it holds
-//!                         ◄─ chunk_reply(upto) ──  what I keep of it already
+//!   sender                                         receiver
+//!   Take ─► Taken(meta)   ── offer(meta) ──►       declines if its log covers the snapshot
+//!                         ◄─ chunk_reply(upto) ──  the bytes that it already has
 //!   Read ─► Chunk         ── chunk(offset) ──►     Write ─► Written
 //!                         ◄─ chunk_reply(upto) ──
-//!                                                  all kept, nothing being applied: Install ─► Installed
+//!                                                  all stored, no apply in progress: Install ─► Installed
 //! ```
 //! 1. The protocol does not change the log while a snapshot is being installed.
-//! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication. If the log is
-//!    released past a snapshot before that arrives, the next counts half. Otherwise the peer might never catch up.
-//! 3. After a crash between the install and the log's reset, recovery finds the applied mark beyond the log.
-//! 4. A follower that has a part already replies with a later offset, and the leader skips to it. After a short chunk
-//!    the leader waits for the reply, so that it does not fill the window with bytes that may be skipped.
+//! 2. Total traffic is limited to `snapshot_bytes_per_s`, so that catch-up does not starve replication. If a peer needs
+//!    another snapshot before it has caught up, that one is sent twice as fast. Otherwise it might never catch up.
+//! 3. After a crash between the install and the log's reset, recovery finds the applied position beyond the log.
+//! 4. A receiver that already has a part replies with a later offset, and the sender skips to it. After a short chunk
+//!    the sender waits for the reply, so that it does not fill the window with bytes that may be skipped.
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Fetches, Progress, SendContext, Sending, State, StateHash};
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::{Fetches, Progress, SendContext, Sending, State};
 use crate::{Config, Effect, Effects, FetchId, SnapshotMark, SnapshotMeta, SnapshotOp};
 
-/// Chunks in flight to one follower.
+/// The limit on chunks in flight to one peer.
 const CHUNKS_MAX: u64 = 4;
 
 /// Builds a protocol's snapshot messages.
@@ -31,40 +36,42 @@ pub(crate) trait SnapshotMsg: Sized {
     fn offer(epoch: Epoch, meta: SnapshotMeta) -> Self;
     /// A piece of the offered snapshot.
     fn chunk(epoch: Epoch, position: Position, offset: u64, data: Bytes) -> Self;
-    /// Everything below `upto` is kept.
+    /// Reports that all bytes below `upto` are stored.
     fn chunk_reply(epoch: Epoch, position: Position, upto: u64) -> Self;
 }
 
-/// The snapshots a leader sends from.
+/// The sending side: the snapshots that the embedder keeps for this replica's peers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshots {
+    /// The newest snapshot, which new transfers use.
     meta: Option<SnapshotMeta>,
     /// Older snapshots, kept while a transfer uses them.
     old: Vec<Position>,
+    /// Whether a [`SnapshotOp::Take`] is unanswered.
     taking: bool,
     /// The earliest retry after a failure to take a snapshot.
     ask_at: Nanos,
-    pace: Pace,
+    rate_limit: RateLimit,
 }
 
 /// The rate limit on snapshot bytes, shared by all peers.
 ///
 /// It allows a burst of one heartbeat interval. A leader wakes that often, so no timer is needed.
 #[derive(Clone, Copy, Debug, Default)]
-struct Pace {
+struct RateLimit {
     /// The time at which the bytes sent so far are within the rate.
-    paid_at: Nanos,
+    within_rate_at: Nanos,
 }
 
-impl Pace {
+impl RateLimit {
     fn may_send(self, now: Nanos, heartbeat: Nanos) -> bool {
-        self.paid_at <= now.after(heartbeat)
+        self.within_rate_at <= now.after(heartbeat)
     }
 
     fn sent(&mut self, now: Nanos, bytes: usize, bytes_per_s: u64) {
         if bytes_per_s > 0 {
             let nanos = (bytes as u128 * 1_000_000_000).div_ceil(u128::from(bytes_per_s));
-            self.paid_at = self.paid_at.max(now).after(Nanos(u64::try_from(nanos).unwrap_or(u64::MAX)));
+            self.within_rate_at = self.within_rate_at.max(now).after(Nanos(u64::try_from(nanos).unwrap_or(u64::MAX)));
         }
     }
 }
@@ -88,10 +95,11 @@ impl Snapshots {
             self.begin(send_context, node, peer, base, out);
             return;
         };
+        // A chunk or its reply may be lost. The answer to a new offer says where to continue.
         if now.since(sending.moved_at) >= send_context.cfg.election_min {
             Self::offer(send_context, node, peer, out);
         }
-        if self.pace.may_send(now, send_context.cfg.heartbeat) {
+        if self.rate_limit.may_send(now, send_context.cfg.heartbeat) {
             read_chunk(send_context.cfg, peer, fetches, out);
         }
     }
@@ -121,7 +129,7 @@ impl Snapshots {
         }
     }
 
-    /// Asks the peer from which byte on it needs the snapshot.
+    /// Offers the snapshot, which asks the peer from which byte on it needs it.
     pub(crate) fn offer<M: SnapshotMsg>(
         send_context: &SendContext<'_>,
         node: NodeId,
@@ -129,29 +137,36 @@ impl Snapshots {
         out: &mut Effects<M>,
     ) {
         if let Some(sending) = peer.sending.as_mut() {
-            (sending.kept, sending.reading, sending.moved_at) = (None, None, send_context.now);
+            sending.kept = None;
+            sending.reading = None;
+            sending.moved_at = send_context.now;
             send_context.send(node, Channel::Bulk, M::offer(send_context.epoch, sending.meta.clone()), out);
         }
     }
 
-    /// A snapshot can be sent, or could not be made.
+    /// Handles the answer to [`SnapshotOp::Take`]. `None` means that no snapshot could be made.
     pub(crate) fn on_taken(&mut self, send_context: &SendContext<'_>, meta: Option<SnapshotMeta>) {
         self.taking = false;
         self.ask_at = send_context.now.after(send_context.cfg.heartbeat);
         // An earlier leadership of this replica may have asked for one as well.
         if let Some(meta) = meta {
             let position = meta.mark.position;
-            let before = self.meta.replace(meta).map(|before| before.mark.position);
-            self.old.extend(before.filter(|before| *before != position));
+            if let Some(before) = self.meta.replace(meta)
+                && before.mark.position != position
+            {
+                self.old.push(before.mark.position);
+            }
         }
     }
 
-    /// A chunk came from our disk.
+    /// Handles the answer to [`SnapshotOp::Read`], and sends the chunk to the peer that it was read for.
     pub(crate) fn on_chunk_read<'p, M: SnapshotMsg>(
         &mut self,
         send_context: &SendContext<'_>,
         peers: impl Iterator<Item = (NodeId, &'p mut Progress)>,
-        (req, offset, data): (FetchId, u64, Option<Bytes>),
+        req: FetchId,
+        offset: u64,
+        data: Option<Bytes>,
         out: &mut Effects<M>,
     ) {
         let reading = |peer: &Progress| peer.sending.as_ref().is_some_and(|sending| sending.reading == Some(req));
@@ -163,6 +178,7 @@ impl Snapshots {
         let Some(sending) = peer.sending.as_mut() else {
             return;
         };
+
         sending.reading = None;
         let position = sending.meta.mark.position;
         match data {
@@ -170,9 +186,10 @@ impl Snapshots {
                 sending.sent += data.len() as u64;
                 sending.ends_section =
                     data.len() < send_context.cfg.chunk_bytes_max && sending.sent < sending.meta.bytes;
-                self.pace.sent(send_context.now, data.len(), bytes_per_s);
+                self.rate_limit.sent(send_context.now, data.len(), bytes_per_s);
                 send_context.send(node, Channel::Bulk, M::chunk(send_context.epoch, position, offset, data), out);
             }
+            // The peer skipped ahead during the read, so this chunk is not needed.
             Some(data) if !data.is_empty() => {}
             _ => {
                 // That snapshot is gone, or cannot be read. Another at the same position may have other bytes, so every
@@ -188,23 +205,33 @@ impl Snapshots {
         }
     }
 
-    /// The peer reported how many bytes it has stored.
+    /// Handles the peer's report that it has stored the bytes below `upto`.
     pub(crate) fn on_chunk_reply<M: SnapshotMsg>(
         send_context: &SendContext<'_>,
         from: NodeId,
         peer: &mut Progress,
-        (position, upto): (Position, u64),
+        position: Position,
+        upto: u64,
         out: &mut Effects<M>,
     ) {
         let Some(sending) = peer.sending.as_mut().filter(|s| s.meta.mark.position == position) else {
             return;
         };
+        if upto > sending.meta.bytes {
+            return;
+        }
+
         match sending.kept {
-            _ if upto > sending.meta.bytes => {}
-            None => (sending.kept, sending.sent, sending.moved_at) = (Some(upto), upto, send_context.now),
+            // The answer to an offer.
+            None => {
+                sending.kept = Some(upto);
+                sending.sent = upto;
+                sending.moved_at = send_context.now;
+            }
             Some(kept) if upto > kept => {
-                (sending.kept, sending.moved_at) = (Some(upto), send_context.now);
+                sending.kept = Some(upto);
                 sending.sent = sending.sent.max(upto);
+                sending.moved_at = send_context.now;
             }
             // The peer lost bytes that it had stored.
             Some(kept) if upto < kept => Self::offer(send_context, from, peer, out),
@@ -212,8 +239,8 @@ impl Snapshots {
         }
     }
 
-    /// Drops what no peer needs.
-    pub(crate) fn tidy<'p, M>(
+    /// Drops the snapshots that no peer needs. `base` is where the log starts.
+    pub(crate) fn drop_unused<'p, M>(
         &mut self,
         mut peers: impl Iterator<Item = &'p Progress> + Clone,
         base: Index,
@@ -223,10 +250,12 @@ impl Snapshots {
         for position in self.old.extract_if(.., |position| !sent(position)) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position }));
         }
-        let needed = peers.clone().any(|peer| peer.sending.is_some());
-        let wanted = peers.any(|peer| peer.state == State::Snapshot);
-        let stale = |meta: &SnapshotMeta| meta.mark.position.index < base;
-        if !needed && let Some(meta) = self.meta.take_if(|meta| !wanted || stale(meta)) {
+        if peers.clone().any(|peer| peer.sending.is_some()) {
+            return;
+        }
+        // A snapshot below the base is useless, because the entries after it are released.
+        let is_wanted = peers.any(|peer| peer.state == State::Snapshot);
+        if let Some(meta) = self.meta.take_if(|meta| !is_wanted || meta.mark.position.index < base) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position }));
         }
     }
@@ -239,9 +268,10 @@ impl Snapshots {
         }
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // The rate limit affects only timing, so it is not hashed.
-        let Self { meta, old, taking, ask_at, pace: _ } = self;
+        let Self { meta, old, taking, ask_at, rate_limit: _ } = self;
         hash.option(meta.as_ref(), StateHash::meta);
         hash.each(old.iter(), |hash, position| hash.position(*position));
         hash.flag(*taking);
@@ -249,6 +279,7 @@ impl Snapshots {
     }
 }
 
+/// Asks the embedder for the peer's next chunk, if the window has room.
 fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: &mut Effects<M>) {
     let Some(sending) = peer.sending.as_mut().filter(|sending| sending.reading.is_none()) else {
         return;
@@ -257,26 +288,28 @@ fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: 
         return;
     };
     let window = if sending.ends_section { 1 } else { (cfg.chunk_bytes_max as u64).saturating_mul(CHUNKS_MAX) };
-    if sending.sent < sending.meta.bytes && sending.sent - kept.min(sending.sent) < window {
+    let in_flight = sending.sent.saturating_sub(kept);
+    if sending.sent < sending.meta.bytes && in_flight < window {
         let req = fetches.next();
         sending.reading = Some(req);
-        let (position, offset) = (sending.meta.mark.position, sending.sent);
+        let position = sending.meta.mark.position;
+        let offset = sending.sent;
         out.push(Effect::snapshot(SnapshotOp::Read { req, position, offset, len_max: cfg.chunk_bytes_max }));
     }
 }
 
-/// The snapshot a follower receives, if it does.
+/// The receiving side: the snapshot that is arriving, if any.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Receiver(Option<Incoming>);
 
 #[derive(Clone, Debug)]
 struct Incoming {
     meta: SnapshotMeta,
-    /// Handed to the embedder up to here.
-    asked: u64,
-    /// Kept by the embedder up to here.
+    /// The bytes below this offset were passed to the embedder.
+    submitted: u64,
+    /// The embedder has stored the bytes below this offset.
     kept: u64,
-    /// A chunk was written. Needed for an empty snapshot.
+    /// Whether a write was requested. Without it, an empty snapshot would look complete before its only write.
     begun: bool,
     installing: bool,
 }
@@ -302,7 +335,7 @@ impl Receiver {
         let Some(incoming) = self.0.as_ref().filter(|incoming| incoming.meta == *meta) else {
             return false;
         };
-        let reply = M::chunk_reply(send_context.epoch, meta.mark.position, incoming.asked);
+        let reply = M::chunk_reply(send_context.epoch, meta.mark.position, incoming.submitted);
         send_context.send(from, Channel::Bulk, reply, out);
         true
     }
@@ -316,30 +349,35 @@ impl Receiver {
         out: &mut Effects<M>,
     ) {
         assert!(!self.is_installing(), "only one snapshot can be installed at a time");
-        let (empty, position) = (meta.bytes == 0, meta.mark.position);
+        let empty = meta.bytes == 0;
+        let position = meta.mark.position;
         self.drop_partial(out);
-        self.0 = Some(Incoming { meta, asked: 0, kept: 0, begun: false, installing: false });
+        self.0 = Some(Incoming { meta, submitted: 0, kept: 0, begun: false, installing: false });
         if empty {
             self.write(Bytes::new(), out);
         }
         send_context.send(from, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
     }
 
-    /// Stores a chunk if it holds the next byte. After a skip, that may be in its middle.
+    /// Stores a chunk if it contains the next byte. After a skip, that byte may be in its middle.
     pub(crate) fn on_chunk<M>(&mut self, position: Position, offset: u64, data: Bytes, out: &mut Effects<M>) {
         let Some(incoming) = self.0.as_ref().filter(|i| i.meta.mark.position == position && !i.installing) else {
             return;
         };
-        let passed = incoming.asked.checked_sub(offset).filter(|passed| *passed < data.len() as u64);
-        if let Some(passed) = passed.filter(|_| data.len() as u64 <= incoming.meta.bytes - offset) {
-            self.write(data.slice(passed as usize..), out);
+        let Some(skipped) = incoming.submitted.checked_sub(offset) else {
+            return;
+        };
+        let len = data.len() as u64;
+        if skipped < len && len <= incoming.meta.bytes - offset {
+            self.write(data.slice(skipped as usize..), out);
         }
     }
 
     fn write<M>(&mut self, data: Bytes, out: &mut Effects<M>) {
         if let Some(incoming) = self.0.as_mut() {
-            let (meta, offset) = (incoming.meta.clone(), incoming.asked);
-            incoming.asked += data.len() as u64;
+            let meta = incoming.meta.clone();
+            let offset = incoming.submitted;
+            incoming.submitted += data.len() as u64;
             incoming.begun = true;
             out.push(Effect::snapshot(SnapshotOp::Write { meta, offset, data }));
         }
@@ -350,7 +388,8 @@ impl Receiver {
         &mut self,
         send_context: &SendContext<'_>,
         leader: Option<NodeId>,
-        (position, upto): (Position, u64),
+        position: Position,
+        upto: u64,
         out: &mut Effects<M>,
     ) {
         let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.mark.position == position) else {
@@ -358,7 +397,8 @@ impl Receiver {
         };
         // A late answer about an earlier transfer may lead to a gap. The embedder then reports a failure.
         if incoming.begun && upto <= incoming.meta.bytes {
-            (incoming.kept, incoming.asked) = (incoming.kept.max(upto), incoming.asked.max(upto));
+            incoming.kept = incoming.kept.max(upto);
+            incoming.submitted = incoming.submitted.max(upto);
         }
         if let Some(leader) = leader {
             send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, incoming.kept), out);
@@ -411,10 +451,11 @@ impl Receiver {
         self.0.take_if(|incoming| incoming.installing && incoming.meta.mark == *mark).is_some()
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Incoming { meta, asked, kept, begun, installing }| {
+        hash.option(self.0.as_ref(), |hash, Incoming { meta, submitted, kept, begun, installing }| {
             hash.meta(meta);
-            hash.number(*asked);
+            hash.number(*submitted);
             hash.number(*kept);
             hash.flag(*begun);
             hash.flag(*installing);
@@ -475,18 +516,24 @@ mod tests {
                     receiver.on_chunk(position, offset, data, &mut out);
                 }
                 Some(Effect::Send { msg: Msg::Reply(upto), .. }) => {
-                    Snapshots::on_chunk_reply(&context, node, &mut peer, (position, upto), &mut out);
+                    Snapshots::on_chunk_reply(&context, node, &mut peer, position, upto, &mut out);
                 }
                 Some(Effect::Snapshot(op)) => match *op {
                     SnapshotOp::Read { req, offset, .. } => {
                         let len = (if offset < section_end { section_end } else { 200 } - offset).min(10);
-                        let read = (req, offset, Some(vec![0; len as usize].into()));
-                        snapshots.on_chunk_read(&context, [(node, &mut peer)].into_iter(), read, &mut out);
+                        snapshots.on_chunk_read(
+                            &context,
+                            [(node, &mut peer)].into_iter(),
+                            req,
+                            offset,
+                            Some(vec![0; len as usize].into()),
+                            &mut out,
+                        );
                     }
                     SnapshotOp::Write { offset, data, .. } => {
                         let end = offset + data.len() as u64;
                         let upto = if held.contains(&end) { held.end } else { end };
-                        receiver.on_written(&context, Some(node), (position, upto), &mut out);
+                        receiver.on_written(&context, Some(node), position, upto, &mut out);
                     }
                     other => panic!("{other:?}"),
                 },
@@ -519,13 +566,13 @@ mod tests {
         for (node, peer) in &mut peers {
             peer.snapshot();
             snapshots.drive(&context, *node, peer, Index::ZERO, &mut fetches, &mut out);
-            Snapshots::on_chunk_reply(&context, *node, peer, (Position::ZERO, 0), &mut out);
+            Snapshots::on_chunk_reply(&context, *node, peer, Position::ZERO, 0, &mut out);
             snapshots.drive(&context, *node, peer, Index::ZERO, &mut fetches, &mut out);
         }
         let [Some(req), Some(_)] = peers.each_ref().map(|(_, peer)| peer.sending.as_ref()?.reading) else {
             panic!("both transfers wait for a read");
         };
-        snapshots.on_chunk_read(&context, peers.iter_mut().map(|(node, peer)| (*node, peer)), (req, 0, None), &mut out);
+        snapshots.on_chunk_read(&context, peers.iter_mut().map(|(node, peer)| (*node, peer)), req, 0, None, &mut out);
         assert!(peers.iter().all(|(_, peer)| peer.sending.is_none()) && snapshots.meta.is_none());
     }
 
@@ -544,29 +591,43 @@ mod tests {
             peer.confirm(Index::ZERO, Nanos::ZERO);
             peer.snapshot();
             snapshots.drive(&context, node, peer, Index::ZERO, &mut fetches, &mut out);
-            Snapshots::on_chunk_reply(&context, node, peer, (Position::ZERO, 0), &mut out);
+            Snapshots::on_chunk_reply(&context, node, peer, Position::ZERO, 0, &mut out);
             snapshots.drive(&context, node, peer, Index::ZERO, &mut fetches, &mut out);
-            let read = (peer.sending.as_ref().unwrap().reading.unwrap(), 0, Some(vec![0; 800].into()));
-            snapshots.on_chunk_read(&context, [(node, &mut *peer)].into_iter(), read, &mut out);
+            let req = peer.sending.as_ref().unwrap().reading.unwrap();
+            snapshots.on_chunk_read(
+                &context,
+                [(node, &mut *peer)].into_iter(),
+                req,
+                0,
+                Some(vec![0; 800].into()),
+                &mut out,
+            );
             peer.confirm(Index::ZERO, Nanos::ZERO);
-            snapshots.pace.paid_at
+            snapshots.rate_limit.within_rate_at
         };
         assert_eq!([(); 3].map(|()| send(&mut peer)), [8, 4, 2].map(Nanos::from_secs));
         let append = |_: &mut Progress, _, _| -> Msg { panic!("the log is empty") };
-        peer.fill(node, &context, &Log::new(Position::ZERO), &mut Fetches::default(), append, &mut Effects::default());
+        peer.send_appends(
+            node,
+            &context,
+            &Log::new(Position::ZERO),
+            &mut Fetches::default(),
+            append,
+            &mut Effects::default(),
+        );
         assert_eq!(send(&mut peer), Nanos::from_secs(8));
     }
 
     #[test]
     fn chunks_leave_at_the_rate_and_one_heartbeat_ahead_of_it() {
         let (heartbeat, rate, chunk) = (Nanos::from_millis(100), 1_000_000, 10_000);
-        let mut pace = Pace::default();
+        let mut rate_limit = RateLimit::default();
         let mut sent = 0;
         // A leader that wakes each heartbeat and at once after each chunk.
         for wake in 0..=50_u64 {
             let now = Nanos::from_secs(9).after(Nanos(heartbeat.0 * wake));
-            while pace.may_send(now, heartbeat) {
-                pace.sent(now, chunk, rate);
+            while rate_limit.may_send(now, heartbeat) {
+                rate_limit.sent(now, chunk, rate);
                 sent += chunk as u64;
             }
         }
@@ -576,18 +637,18 @@ mod tests {
 
     #[test]
     fn a_rate_of_zero_bounds_nothing() {
-        let mut pace = Pace::default();
+        let mut rate_limit = RateLimit::default();
         for _ in 0..1_000 {
-            assert!(pace.may_send(Nanos::ZERO, Nanos::ZERO));
-            pace.sent(Nanos::ZERO, 1 << 20, 0);
+            assert!(rate_limit.may_send(Nanos::ZERO, Nanos::ZERO));
+            rate_limit.sent(Nanos::ZERO, 1 << 20, 0);
         }
     }
 
     #[test]
     fn an_idle_time_earns_no_credit() {
-        let mut pace = Pace::default();
-        pace.sent(Nanos::from_secs(100), 1_000_000, 1_000_000);
-        assert!(!pace.may_send(Nanos::from_secs(100), Nanos::from_millis(100)));
-        assert!(pace.may_send(Nanos::from_secs(101), Nanos::from_millis(100)));
+        let mut rate_limit = RateLimit::default();
+        rate_limit.sent(Nanos::from_secs(100), 1_000_000, 1_000_000);
+        assert!(!rate_limit.may_send(Nanos::from_secs(100), Nanos::from_millis(100)));
+        assert!(rate_limit.may_send(Nanos::from_secs(101), Nanos::from_millis(100)));
     }
 }

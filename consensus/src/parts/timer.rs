@@ -10,12 +10,14 @@ use crate::Config;
 /// When to campaign, if nothing is heard before.
 #[derive(Clone, Debug)]
 pub(crate) struct ElectionTimer {
+    /// The state of the random generator.
     rng: u64,
+    /// The deadline.
     at: Nanos,
 }
 
 impl ElectionTimer {
-    /// A timer that has run out; seeded from group, node and boot.
+    /// Creates an expired timer, seeded from the group, the node and the boot.
     pub(crate) fn new(cfg: &Config) -> Self {
         Self { rng: cfg.boot ^ cfg.node.0.rotate_left(32) ^ u64::from(cfg.group.0), at: Nanos::ZERO }
     }
@@ -42,7 +44,7 @@ impl ElectionTimer {
         self.at = Nanos(self.at.0 - cfg.election_min.0);
     }
 
-    /// splitmix64.
+    /// The next number of the generator (splitmix64).
     fn random(&mut self) -> u64 {
         self.rng = self.rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.rng;

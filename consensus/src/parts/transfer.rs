@@ -1,22 +1,25 @@
-//! A leadership transfer in progress: its request, target and deadline.
+//! A leadership transfer in progress (Raft thesis 3.10): its request, target and deadline.
 //!
-//! The state outlives the leadership, so that the outcome can be reported. At the deadline the transfer ends and
-//! proposals resume.
+//! The leader refuses proposals, brings the target up to date, and asks it to campaign. Each protocol sends that
+//! request with its own message. This state outlives the leadership, so that the outcome can be reported. At the
+//! deadline the transfer ends and proposals resume.
 
 use triune_transport::{Nanos, NodeId};
 
+#[cfg(feature = "check")]
 use super::StateHash;
 use crate::{AdminError, AdminId, Config, Configuration, Effect, Effects, Role};
 
-/// The transfer asked for, if there is one.
+/// The requested transfer, if there is one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Transfer(Option<Asked>);
+pub(crate) struct Transfer(Option<Request>);
 
 #[derive(Clone, Debug)]
-struct Asked {
+struct Request {
     id: AdminId,
     target: NodeId,
     deadline: Nanos,
+    /// Whether the target was asked to campaign.
     notified: bool,
 }
 
@@ -26,7 +29,8 @@ pub(crate) fn answer_step_down<M>(id: AdminId, role: Role, leader: Option<NodeId
     if leads {
         tracing::debug!("stepping down: the embedder has asked for it");
     }
-    out.push(Effect::Admin { id, outcome: if leads { Ok(()) } else { Err(AdminError::NotLeader { leader }) } });
+    let outcome = if leads { Ok(()) } else { Err(AdminError::NotLeader { leader }) };
+    out.push(Effect::Admin { id, outcome });
     leads
 }
 
@@ -56,7 +60,7 @@ impl Transfer {
         match target {
             Ok(target) if target != cfg.node => {
                 assert!(self.0.is_none(), "one transfer at a time");
-                self.0 = Some(Asked { id, target, deadline: now.after(cfg.election_max), notified: false });
+                self.0 = Some(Request { id, target, deadline: now.after(cfg.election_max), notified: false });
                 true
             }
             // The request is refused, or its target already leads.
@@ -67,30 +71,30 @@ impl Transfer {
         }
     }
 
-    /// Whether proposals are held off.
+    /// Whether a transfer is in progress. The leader refuses proposals meanwhile.
     pub(crate) const fn is_under_way(&self) -> bool {
         self.0.is_some()
     }
 
     pub(crate) fn deadline(&self) -> Option<Nanos> {
-        self.0.as_ref().map(|asked| asked.deadline)
+        self.0.as_ref().map(|request| request.deadline)
     }
 
     /// The target, until it has been asked to campaign.
     pub(crate) fn unnotified_target(&self) -> Option<NodeId> {
-        self.0.as_ref().filter(|asked| !asked.notified).map(|asked| asked.target)
+        self.0.as_ref().filter(|request| !request.notified).map(|request| request.target)
     }
 
     /// Records that the target was asked to campaign.
-    pub(crate) const fn tell(&mut self) {
-        if let Some(asked) = self.0.as_mut() {
-            asked.notified = true;
+    pub(crate) const fn mark_notified(&mut self) {
+        if let Some(request) = self.0.as_mut() {
+            request.notified = true;
         }
     }
 
     /// Reports the result once a leader is known or this replica stops.
     pub(crate) fn settle<M>(&mut self, leader: Option<NodeId>, out: &mut Effects<M>) {
-        if let Some(Asked { id, target, .. }) = self.0.take() {
+        if let Some(Request { id, target, .. }) = self.0.take() {
             let outcome = if leader == Some(target) { Ok(()) } else { Err(AdminError::Unknown) };
             out.push(Effect::Admin { id, outcome });
         }
@@ -98,13 +102,14 @@ impl Transfer {
 
     /// Fails the transfer at its deadline.
     pub(crate) fn expire<M>(&mut self, now: Nanos, out: &mut Effects<M>) {
-        if let Some(Asked { id, .. }) = self.0.take_if(|asked| now >= asked.deadline) {
+        if let Some(Request { id, .. }) = self.0.take_if(|request| now >= request.deadline) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::TimedOut) });
         }
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        hash.option(self.0.as_ref(), |hash, Asked { id, target, deadline, notified }| {
+        hash.option(self.0.as_ref(), |hash, Request { id, target, deadline, notified }| {
             hash.number(id.0);
             hash.node(*target);
             hash.until(*deadline);

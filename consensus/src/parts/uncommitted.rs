@@ -1,16 +1,19 @@
-//! Tracks and limits a leader's uncommitted bytes.
+//! Admission of proposals: a leader turns them into entries while its uncommitted bytes are below a limit. The file
+//! also has the replies of a replica that cannot take requests.
 
 use std::collections::VecDeque;
 
 use triune_storage::{Entry, Index, IoSeq, Position};
 
-use super::{StateHash, cost};
+#[cfg(feature = "check")]
+use super::StateHash;
+use super::cost;
 use crate::{AdminError, Effect, Effects, EntryKind, Input, Proposal, ProposeError, ProposeOutcome, ReadError};
 
 /// A leader's proposals that are not yet committed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Uncommitted {
-    /// Each step's last index, and the bytes it added.
+    /// For each step that admitted proposals, its last index and the bytes that it added.
     steps: VecDeque<(Index, usize)>,
     /// Invariant: the sum of the steps.
     bytes: usize,
@@ -26,11 +29,14 @@ impl Uncommitted {
         mut append: impl FnMut(Entry),
         out: &mut Effects<M>,
     ) {
-        let (held, mut bytes, mut position) = (self.bytes, 0, next);
+        let mut position = next;
+        let mut bytes = 0;
         for Proposal { id, head, sections } in proposals.drain(..) {
             let entry = Entry { position, kind: EntryKind::Command as u8, head, sections };
             let more = cost(&entry);
-            let outcome = if held + bytes > 0 && held + bytes + more > bytes_max {
+            let uncommitted = self.bytes + bytes;
+            // A single entry may exceed the limit, or it could never be proposed.
+            let outcome = if uncommitted > 0 && uncommitted + more > bytes_max {
                 ProposeOutcome::Rejected(ProposeError::Busy)
             } else {
                 bytes += more;
@@ -41,6 +47,7 @@ impl Uncommitted {
             };
             out.push(Effect::Reply { id, outcome, after: IoSeq::NONE });
         }
+
         if bytes > 0 {
             self.push(position.index.prev(), bytes);
         }
@@ -52,13 +59,14 @@ impl Uncommitted {
         self.bytes += bytes;
     }
 
-    /// Everything ≤ `upto` is committed.
+    /// Records that everything ≤ `upto` is committed.
     pub(crate) fn commit(&mut self, upto: Index) {
-        while self.steps.front().is_some_and(|(last, _)| *last <= upto) {
-            self.bytes -= self.steps.pop_front().map_or(0, |(_, bytes)| bytes);
+        while let Some((_, bytes)) = self.steps.pop_front_if(|(last, _)| *last <= upto) {
+            self.bytes -= bytes;
         }
     }
 
+    #[cfg(feature = "check")]
     pub(crate) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { steps, bytes: _ } = self;
         hash.each(steps.iter(), |hash, (last, bytes)| {

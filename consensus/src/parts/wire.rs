@@ -11,21 +11,22 @@ use crate::{Configuration, SnapshotMark, SnapshotMeta, WireError};
 /// Identifies a heartbeat round, uniquely across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RoundId {
-    /// [`crate::Config::boot`] of the replica that counts.
+    /// The [`crate::Config::boot`] of the replica that sent the round.
     pub boot: u64,
     /// The round's number within that boot.
     pub count: u64,
 }
 
-/// Epoch, kind, section count and head length: the least an entry takes.
+/// The size of an entry without payload: epoch, kind, section count and head length.
 const ENTRY_BYTES_MIN: usize = 8 + 1 + 2 + 4;
 
 /// The size limit of a message without entries or data, including a small configuration.
 pub(crate) const SMALL_BYTES_MAX: usize = 256;
 
-pub(crate) fn put_head(buf: &mut BytesMut, kind: u8, term: Epoch) {
+/// Writes the start of most messages: the kind and the sender's epoch.
+pub(crate) fn put_head(buf: &mut BytesMut, kind: u8, epoch: Epoch) {
     buf.put_u8(kind);
-    buf.put_u64_le(term.0);
+    buf.put_u64_le(epoch.0);
 }
 
 pub(crate) fn put_position(buf: &mut BytesMut, position: Position) {
@@ -38,7 +39,8 @@ pub(crate) fn put_round(buf: &mut BytesMut, round: RoundId) {
     buf.put_u64_le(round.count);
 }
 
-/// Lengths first, so that one check covers all of an entry's payload.
+/// Writes a count, then each entry with its lengths before its payload. Indexes are left out, because they follow from
+/// the message's previous position. `put_section` may share a section instead of copying it.
 pub(crate) fn put_entries(buf: &mut BytesMut, entries: &[Entry], put_section: &mut dyn FnMut(&mut BytesMut, &Bytes)) {
     buf.put_u32_le(length(entries.len()));
     for entry in entries {
@@ -87,7 +89,7 @@ fn length(n: usize) -> u32 {
     u32::try_from(n).expect("requests are limited far below 4 GiB")
 }
 
-/// A bounds-checked reader.
+/// A bounds-checked reader of what the `put_` functions write.
 pub(crate) struct Cursor(Bytes);
 
 impl Cursor {
@@ -158,22 +160,25 @@ impl Cursor {
     }
 
     pub(crate) fn meta(&mut self) -> Result<SnapshotMeta, WireError> {
-        let (position, config_index) = (self.position()?, self.index()?);
+        let position = self.position()?;
+        let config_index = self.index()?;
         let mark = SnapshotMark { position, config: self.configuration()?, config_index };
         Ok(SnapshotMeta { mark, bytes: self.u64()?, crc: self.u32()? })
     }
 
-    /// Entries after `prev`, in the vector of `spare`.
+    /// Reads the entries that follow `prev`, into the vector from `spare`.
     pub(crate) fn entries(
         &mut self,
         prev: Position,
         spare: impl FnOnce() -> Vec<Entry>,
     ) -> Result<Vec<Entry>, WireError> {
         let count = self.u32()? as usize;
+        // Check the count against the input before it decides the size of an allocation.
         self.need(count.checked_mul(ENTRY_BYTES_MIN).ok_or(WireError::Truncated)?)?;
         if count == 0 {
             return Ok(Vec::new());
         }
+
         let mut entries = spare();
         entries.reserve(count);
         let mut last = prev;
@@ -188,14 +193,19 @@ impl Cursor {
         Ok(entries)
     }
 
-    /// What [`put_configs`] wrote.
+    /// Reads what [`put_configs`] wrote.
     pub(crate) fn configs(&mut self) -> Result<Vec<(Index, Configuration)>, WireError> {
-        let count = self.u16()?;
-        (0..count).map(|_| Ok((Index(self.u64()?), self.configuration()?))).collect()
+        let mut configs = Vec::new();
+        for _ in 0..self.u16()? {
+            let index = Index(self.u64()?);
+            configs.push((index, self.configuration()?));
+        }
+        Ok(configs)
     }
 
     fn entry(&mut self, position: Position) -> Result<Entry, WireError> {
-        let (kind, section_count) = (self.u8()?, usize::from(self.u16()?));
+        let kind = self.u8()?;
+        let section_count = usize::from(self.u16()?);
         let head_len = self.u32()? as usize;
         let mut lens = self.take(section_count * 4)?;
         let head = self.take(head_len)?;
@@ -206,6 +216,7 @@ impl Cursor {
         Ok(Entry { position, kind, head, sections })
     }
 
+    /// Checks that no bytes are left.
     pub(crate) fn end(&self) -> Result<(), WireError> {
         if self.0.is_empty() { Ok(()) } else { Err(WireError::Malformed { field: "end of message" }) }
     }

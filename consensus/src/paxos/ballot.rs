@@ -12,7 +12,8 @@
 //! that the preceding stop-sign is decided. A leader of the new configuration therefore adopts a log that includes the
 //! stop-sign.
 //!
-//! The highest rank has no proposer either. A replica promises such a *fence* to reject every leader it has followed.
+//! The highest rank has no proposer either. A replica promises such a *ceiling* ballot to reject every leader it has
+//! followed.
 
 use triune_storage::Epoch;
 use triune_transport::NodeId;
@@ -20,7 +21,7 @@ use triune_transport::NodeId;
 use crate::Configuration;
 
 const RANK_BITS: u32 = 8;
-const FENCE_RANK: u64 = (1 << RANK_BITS) - 1;
+const CEILING_RANK: u64 = (1 << RANK_BITS) - 1;
 const N_BITS: u32 = 36;
 const CONFIG_SHIFT: u32 = RANK_BITS + N_BITS;
 
@@ -31,21 +32,21 @@ pub(super) const fn config_of(ballot: Epoch) -> u64 {
     ballot.0 >> CONFIG_SHIFT
 }
 
-/// A ballot below that of any proposer in this configuration.
+/// The ground ballot of a configuration, which is below that of any proposer in it.
 pub(super) const fn ground(config: u64) -> Epoch {
     Epoch(config << CONFIG_SHIFT)
 }
 
-/// The lowest fence at or above `ballot`.
-pub(crate) const fn fence(ballot: Epoch) -> Epoch {
-    Epoch(ballot.0 | FENCE_RANK)
+/// The lowest ceiling ballot at or above `ballot`.
+pub(crate) const fn ceiling(ballot: Epoch) -> Epoch {
+    Epoch(ballot.0 | CEILING_RANK)
 }
 
 /// The lowest ballot of `node` above `above` in configuration `config`. `None` if `node` is not a voter, or `above`
 /// belongs to a later configuration.
 pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epoch) -> Option<Epoch> {
     let rank = voters.voters.iter().position(|voter| *voter == node)? as u64;
-    if config_of(above) > config || rank >= FENCE_RANK {
+    if config_of(above) > config || rank >= CEILING_RANK {
         return None;
     }
     let above = above.max(ground(config));
@@ -54,6 +55,7 @@ pub(super) fn next(voters: &Configuration, config: u64, node: NodeId, above: Epo
 }
 
 /// Formats a ballot as configuration.n.rank.
+#[cfg(feature = "check")]
 pub(super) fn text(ballot: Epoch) -> String {
     let n = (ballot.0 >> RANK_BITS) & ((1 << N_BITS) - 1);
     format!("{}.{n}.{}", config_of(ballot), ballot.0 & ((1 << RANK_BITS) - 1))
@@ -63,15 +65,15 @@ pub(super) fn text(ballot: Epoch) -> String {
 mod tests {
     use super::*;
 
-    fn draw(voters: &[u64], config: u64, node: u64, above: Epoch) -> Option<Epoch> {
+    fn pick_ballot(voters: &[u64], config: u64, node: u64, above: Epoch) -> Option<Epoch> {
         next(&Configuration::of(voters.iter().copied().map(NodeId)), config, NodeId(node), above)
     }
 
     #[test]
     fn two_voters_never_draw_the_same_ballot() {
-        let (a, b) = (draw(&[1, 2, 3], 1, 1, Epoch::ZERO), draw(&[1, 2, 3], 1, 2, Epoch::ZERO));
+        let (a, b) = (pick_ballot(&[1, 2, 3], 1, 1, Epoch::ZERO), pick_ballot(&[1, 2, 3], 1, 2, Epoch::ZERO));
         assert!(a < b && a.is_some());
-        assert!(draw(&[1, 2, 3], 1, 1, b.unwrap()) > b, "the next is above whatever was seen");
+        assert!(pick_ballot(&[1, 2, 3], 1, 1, b.unwrap()) > b, "the next is above whatever was seen");
     }
 
     #[test]
@@ -79,15 +81,15 @@ mod tests {
         // Node 3 goes on drawing in configuration 1; node 4 has its rank in configuration 2.
         let mut stale = Epoch::ZERO;
         for _ in 0..1_000 {
-            stale = draw(&[1, 2, 3], 1, 3, stale).unwrap();
+            stale = pick_ballot(&[1, 2, 3], 1, 3, stale).unwrap();
         }
-        let fresh = draw(&[1, 2, 4], 2, 4, Epoch::ZERO).unwrap();
+        let fresh = pick_ballot(&[1, 2, 4], 2, 4, Epoch::ZERO).unwrap();
         assert!(stale < ground(2) && ground(2) < fresh);
-        assert_eq!(draw(&[1, 2, 3], 1, 3, fresh), None, "and knows, once it hears of it");
+        assert_eq!(pick_ballot(&[1, 2, 3], 1, 3, fresh), None, "and knows, once it hears of it");
     }
 
     #[test]
     fn a_non_voter_has_no_ballot() {
-        assert_eq!(draw(&[1, 2], 1, 9, Epoch::ZERO), None);
+        assert_eq!(pick_ballot(&[1, 2], 1, 9, Epoch::ZERO), None);
     }
 }

@@ -36,33 +36,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_storage::{Epoch, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{RoundId, StateHash, explain};
+use super::{Paxos, ballot, prepare::Campaign, wire::PaxosMsg};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::{RoundId, explain};
 use crate::{AdminError, AdminId, Effects, Role};
 
-/// Rounds in one shortest election timeout.
+/// The number of election rounds in the minimum election timeout.
 const ROUNDS_PER_TIMEOUT: u64 = 4;
 
 /// The state of ballot leader election.
 #[derive(Clone, Debug)]
 pub(super) struct Connectivity {
-    /// The highest ballot this replica drew. Invariant (P2): never decreases; below `elected` after a restart.
+    /// The highest ballot that this replica has picked. Invariant (P2): never decreases; below `elected` after a
+    /// restart.
     ballot: Epoch,
-    /// A quorum answered lately.
+    /// Whether a quorum answered within the election timeout.
     connected: bool,
-    /// The highest known candidate ballot, and when it was first seen.
+    /// The highest known ballot of a candidate.
     elected: Epoch,
+    /// When `elected` was first seen.
     elected_at: Nanos,
     /// Since when a quorum has had no leader. Used only for the priority delay.
     vacant_since: Option<Nanos>,
+    /// The number of the current election round.
     round: u64,
+    /// The last reply of each voter.
     heard: BTreeMap<NodeId, LastReply>,
     /// The peers that are known to have the active configuration.
     knows: BTreeSet<NodeId>,
-    /// The next round.
+    /// When the next round begins.
     at: Nanos,
 }
 
+/// A voter's last `BeatReply`, and when it arrived.
 #[derive(Clone, Copy, Debug)]
 struct LastReply {
     at: Nanos,
@@ -101,7 +108,8 @@ impl Connectivity {
     /// Records a candidate's ballot, which then gets time to win.
     pub(super) fn note_elected(&mut self, ballot: Epoch, now: Nanos) {
         if ballot > self.elected {
-            (self.elected, self.elected_at) = (ballot, now);
+            self.elected = ballot;
+            self.elected_at = now;
         }
     }
 
@@ -118,7 +126,7 @@ impl Connectivity {
         self.knows.insert(node);
     }
 
-    /// Call when a new configuration begins.
+    /// Forgets which peers know the configuration, because a new one has begun.
     pub(super) fn forget_knows(&mut self) {
         self.knows.clear();
     }
@@ -132,6 +140,7 @@ impl Connectivity {
         self.answered(node, now, timeout).is_some()
     }
 
+    #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { ballot, connected, elected, elected_at, vacant_since, round, heard, knows, at: _ } = self;
         hash.nodes(knows);
@@ -151,22 +160,22 @@ impl Connectivity {
 }
 
 impl Paxos {
-    /// The length of a round.
-    fn beat(&self) -> Nanos {
+    /// The length of an election round.
+    fn round_length(&self) -> Nanos {
         Nanos(self.cfg.election_min.0 / ROUNDS_PER_TIMEOUT).max(self.cfg.heartbeat)
     }
 
     /// Schedules the first round, immediately for a sole voter.
-    pub(super) fn begin_beats(&mut self) {
-        let alone = self.is_quorum(|node| node == self.cfg.node);
-        let first = if alone { self.now } else { self.now.after(self.beat()) };
-        self.connectivity.at = first.max(if alone { self.no_promise_before } else { Nanos::ZERO });
+    pub(super) fn start_election_rounds(&mut self) {
+        let is_alone = self.is_quorum(|node| node == self.cfg.node);
+        self.connectivity.at =
+            if is_alone { self.now.max(self.no_promise_before) } else { self.now.after(self.round_length()) };
     }
 
     /// Whether this replica is a voter with an intact log.
     pub(super) fn may_campaign(&self) -> bool {
-        let whole = !self.amnesia && self.repair.is_none();
-        self.config().voters.contains(&self.cfg.node) && whole && !self.receiver.is_installing()
+        let is_intact = !self.amnesia && self.repair.is_none();
+        self.config().voters.contains(&self.cfg.node) && is_intact && !self.receiver.is_installing()
     }
 
     /// Whether the nodes that satisfy `has` are a quorum for both phases. With fewer, a leader could be elected but
@@ -182,8 +191,9 @@ impl Paxos {
             || self.leader_heard.is_some_and(|(_, at)| self.now.since(at) < self.cfg.election_min)
     }
 
-    pub(super) fn on_beat_timeout(&mut self, out: &mut Effects<PaxosMsg>) {
-        self.connectivity.at = self.now.after(self.beat());
+    /// Ends an election round: acts on its replies, then polls the voters again.
+    pub(super) fn on_election_round(&mut self, out: &mut Effects<PaxosMsg>) {
+        self.connectivity.at = self.now.after(self.round_length());
         self.check_leader(out);
         assert!(
             self.connectivity.connected || self.role == Role::Follower,
@@ -200,7 +210,8 @@ impl Paxos {
     }
 
     pub(super) fn on_beat_request(&self, from: NodeId, round: RoundId, out: &mut Effects<PaxosMsg>) {
-        let (ballot, led) = (self.connectivity.ballot, self.is_led());
+        let ballot = self.connectivity.ballot;
+        let led = self.is_led();
         let connected = self.connectivity.connected && self.may_campaign();
         let msg = PaxosMsg::BeatReply { round, ballot, connected, led };
         self.send(from, Channel::Heartbeat, msg, IoSeq::NONE, out);
@@ -216,7 +227,9 @@ impl Paxos {
 
     /// The paper's `checkLeader`: acts on the recent replies.
     fn check_leader(&mut self, out: &mut Effects<PaxosMsg>) {
-        let (me, now, timeout) = (self.cfg.node, self.now, self.cfg.election_min);
+        let me = self.cfg.node;
+        let now = self.now;
+        let timeout = self.cfg.election_min;
         let answered = |node: NodeId| self.connectivity.answered(node, now, timeout);
         let connected = self.may_campaign() && self.is_quorum(|node| node == me || answered(node).is_some());
         self.connectivity.connected = connected;
@@ -261,15 +274,21 @@ impl Paxos {
         }
     }
 
+    /// Runs on a quorum-connected follower after each round: waits, picks a higher ballot, or campaigns. The table at
+    /// the top of this file lists the cases.
     fn elect(&mut self, out: &mut Effects<PaxosMsg>) {
-        let (me, now, timeout) = (self.cfg.node, self.now, self.cfg.election_min);
+        let me = self.cfg.node;
+        let now = self.now;
+        let timeout = self.cfg.election_min;
         if self.is_led() {
             self.connectivity.wait_again();
             return;
         }
+
         self.leader = None;
         let answered = |node: NodeId| self.connectivity.answered(node, now, timeout);
-        if !self.config().is_election_quorum(|node| node == me || answered(node).is_some_and(|heard| !heard.led)) {
+        let is_leaderless = |node| node == me || answered(node).is_some_and(|heard| !heard.led);
+        if !self.config().is_election_quorum(is_leaderless) {
             tracing::debug!(
                 voters = ?explain::voters(self.config(), |node| answered(node).is_some_and(|heard| heard.led)),
                 reason = "other voters heard from a leader, or restarted, within the election timeout",
@@ -278,40 +297,55 @@ impl Paxos {
             self.connectivity.wait_again();
             return;
         }
+
         let voters = self.config().voters.iter().filter_map(|node| answered(*node));
         let others = voters.filter(|heard| heard.connected).map(|heard| heard.ballot).max();
         let best = others.unwrap_or_default().max(self.connectivity.ballot);
         if best > self.connectivity.elected.max(self.promised) {
             let own = best == self.connectivity.ballot;
             // The priority delay also applies to a ballot left from a lost election.
-            if own && self.defers() {
+            if own && self.defers_to_priority() {
                 return;
             }
             tracing::debug!(ballot = ?best, own, "the highest quorum-connected ballot may campaign");
             self.connectivity.note_elected(best, now);
             if own {
-                self.become_candidate(None, false, out);
+                self.become_candidate(Campaign::Election, out);
             }
-        } else if now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2) && !self.defers() {
-            if ballot::config_of(self.connectivity.elected) > self.config_number() {
-                // A candidate from an unknown configuration would have handed it over by now. It may have lost it.
-                self.connectivity.elected = self.promised;
-            }
-            // A sole voter need not wait for other ballots.
-            if self.draw() && self.config().is_election_quorum(|node| node == me) {
-                self.become_candidate(None, false, out);
-            }
+            return;
+        }
+
+        // The highest known ballot has not produced a leader. It gets half a timeout before it is outbid.
+        let is_overdue = now.since(self.connectivity.elected_at) >= Nanos(timeout.0 / 2);
+        if !is_overdue || self.defers_to_priority() {
+            return;
+        }
+
+        if ballot::config_of(self.connectivity.elected) > self.config_number() {
+            // A candidate from an unknown configuration would have handed it over by now. It may have lost it.
+            self.connectivity.elected = self.promised;
+        }
+
+        let has_ballot = self.pick_ballot();
+        // A sole voter need not wait for other ballots.
+        if has_ballot && self.config().is_election_quorum(|node| node == me) {
+            self.become_candidate(Campaign::Election, out);
         }
     }
 
-    /// Whether this replica still waits for those with a higher priority.
-    fn defers(&mut self) -> bool {
-        let (now, priority_delay) = (self.now, self.cfg.priority_delay());
-        priority_delay > Nanos::ZERO && now.since(*self.connectivity.vacant_since.get_or_insert(now)) < priority_delay
+    /// Whether this replica still waits for those with a higher priority. The first call starts the delay.
+    fn defers_to_priority(&mut self) -> bool {
+        let priority_delay = self.cfg.priority_delay();
+        if priority_delay == Nanos::ZERO {
+            return false;
+        }
+        let vacant_since = *self.connectivity.vacant_since.get_or_insert(self.now);
+        self.now.since(vacant_since) < priority_delay
     }
 
-    /// Picks a ballot above all known ones. Returns false if it cannot.
-    pub(super) fn draw(&mut self) -> bool {
+    /// Picks a ballot above all known ones. Returns false if there is none, for example because this replica is not a
+    /// voter.
+    pub(super) fn pick_ballot(&mut self) -> bool {
         let above = self.promised.max(self.connectivity.elected).max(self.connectivity.ballot);
         match ballot::next(self.config(), self.config_number(), self.cfg.node, above) {
             Some(ballot) => {
@@ -331,7 +365,8 @@ impl Paxos {
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),
         };
-        if self.transfer.begin(id, target, &self.cfg, self.now, out) {
+        let has_begun = self.transfer.begin(id, target, &self.cfg, self.now, out);
+        if has_begun {
             self.drive_transfer(out);
         }
     }
@@ -345,22 +380,27 @@ impl Paxos {
         voters.max_by_key(|(node, peer)| (peer.matched, **node)).map(|(node, _)| *node)
     }
 
-    /// Tells the target to campaign as soon as it holds the whole log.
+    /// Asks the target of a transfer to campaign, as soon as it has the whole log.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<PaxosMsg>) {
         let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
         if lead.peers.get(&target).is_some_and(|peer| peer.matched == self.log.last().index) {
-            self.transfer.tell();
+            self.transfer.mark_notified();
             lead.lease_void = true;
             let ballot = self.promised;
-            self.send(target, Channel::Vote, PaxosMsg::Lead { ballot }, self.after_hard(), out);
+            self.send(target, Channel::Vote, PaxosMsg::Lead { ballot }, self.after_hard_state(), out);
         }
     }
 
+    /// Campaigns at once because the leader of `ballot` has asked for it, unless a higher ballot was promised since.
     pub(super) fn on_lead(&mut self, ballot: Epoch, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Follower && self.promised <= ballot && self.may_campaign() && self.draw() {
-            self.become_candidate(Some(ballot), false, out);
+        if self.role != Role::Follower || self.promised > ballot || !self.may_campaign() {
+            return;
+        }
+        let has_ballot = self.pick_ballot();
+        if has_ballot {
+            self.become_candidate(Campaign::Transfer(ballot), out);
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Hashes Paxos replicas, messages and hard states for exhaustive search.
+//!
+//! The search explores a state only once, so the hash must cover every field that affects later steps. `parts::hash`
+//! has the rules.
 
 use std::mem::take;
 
-#[cfg(feature = "check")]
 use bytes::Bytes;
 
 use super::Paxos;
-#[cfg(feature = "check")]
 use super::hard_state::HardState;
 use super::wire::{Accept, PaxosMsg};
 use crate::parts::{Hashed, StateHash};
@@ -23,7 +24,7 @@ impl Hashed for Paxos {
             leader,
             leader_heard,
             no_promise_before,
-            silence,
+            vote_delay,
             connectivity,
             log,
             configs,
@@ -33,12 +34,12 @@ impl Hashed for Paxos {
             batch,
             fetches: _,
             prepare,
-            recipient,
+            suffix_fetch,
             lead,
             snapshot_handover,
-            source,
+            snapshot_source,
             handover_chunk_at,
-            held,
+            pending,
             change,
             reads,
             transfer,
@@ -63,7 +64,7 @@ impl Hashed for Paxos {
             hash.age(at);
         });
         hash.until(*no_promise_before);
-        hash.number(silence.0);
+        hash.number(vote_delay.0);
         connectivity.hash_into(hash);
         log.hash_into(hash);
         configs.hash_into(hash);
@@ -72,15 +73,15 @@ impl Hashed for Paxos {
         io.hash_into(hash);
         batch.hash_into(hash);
         hash.option(prepare.as_deref(), |hash, prepare| prepare.hash_into(hash));
-        hash.option(recipient.as_ref(), |hash, recipient| recipient.hash_into(hash));
+        hash.option(suffix_fetch.as_ref(), |hash, suffix_fetch| suffix_fetch.hash_into(hash));
         hash.option(lead.as_deref(), |hash, lead| lead.hash_into(hash));
         hash.option(snapshot_handover.as_deref(), |hash, snapshot_handover| snapshot_handover.hash_into(hash));
         hash.option(handover_chunk_at.filter(|at| hash.since(*at) < cfg.election_min), |hash, at| hash.age(at));
-        hash.option(*source, |hash, (node, ballot)| {
+        hash.option(*snapshot_source, |hash, (node, ballot)| {
             hash.node(node);
             hash.epoch(ballot);
         });
-        held.hash_into(hash);
+        pending.hash_into(hash);
         hash.option(*change, |hash, (id, index)| {
             hash.number(id.0);
             hash.index(index);
@@ -108,14 +109,13 @@ impl Hashed for PaxosMsg {
 }
 
 /// Hashes an encoded hard state.
-#[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {
-        Ok(HardState { promised, accepted, decided, silence, repair, configs }) => {
+        Ok(HardState { promised, accepted, decided, vote_delay, repair, configs }) => {
             hash.epoch(promised);
             hash.epoch(accepted);
             hash.index(decided);
-            hash.number(silence.0);
+            hash.number(vote_delay.0);
             hash.index(repair);
             hash.configs(&configs);
         }

@@ -1,16 +1,17 @@
-//! Phase 2 at the acceptor and learner (Sequence Paxos, Accept).
+//! Phase 2 at the acceptor and learner (Sequence Paxos, Accept), and what follows from a decision: applying and
+//! compaction.
 //!
 //! ```text
 //!   Accept(b, synced, prev, entries, decided)
-//!     b < promised ................ NotAccepted
-//!     b > promised ................ promises b: who accepts has promised (phase 2 may go to anybody)
-//!     prev not here ............... Rejected, with the last place where the logs can agree
-//!     reaches `synced` ............ AcceptSync is complete: what stands behind is cut, b is accepted
-//!     else ........................ known entries are skipped, a conflicting suffix is cut, the rest appended
+//!     b < promised ................ replies NotAccepted
+//!     b > promised ................ promises b first, because phase 2 may reach acceptors that phase 1 did not
+//!     prev is not in the log ...... replies Rejected, with the last position where the logs can agree
+//!     otherwise ................... skips known entries, truncates a conflicting suffix, appends the rest
+//!     ... and reaches `synced` .... completes AcceptSync: truncates later entries, and accepts b
 //! ```
 //! 1. (P1) Nothing is accepted below the ballot promised.
-//! 2. Acknowledged entries are durable here. The ballot is durably accepted before an undecided entry at or after `synced`
-//!    is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
+//! 2. Acknowledged entries are durable here. The ballot is durably accepted before an undecided entry at or after
+//!    `synced` is acknowledged, and before any entry of that ballot is, unless a snapshot covers it.
 //! 3. (P5) Only an undecided suffix is truncated.
 //! 4. Late, repeated and reordered messages are harmless. Links may lose messages, and sessions are only a hint.
 
@@ -25,8 +26,8 @@ use crate::parts::{Fetched, Progress, Repair, RoundId, has_bug, release};
 use crate::{ConfigEntry, Effect, Effects, EntryKind, FetchId, Role};
 
 impl Paxos {
-    /// Follows the sender of a leader message. Returns false if it is deposed, or this replica has lost acknowledged
-    /// entries.
+    /// Follows the sender of a leader message. `matched` is what that leader believes this replica has acknowledged.
+    /// Returns false if the sender is deposed, or this replica has lost acknowledged entries.
     pub(super) fn hear_leader(
         &mut self,
         from: NodeId,
@@ -34,21 +35,24 @@ impl Paxos {
         matched: Index,
         out: &mut Effects<PaxosMsg>,
     ) -> bool {
-        let below = ballot < self.promised;
-        if below && !has_bug!(self.cfg, AcceptBelowPromised) {
+        let is_deposed = ballot < self.promised;
+        if is_deposed && !has_bug!(self.cfg, AcceptBelowPromised) {
             self.refuse_ballot(from, out);
             return false;
         }
-        let other = self.role != Role::Follower || self.leader.is_some_and(|leader| leader != from);
-        if ballot == self.promised && other {
+        let has_other_proposer = self.role != Role::Follower || self.leader.is_some_and(|leader| leader != from);
+        if ballot == self.promised && has_other_proposer {
             tracing::error!(peer = %from, ?ballot, "P2: two proposers use the same ballot");
             return false;
         }
+
         self.become_follower(ballot.max(self.promised), Some(from), out);
         self.leader_heard = Some((from, self.now));
-        self.promise_silence();
-        let held = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
-        if held < matched && !self.amnesia {
+        self.persist_vote_delay();
+        // A log shorter than what was acknowledged means that the disk lost data. Votes based on it could elect a
+        // leader without committed entries.
+        let known_last = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
+        if known_last < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
@@ -58,10 +62,10 @@ impl Paxos {
 
     /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
     /// promise.
-    pub(super) fn promise_silence(&mut self) {
-        if self.silence < self.cfg.election_min {
-            self.silence = self.cfg.election_min;
-            self.batch.state = true;
+    pub(super) fn persist_vote_delay(&mut self) {
+        if self.vote_delay < self.cfg.election_min {
+            self.vote_delay = self.cfg.election_min;
+            self.batch.hard_state_changed = true;
         }
     }
 
@@ -74,7 +78,8 @@ impl Paxos {
         round: RoundId,
         out: &mut Effects<PaxosMsg>,
     ) {
-        if !self.hear_leader(from, ballot, matched, out) {
+        let is_following = self.hear_leader(from, ballot, matched, out);
+        if !is_following {
             return;
         }
         // The logs are known to match only up to `matched`, and a damaged log may be shorter.
@@ -82,13 +87,15 @@ impl Paxos {
             self.decide_to(decided.min(self.log.last().index), out);
         }
         self.drive_repair(out);
-        let msg = PaxosMsg::HeartbeatReply { ballot, round, silence: self.cfg.election_min };
-        self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
+        let msg = PaxosMsg::HeartbeatReply { ballot, round, vote_delay: self.cfg.election_min };
+        self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
     }
 
+    /// Phase 2b: handles an `Accept` as the top of this file shows.
     pub(super) fn on_accept(&mut self, from: NodeId, accept: Accept, out: &mut Effects<PaxosMsg>) {
         let Accept { ballot, synced, prev, decided, matched, probe, entries } = accept;
-        if !self.hear_leader(from, ballot, matched, out) || self.receiver.is_installing() {
+        let is_following = self.hear_leader(from, ballot, matched, out);
+        if !is_following || self.receiver.is_installing() {
             return;
         }
         if prev.index < self.decided {
@@ -101,18 +108,23 @@ impl Paxos {
             self.reject(from, ballot, prev, out);
             return;
         }
-        let (last_new, asked) = (Index(prev.index.0 + entries.len() as u64), probe || !entries.is_empty());
-        if !self.take_entries(entries) {
+
+        let last_new = Index(prev.index.0 + entries.len() as u64);
+        let needs_reply = probe || !entries.is_empty();
+        if !self.append_received(entries) {
             return;
         }
-        let early = has_bug!(self.cfg, AcceptedBeforeSynced);
-        if (last_new >= synced || early) && self.accepted < ballot {
+
+        // Only a log with everything that the leader adopted may accept its ballot. A shorter one could win a later
+        // phase 1 with that ballot, and lose chosen entries (P3).
+        let is_synced = last_new >= synced || has_bug!(self.cfg, AcceptedBeforeSynced);
+        if is_synced && self.accepted < ballot {
             self.truncate_after(last_new);
             self.accept_log(ballot);
         }
         self.decide_to(decided.min(last_new), out);
-        if asked {
-            self.confirm_to(from, ballot, last_new, out);
+        if needs_reply {
+            self.acknowledge_to(from, ballot, last_new, out);
         }
         self.continue_repair(out);
     }
@@ -125,12 +137,12 @@ impl Paxos {
         }
         let hint = self.log.last_at_most(prev.index, prev.epoch);
         let outcome = AcceptOutcome::Rejected { prev: prev.index, hint };
-        self.send(from, Channel::Log, PaxosMsg::Accepted { ballot, outcome }, self.after_hard(), out);
+        self.send(from, Channel::Log, PaxosMsg::Accepted { ballot, outcome }, self.after_hard_state(), out);
     }
 
     /// Appends new entries, truncating any conflict. Returns whether they were valid.
-    pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
-        let sound = |entry: &Entry| {
+    pub(super) fn append_received(&mut self, mut entries: Vec<Entry>) -> bool {
+        let is_valid = |entry: &Entry| {
             entry.kind != EntryKind::Config as u8
                 || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| !e.config.voters.is_empty())
         };
@@ -138,13 +150,17 @@ impl Paxos {
         let Some(first) = entries.get(new).map(|entry| entry.position.index) else {
             return true;
         };
-        if first <= self.decided || !entries.iter().skip(new).all(sound) {
+        if first <= self.decided || !entries.iter().skip(new).all(is_valid) {
             tracing::error!(?first, decided = ?self.decided, "rejected entries that conflict with the decided log or contain an invalid configuration");
             return false;
         }
+
         self.truncate_after(first.prev());
         entries.drain(..new);
-        entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
+        for entry in &entries {
+            self.append_to_log(entry.clone());
+        }
+
         // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
@@ -169,7 +185,7 @@ impl Paxos {
         }
         self.batch.truncate_from = Some(index);
         if self.configs.truncate_from(index) {
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
         }
     }
 
@@ -184,19 +200,19 @@ impl Paxos {
         if self.repair.is_none() && !in_snapshot && self.log.last().epoch == ballot {
             self.accept_log(ballot);
         }
-        self.confirm_to(leader, ballot, self.decided, out);
+        self.acknowledge_to(leader, ballot, self.decided, out);
     }
 
     /// Acknowledges everything ≤ `index` once it is durable. Does nothing during a repair.
-    fn confirm_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
+    fn acknowledge_to(&self, leader: NodeId, ballot: Epoch, index: Index, out: &mut Effects<PaxosMsg>) {
         if self.repair.is_some() {
             return;
         }
         let msg = PaxosMsg::Accepted { ballot, outcome: AcceptOutcome::Matched(index) };
-        self.send(leader, Channel::Log, msg, self.after_hard().max(self.io.covers(index)), out);
+        self.send(leader, Channel::Log, msg, self.after_hard_state().max(self.io.covers(index)), out);
     }
 
-    /// Everything ≤ `index` is decided.
+    /// Raises the decided index, and begins the next configuration if that decides a stop-sign.
     pub(super) fn decide_to(&mut self, index: Index, out: &mut Effects<PaxosMsg>) {
         if index <= self.decided {
             return;
@@ -223,19 +239,19 @@ impl Paxos {
     /// Routes fetched entries to the state machine, a follower or a candidate.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<PaxosMsg>) {
         let ungated = has_bug!(self.cfg, PaxosApplyBeforeDurable);
-        let log = (&self.log, &self.io, self.decided);
-        let entries = match self.apply.on_entries(req, entries, log, ungated, out) {
+        let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.decided, ungated, out) {
             Fetched::Taken => return,
             Fetched::Gone => return self.on_io_failed(out),
             Fetched::NotAsked(entries) => entries,
         };
-        if self.recipient.is_some_and(|recipient| recipient.is_for(req)) {
+        if self.suffix_fetch.is_some_and(|fetch| fetch.req == req) {
             self.on_suffix_fetched(req, entries.unwrap_or_default(), out);
             return;
         }
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let synced = lead.synced;
             let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
@@ -244,14 +260,14 @@ impl Paxos {
         self.lead = Some(lead);
     }
 
-    /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
+    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// followers are likely to need.
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<PaxosMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let recipients =
-            self.snapshot_handover.iter().flat_map(|snapshot_handover| snapshot_handover.recipients.values());
-        let held = peers.chain(recipients).filter_map(|peer| peer.held_index(self.now, &self.cfg));
-        let target = self.log.release_target(&self.cfg, upto, held);
+        let recipients = self.snapshot_handover.iter().flat_map(|handover| handover.recipients.values());
+        let retained = peers.chain(recipients).filter_map(|peer| peer.retained_index(self.now, &self.cfg));
+        let target = self.log.release_target(&self.cfg, upto, retained);
         release(&mut self.log, &mut self.configs, target, out);
     }
 

@@ -1,7 +1,9 @@
-//! The Paxos hard state for forcing a single-member cluster. See `parts::force`.
+//! Disaster recovery for Paxos: turns a stopped replica into a single-member cluster after its quorum is lost.
+//! `parts::force` builds the write, and this file supplies the hard state. Ballots are written as configuration.n.rank
+//! (see `ballot`).
 //!
 //! ```text
-//! ballot   … c.n.r (promised, perhaps to who is lost) │ (c+1).0.1     │ (c+2).0.0
+//! ballot   … c.n.r (the last promised ballot)         │ (c+1).0.1     │ (c+2).0.0
 //!            all that was accepted, decided now       │ the stop-sign │ the ground of the configuration {node}
 //! ```
 //! 1. The stop-sign's ballot is above all that were ever promised here, and it is unused, because proposers use n ≥ 1.
@@ -13,20 +15,27 @@ use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
 use super::{ballot, hard_state::HardState};
-pub use crate::parts::Forced;
-use crate::parts::{Known, force};
+use crate::parts::{Forced, PriorState, force};
 use crate::{RecoverError, Recovered};
 
-/// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
+/// Makes `node` the only voter of `group`, given the contents of a stopped replica's disk. `context` goes into the new
+/// configuration entry.
+///
+/// Use it only when the old quorum is permanently lost. The caller makes the returned write durable.
 ///
 /// # Errors
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
-    let known = |bytes| {
+    let decode_state = |bytes| {
         let HardState { promised, decided, repair, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: ballot::ground(ballot::config_of(promised) + 1), committed: decided, held: repair, configs })
+        Ok(PriorState {
+            epoch: ballot::ground(ballot::config_of(promised) + 1),
+            committed: decided,
+            repair_target: repair,
+            configs,
+        })
     };
-    force(group, from, node, context, known, |at, configs| {
+    force(group, from, node, context, decode_state, |at, configs| {
         let ground = ballot::ground(ballot::config_of(at.epoch) + 1);
         // Promises to the old cluster's leader no longer apply.
         HardState { promised: ground, accepted: ground, decided: at.index, configs, ..HardState::default() }.encode()
@@ -67,7 +76,7 @@ mod tests {
             promised: drawn(1, 9, 2),
             accepted: drawn(1, 4, 0),
             decided: Index(6),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs: vec![(Index(0), before), (Index(9), after)],
         };
@@ -95,7 +104,7 @@ mod tests {
         assert_eq!(entry, ConfigEntry { config: Configuration::of([NEW]), context: Bytes::from_static(b"why") });
         let state = HardState::decode(batch.state.unwrap()).unwrap();
         assert_eq!((state.promised, state.accepted), (ballot::ground(3), ballot::ground(3)));
-        assert_eq!((state.decided, state.silence), (Index(10), Nanos::ZERO), "old lease promises are dropped");
+        assert_eq!((state.decided, state.vote_delay), (Index(10), Nanos::ZERO), "old lease promises are dropped");
     }
 
     #[test]

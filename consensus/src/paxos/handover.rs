@@ -2,11 +2,11 @@
 //! regardless of promises.
 //!
 //! ```text
-//!   behind                                      ahead
-//!   ── Prepare or Accept, old configuration ──► has decided a stop-sign above
+//!   replica that is behind                      replica that has decided a later stop-sign
+//!   ── Prepare or Accept, old configuration ──►
 //!   ◄── NotAccepted(promised, stopped) ──
-//!   holds `stopped`: so all up to it is decided
-//!   else ── Missing(after) ──►
+//!   if its log contains `stopped`, it decides up to there
+//!   otherwise ── Missing(after) ──►
 //!   ◄── Decided(prev, entries, decided) ──      in pieces, until nothing is missing
 //! ```
 //! This lets a configuration start when none of its voters knows about it. A leader removed by its own stop-sign may be
@@ -20,9 +20,9 @@
 //! 1. Only decided entries are handed over. What they replace here was never chosen.
 //! 2. A handover does not accept a ballot, except the ground after a stop-sign. Its entries do not help to choose
 //!    anything.
-//! 3. A handover that shortens the log promises a fence in the same write. The removed entries may have been
-//!    acknowledged to a deposed leader, whose late messages would otherwise look like proof of a lost disk. A higher
-//!    promise is always safe, and a leader that is still in office outbids it.
+//! 3. A handover that shortens the log promises a ceiling ballot (see `ballot`) in the same write. The removed entries
+//!    may have been acknowledged to a deposed leader, whose late messages would otherwise look like proof of a lost
+//!    disk. A higher promise is always safe, and a leader that is still in office outbids it.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,9 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, ballot, prepare::SuffixFetch, wire::PaxosMsg};
-use crate::parts::{Progress, SendContext, Snapshots, StateHash};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::{Progress, SendContext, Snapshots};
 use crate::{Effect, Effects, Role};
 
 /// Snapshot transfers from a replica that does not lead.
@@ -40,6 +42,7 @@ pub(super) struct SnapshotHandover {
     pub(super) snapshots: Snapshots,
 }
 
+#[cfg(feature = "check")]
 impl SnapshotHandover {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { recipients, snapshots } = self;
@@ -75,7 +78,8 @@ impl Paxos {
         true
     }
 
-    /// A non-voter without a leader announces its configuration to the voters in each round.
+    /// Tells the voters about the configuration, if this replica is a non-voter without a leader. Runs in each election
+    /// round.
     pub(super) fn announce_stop_sign(&self, out: &mut Effects<PaxosMsg>) {
         let config = self.config();
         let knows = |node: NodeId| self.connectivity.knows(node);
@@ -99,6 +103,7 @@ impl Paxos {
         }
     }
 
+    /// Asks a peer for the decided entries after those decided here.
     pub(super) fn ask_for_missing(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
         let after = self.log.position_at(self.decided).unwrap_or(self.log.base());
         self.send(to, Channel::Log, PaxosMsg::Missing { after }, IoSeq::NONE, out);
@@ -110,26 +115,32 @@ impl Paxos {
             self.start_snapshot_handover(from, after.index);
             return;
         }
+
         self.stop_snapshot_handover(from);
         if after.index >= self.decided || !self.log.matches(after) {
             return;
         }
+
         let mut entries = out.spare_entries();
-        let (first, last, bytes_max) = (after.index.next(), self.decided, self.cfg.append_bytes_max);
+        let first = after.index.next();
+        let last = self.decided;
+        let bytes_max = self.cfg.append_bytes_max;
         if self.log.cached(first, last, bytes_max, &mut entries).is_some() {
             self.send_decided(from, after, entries, out);
             return;
         }
+
         out.recycle(entries);
         let req = self.fetches.next();
-        self.recipient = Some(SuffixFetch::new(from, after, req, true));
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, decided: true });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
-    /// `node` needs the entries after `after`, which this log has released.
+    /// Starts to send `node` a snapshot, because the entries after `after` are released.
     pub(super) fn start_snapshot_handover(&mut self, node: NodeId, after: Index) {
-        let (now, last) = (self.now, self.log.last().index);
+        let now = self.now;
+        let last = self.log.last().index;
         let recipients = &mut self.snapshot_handover.get_or_insert_default().recipients;
         let recipient = recipients.entry(node).or_insert_with(|| Progress::new(last, now));
         recipient.need_snapshot(after);
@@ -147,7 +158,10 @@ impl Paxos {
         let Some(mut snapshot_handover) = self.snapshot_handover.take() else {
             return;
         };
-        let (base, now, timeout) = (self.log.base().index, self.now, self.cfg.election_max);
+
+        let base = self.log.base().index;
+        let now = self.now;
+        let timeout = self.cfg.election_max;
         let SnapshotHandover { recipients, snapshots } = &mut *snapshot_handover;
         // A leader sends snapshots through normal replication.
         recipients.retain(|_, recipient| self.lead.is_none() && now.since(recipient.heard_at) < timeout);
@@ -156,16 +170,18 @@ impl Paxos {
             snapshots.drop_all(out);
             return;
         }
+
         let mut fetches = std::mem::take(&mut self.fetches);
         let send_context = SendContext { epoch: Epoch::ZERO, ..self.send_context() };
         for (&node, recipient) in recipients.iter_mut() {
             snapshots.drive(&send_context, node, recipient, base, &mut fetches, out);
         }
-        snapshots.tidy(recipients.values(), base, out);
+        snapshots.drop_unused(recipients.values(), base, out);
         self.fetches = fetches;
         self.snapshot_handover = Some(snapshot_handover);
     }
 
+    /// Sends those of `entries` that are decided, once they are durable here.
     pub(super) fn send_decided(
         &self,
         to: NodeId,
@@ -195,16 +211,20 @@ impl Paxos {
         if self.role != Role::Follower || self.receiver.is_installing() || self.amnesia {
             return;
         }
-        if last.index <= self.decided || last.index > decided || !self.log.matches(prev) || prev.index > self.decided {
+
+        let is_new = last.index > self.decided;
+        let continues_decided_prefix = prev.index <= self.decided && self.log.matches(prev);
+        if !is_new || last.index > decided || !continues_decided_prefix {
             return;
         }
         let last_before = self.log.last().index;
         // Entries that are already in the log are skipped.
-        if !self.take_entries(entries) {
+        if !self.append_received(entries) {
             return;
         }
+
         if self.log.last().index < last_before {
-            self.promise(ballot::fence(self.promised)); // Invariant 3.
+            self.promise(ballot::ceiling(self.promised)); // Invariant 3.
         }
         self.promise(last.epoch.max(self.promised));
         self.decide_to(last.index, out);

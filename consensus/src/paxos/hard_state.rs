@@ -1,6 +1,6 @@
 //! An acceptor's durable state: the promised ballot, the accepted ballot and the decided index.
 //!
-//! Its fields in the layout of `parts::hard_state`: promised, accepted, decided, and silence (nanoseconds).
+//! Its fields in the layout of `parts::hard_state`: promised, accepted, decided, and vote delay (nanoseconds).
 
 use bytes::Bytes;
 use triune_storage::{Epoch, Index};
@@ -21,7 +21,7 @@ pub(super) struct HardState {
     /// A lower bound on the decided index. Exact at a stop-sign.
     pub(super) decided: Index,
     /// How long to withhold votes after a restart, to protect a leader's lease.
-    pub(super) silence: Nanos,
+    pub(super) vote_delay: Nanos,
     /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
@@ -29,7 +29,11 @@ pub(super) struct HardState {
 
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
-        FORMAT.encode(&[self.promised.0, self.accepted.0, self.decided.0, self.silence.0], self.repair, &self.configs)
+        FORMAT.encode(
+            &[self.promised.0, self.accepted.0, self.decided.0, self.vote_delay.0],
+            self.repair,
+            &self.configs,
+        )
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
@@ -37,14 +41,16 @@ impl HardState {
     }
 
     fn decode_body(cursor: &mut Cursor, layout: u8) -> Result<Self, WireError> {
-        let (promised, accepted, decided) = (cursor.epoch()?, cursor.epoch()?, cursor.index()?);
-        let silence = Nanos(cursor.u64()?);
+        let promised = cursor.epoch()?;
+        let accepted = cursor.epoch()?;
+        let decided = cursor.index()?;
+        let vote_delay = Nanos(cursor.u64()?);
         let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
         if accepted > promised {
             return Err(WireError::Malformed { field: "accepted ballot" });
         }
-        Ok(Self { promised, accepted, decided, silence, repair, configs })
+        Ok(Self { promised, accepted, decided, vote_delay, repair, configs })
     }
 }
 
@@ -59,7 +65,7 @@ mod tests {
             promised: Epoch(9),
             accepted: Epoch(7),
             decided: Index(40),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs: vec![(Index(0), Configuration::of([NodeId(1)])), (Index(41), Configuration::of([NodeId(2)]))],
         }

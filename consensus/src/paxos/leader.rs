@@ -3,7 +3,7 @@
 //! ```text
 //!        decided            synced               last
 //!  ────────│──────────────────│────────────────────│
-//!          │ taken over in 1  │ proposed since     │
+//!          │ from phase 1     │ proposed since     │
 //!            `AcceptSync`       `Accept`
 //! ```
 //! 1. The leader only appends; its own accept runs in parallel with the sends and counts when durable.
@@ -16,16 +16,20 @@ use std::collections::{BTreeMap, VecDeque};
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
-use super::{AcceptOutcome, Paxos, wire::Accept, wire::PaxosMsg};
-use crate::parts::{Progress, RoundId, Rounds, ServesReads, Snapshots, State, StateHash, Uncommitted, has_bug, refuse};
+use super::{AcceptOutcome, Paxos, prepare::Campaign, wire::Accept, wire::PaxosMsg};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::{Progress, RoundId, Rounds, ServesReads, Snapshots, State, Uncommitted, has_bug, refuse};
 use crate::{AdminError, Effect, Effects, EntryKind, Proposal, ProposeError, Role};
 
+/// The state that only a leader has. It is dropped when its ballot ends.
 #[derive(Clone, Debug)]
 pub(super) struct Leader {
     /// All other replicas.
     pub(super) peers: BTreeMap<NodeId, Progress>,
     /// The end of the adopted log.
     pub(super) synced: Index,
+    /// When the next heartbeat is due.
     pub(super) heartbeat_at: Nanos,
     pub(super) rounds: Rounds,
     pub(super) uncommitted: Uncommitted,
@@ -34,6 +38,7 @@ pub(super) struct Leader {
     pub(super) snapshots: Snapshots,
 }
 
+#[cfg(feature = "check")]
 impl Leader {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { peers, synced, heartbeat_at: _, rounds, uncommitted, lease_void, snapshots } = self;
@@ -48,24 +53,24 @@ impl Leader {
 
 /// Proposals that wait for phase 1 or a stop-sign.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct PendingProposals {
     proposals: VecDeque<Proposal>,
-    /// Invariant: the sum of their payloads.
+    /// Invariant: the sum of the proposals' payloads.
     bytes: usize,
 }
 
-impl Held {
+impl PendingProposals {
     pub(super) fn is_empty(&self) -> bool {
         self.proposals.is_empty()
     }
 
     /// Queues the proposals that fit, and rejects the rest as busy.
-    fn hold(&mut self, proposals: &mut Vec<Proposal>, bytes_max: usize, out: &mut Effects<PaxosMsg>) {
-        let fits = |held: usize, more: usize| held == 0 || held + more <= bytes_max;
+    fn push(&mut self, proposals: &mut Vec<Proposal>, bytes_max: usize, out: &mut Effects<PaxosMsg>) {
         let mut kept = 0;
         for proposal in proposals.iter() {
             let more = payload(proposal);
-            if !fits(self.bytes, more) {
+            // A single proposal may exceed the limit, or it could never be made.
+            if self.bytes > 0 && self.bytes + more > bytes_max {
                 break;
             }
             self.bytes += more;
@@ -80,7 +85,7 @@ impl Held {
         self.bytes = 0;
     }
 
-    /// Rejects the held proposals when the leadership ends. They are in no log.
+    /// Rejects the pending proposals when the leadership ends. They are not in any log, so a retry is safe.
     pub(super) fn refuse(&mut self, leader: Option<NodeId>, out: &mut Effects<PaxosMsg>) {
         if !self.is_empty() {
             let mut proposals = out.spare_proposals();
@@ -90,6 +95,7 @@ impl Held {
         }
     }
 
+    #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         hash.each(self.proposals.iter(), |hash, Proposal { id, head, sections }| {
             hash.number(id.0);
@@ -124,23 +130,26 @@ impl Paxos {
             lease_void: false,
             snapshots: Snapshots::default(),
         }));
-        self.follow_configuration();
+        self.track_members();
+
+        // The promises say where each acceptor's log ends, so probing starts where the logs can agree.
         for (node, end) in prepare.ends() {
             let agreed = self.log.last_at_most(end.index, end.epoch).index;
             if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
                 peer.probe(agreed.next());
             }
         }
-        // The adopted log may have replaced its own stop-sign.
-        let lost = |at: Index| self.configs.iter().all(|(index, _)| *index != at) && at > self.decided;
-        if let Some((id, _)) = self.change.take_if(|(_, at)| lost(*at)) {
+
+        // The adopted log may have replaced the stop-sign of a change that this replica proposed earlier.
+        let is_replaced = |at: Index| self.configs.iter().all(|(index, _)| *index != at) && at > self.decided;
+        if let Some((id, _)) = self.change.take_if(|(_, at)| is_replaced(*at)) {
             out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
         }
         self.transfer.settle(self.leader, out);
-        self.reads.adopt();
+        self.reads.requeue();
         self.broadcast_heartbeat(out);
         self.advance_decided(out);
-        self.release_held(out);
+        self.propose_pending(out);
     }
 
     /// Whether the adopted log is decided, so that this leader knows all decisions.
@@ -154,11 +163,13 @@ impl Paxos {
     }
 
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<PaxosMsg>) {
-        let renewing = self.prepare.as_ref().is_some_and(|prepare| prepare.renewing);
+        let is_renewing = self.prepare.as_ref().is_some_and(|prepare| prepare.campaign == Campaign::Renewal);
+        // New proposals also queue behind pending ones, to keep their order.
+        let must_wait = self.role == Role::Leader && (self.is_stopping() || !self.pending.is_empty());
         if self.role == Role::Leader && self.transfer.is_under_way() {
             refuse(&mut proposals, &ProposeError::Transferring, out);
-        } else if renewing || self.role == Role::Leader && (self.is_stopping() || !self.held.is_empty()) {
-            self.held.hold(&mut proposals, self.cfg.uncommitted_bytes_max, out);
+        } else if is_renewing || must_wait {
+            self.pending.push(&mut proposals, self.cfg.uncommitted_bytes_max, out);
         } else if self.role == Role::Leader {
             self.propose(&mut proposals, out);
         } else {
@@ -181,11 +192,11 @@ impl Paxos {
         }
     }
 
-    /// Proposes the held proposals.
-    pub(super) fn release_held(&mut self, out: &mut Effects<PaxosMsg>) {
-        if self.role == Role::Leader && !self.is_stopping() && !self.held.is_empty() {
+    /// Proposes the pending proposals, unless a stop-sign is undecided.
+    pub(super) fn propose_pending(&mut self, out: &mut Effects<PaxosMsg>) {
+        if self.role == Role::Leader && !self.is_stopping() && !self.pending.is_empty() {
             let mut proposals = out.spare_proposals();
-            self.held.take(&mut proposals);
+            self.pending.take(&mut proposals);
             self.propose(&mut proposals, out);
             out.recycle_proposals(proposals);
             self.advance_decided(out);
@@ -209,17 +220,21 @@ impl Paxos {
 
     /// Sends each peer missing entries within its window, and any new decided index.
     pub(super) fn replicate(&mut self, out: &mut Effects<PaxosMsg>) {
+        // The leader state is taken out, so that the loop can borrow the rest of `self`.
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         let Leader { peers, snapshots, synced, .. } = &mut *lead;
-        let (base, last, synced) = (self.log.base().index, self.log.last().index, *synced);
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+        let synced = *synced;
         let mut fetches = std::mem::take(&mut self.fetches);
         let send_context = self.send_context();
         for (&node, peer) in peers.iter_mut() {
             if peer.next <= last {
                 let append = |peer: &mut Progress, prev, entries| self.accept_msg(peer, synced, prev, entries, false);
-                peer.fill(node, &send_context, &self.log, &mut fetches, append, out);
+                peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);
             } else {
                 self.sync_empty(node, peer, synced, out);
             }
@@ -242,6 +257,7 @@ impl Paxos {
         }
     }
 
+    /// Builds an `Accept` of the entries after `prev`. `probe` requests a reply even if there are none.
     pub(super) fn accept_msg(
         &self,
         peer: &mut Progress,
@@ -251,11 +267,18 @@ impl Paxos {
         probe: bool,
     ) -> PaxosMsg {
         peer.commit_sent = self.decided;
-        let (ballot, decided, matched) = (self.promised, self.decided, peer.matched);
-        PaxosMsg::Accept(Accept { ballot, synced, prev, decided, matched, probe, entries })
+        PaxosMsg::Accept(Accept {
+            ballot: self.promised,
+            synced,
+            prev,
+            decided: self.decided,
+            matched: peer.matched,
+            probe,
+            entries,
+        })
     }
 
-    /// `Decide`, as an `Accept` without entries.
+    /// Sends the paper's `Decide`, as an `Accept` without entries, if the peer has not been told the decided index.
     pub(super) fn send_decide(&self, node: NodeId, peer: &mut Progress, synced: Index, out: &mut Effects<PaxosMsg>) {
         if peer.state == State::Replicate
             && peer.commit_sent < self.decided
@@ -271,8 +294,11 @@ impl Paxos {
         self.send_heartbeats(round, out);
     }
 
+    /// Sends heartbeat round `count` to all peers.
     pub(super) fn send_heartbeats(&mut self, count: u64, out: &mut Effects<PaxosMsg>) {
-        let (ballot, now, decided) = (self.promised, self.now, self.decided);
+        let ballot = self.promised;
+        let now = self.now;
+        let decided = self.decided;
         let round = self.reads.id(count);
         let next = now.after(self.cfg.heartbeat);
         let Some(lead) = self.lead.as_mut() else {
@@ -283,7 +309,7 @@ impl Paxos {
         for (&to, peer) in &lead.peers {
             let decided = decided.min(peer.matched);
             let msg = PaxosMsg::Heartbeat { ballot, decided, matched: peer.matched, round };
-            // This replica's promise was durable before any other.
+            // No write is pending: this replica's promise was durable before it sent `Prepare`.
             out.push(Effect::Send { to, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
         }
     }
@@ -293,25 +319,21 @@ impl Paxos {
         from: NodeId,
         ballot: Epoch,
         round: RoundId,
-        silence: Nanos,
+        vote_delay: Nanos,
         out: &mut Effects<PaxosMsg>,
     ) {
-        let current = ballot == self.promised;
-        let Some(Leader { peers, rounds, .. }) = self.lead.as_deref_mut().filter(|_| current) else {
+        if ballot != self.promised {
+            return;
+        }
+        let Some(Leader { peers, rounds, .. }) = self.lead.as_deref_mut() else {
             return;
         };
         let Some(peer) = peers.get_mut(&from) else {
             return;
         };
-        peer.heard_round(round, silence, rounds, self.now, &self.cfg);
+        peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
         peer.probe_if_stalled(self.now, &self.cfg);
         self.confirm_reads(out);
-    }
-
-    /// Returns a peer's progress if this replica leads in `ballot`.
-    fn peer_of_ballot(&mut self, from: NodeId, ballot: Epoch) -> Option<&mut Progress> {
-        let current = ballot == self.promised || has_bug!(self.cfg, StaleAccepted);
-        self.lead.as_mut().filter(|_| current).and_then(|lead| lead.peers.get_mut(&from))
     }
 
     pub(super) fn on_accepted(
@@ -321,11 +343,15 @@ impl Paxos {
         outcome: AcceptOutcome,
         out: &mut Effects<PaxosMsg>,
     ) {
-        let (now, ends) = (self.now, (outcome.agreed(&self.log), self.log.last().index));
-        let Some(peer) = self.peer_of_ballot(from, ballot) else {
+        // An answer to an earlier ballot of this replica says nothing about the current log.
+        if ballot != self.promised && !has_bug!(self.cfg, StaleAccepted) {
+            return;
+        }
+        let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&from)) else {
             return;
         };
-        if peer.answered(from, outcome, ends, now) {
+        let has_advanced = peer.on_append_outcome(from, outcome, &self.log, self.now);
+        if has_advanced {
             self.advance_decided(out);
             self.drive_transfer(out);
         }
@@ -344,8 +370,9 @@ impl Paxos {
                     lead.peers.get(&node).map_or(Index::ZERO, |p| p.matched)
                 }
             });
-            let counts = index >= lead.synced || has_bug!(self.cfg, DecideBeforeSynced);
-            if index <= self.decided || !counts {
+            // Below `synced`, an acknowledgement does not show that this ballot was accepted (invariant 2).
+            let is_synced = index >= lead.synced || has_bug!(self.cfg, DecideBeforeSynced);
+            if index <= self.decided || !is_synced {
                 return;
             }
             self.decide_to(index, out);
@@ -353,7 +380,7 @@ impl Paxos {
         }
     }
 
-    /// What this leader has itself accepted durably.
+    /// The last index that this leader has itself accepted durably in its ballot.
     fn own_accepted(&self) -> Index {
         if has_bug!(self.cfg, PaxosApplyBeforeDurable) && self.config().is_commit_quorum(|node| node == self.cfg.node) {
             return self.log.last().index;
@@ -361,10 +388,14 @@ impl Paxos {
         if self.io.durable() >= self.accepted_write { self.io.durable_last() } else { Index::ZERO }
     }
 
-    /// A link has reconnected, so frames in flight may be lost (the paper's `PrepareReq`).
+    /// Probes a peer again after its link has reconnected, because frames in flight may be lost (the paper's
+    /// `PrepareReq`).
     pub(super) fn on_link(&mut self, peer: NodeId, up: bool) {
-        let progress = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&peer));
-        if let Some(progress) = progress.filter(|progress| up && progress.state != State::Snapshot) {
+        if up
+            && let Some(lead) = &mut self.lead
+            && let Some(progress) = lead.peers.get_mut(&peer)
+            && progress.state != State::Snapshot
+        {
             progress.probe(progress.matched.next());
         }
     }

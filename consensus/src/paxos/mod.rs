@@ -1,29 +1,29 @@
-//! Multi-Paxos as a pure state machine, in its prefix-log form: Sequence Paxos (Haridi, Kroll, Carbone, *Lecture Notes on
-//! Leader-based Sequence Paxos*, 2020) with the leader election and the reconfiguration of Omni-Paxos (Ng, Haridi,
+//! Multi-Paxos as a pure state machine, in its prefix-log form: Sequence Paxos (Haridi, Kroll, Carbone, *Lecture Notes
+//! on Leader-based Sequence Paxos*, 2020) with the leader election and the reconfiguration of Omni-Paxos (Ng, Haridi,
 //! Carbone, EuroSys 2023). One replica of one group.
 //!
 //! | file | role | decides | source |
 //! |--|--|--|--|
 //! | `ballot` | | ballot numbering | *Paxos Made Simple* 2.2 |
-//! | `election` | everybody | which quorum-connected replica leads; how a leader leaves | Omni-Paxos 5 |
+//! | `election` | all | which quorum-connected replica leads; how a leader leaves | Omni-Paxos 5 |
 //! | `prepare` | proposer, acceptor | phase 1: which log the new leader takes over | Sequence Paxos, Prepare |
 //! | `leader` | proposer | phase 2: what is accepted where, and so decided | Sequence Paxos, Accept |
 //! | `follower` | acceptor, learner | what it accepts, what it knows decided | |
-//! | `stop_sign` | everybody | membership changes | Omni-Paxos 6 |
-//! | `handover` | everybody | catching up after a missed configuration change | Omni-Paxos 6.1 |
-//! | `repair` | everybody | recovery from a damaged log | |
-//! | `reads`, `snapshot` | | the services every protocol here has | |
-//! | `force` | | how a survivor of a lost quorum goes on alone | – |
-//! | `hard_state`, `wire`, `status`, `fingerprint` | | durable state, messages, reports, state hashing | |
-//! | [`synod`] | all three | one value, once: the algorithm alone | *The Part-Time Parliament* 2 |
+//! | `stop_sign` | all | membership changes | Omni-Paxos 6 |
+//! | `handover` | all | catching up after a missed configuration change | Omni-Paxos 6.1 |
+//! | `repair` | all | recovery from a damaged log | |
+//! | `reads`, `snapshot` | | linearizable reads; snapshot transfer | |
+//! | `force` | | a new cluster of one when the quorum is lost | – |
+//! | `hard_state`, `wire`, `status`, `check`, `fingerprint` | | durable state, messages, reports, state hashing | |
+//! | [`synod`] | all three | single-decree Paxos, on its own | *The Part-Time Parliament* 2 |
 //!
 //! ```text
-//!              quorum-connected, nobody hears a leader,           quorum of promises,
-//!              own ballot highest            the best log taken over
+//!              quorum-connected, no leader heard,     quorum of promises,
+//!              own ballot highest                     best log adopted
 //!   Follower ─────────────────────► Candidate ─────────────────────► Leader
 //!      ▲ ▲                             │  ▲                            │ │
-//!      │ └─ higher ballot, outbid ◄────┘  └─ outbid by nobody's ballot,┘ │
-//!      │                                     stop-sign decided           │
+//!      │ └─────── higher ballot ◄──────┘  └─ higher ballot without a ──┘ │
+//!      │                                     leader; stop-sign decided   │
 //!      └────────── higher ballot with a leader, quorum lost, removed ◄───┘
 //! ```
 //!
@@ -49,10 +49,13 @@
 //! 6. (P6) Nothing is proposed after an undecided stop-sign (α = 0).
 //! 7. (P7) Only a quorum-connected replica leads.
 //! 8. (G12) A replica with a damaged log does not promise or acknowledge until it is repaired.
-//! 9. At most one `Persist` per step. `base ≤ applied ≤ handed ≤ decided ≤ last`.
+//! 9. At most one `Persist` per step. `base ≤ applied ≤ emitted ≤ decided ≤ last`.
 
 mod ballot;
+#[cfg(feature = "check")]
+mod check;
 mod election;
+#[cfg(feature = "check")]
 mod fingerprint;
 mod follower;
 mod force;
@@ -71,27 +74,29 @@ mod wire;
 use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
-pub(crate) use self::ballot::fence;
+pub(crate) use self::ballot::ceiling;
+#[cfg(feature = "check")]
+pub use self::check::PaxosState;
+#[cfg(feature = "check")]
+pub(crate) use self::check::{hard_state_of, repair_target_of};
 use self::election::Connectivity;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
-pub use self::force::{Forced, force_sole_voter};
+pub use self::force::force_sole_voter;
 use self::handover::SnapshotHandover;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
-use self::leader::{Held, Leader};
+use self::leader::{Leader, PendingProposals};
 use self::prepare::{Preparing, SuffixFetch};
-pub use self::status::{PaxosDetail, PaxosState};
-#[cfg(feature = "check")]
-pub use self::status::{hard_state_of, repair_target_of};
+pub use self::status::PaxosDetail;
 pub use self::wire::{Accept, PaxosMsg};
 /// An acceptor's response to an [`Accept`].
 pub use crate::parts::AppendOutcome as AcceptOutcome;
 pub use crate::parts::PeerDetail;
 use crate::parts::{
-    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads, StateHash,
-    Transfer, has_bug, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
+    Applying, Batch, ConfigStack, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads, Transfer,
+    answer_step_down, recover_applied, recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -103,9 +108,10 @@ use crate::{
 pub struct Paxos {
     cfg: Config,
     now: Nanos,
-    /// Invariant (P1): never decreases, also across a restart.
+    /// The highest promised ballot. Invariant (P1): never decreases, also across a restart.
     promised: Epoch,
-    /// Invariant: ≤ `promised`; the log is a prefix of that ballot's, and no shorter than what its leader adopted.
+    /// The ballot whose log this replica has accepted. Invariant: ≤ `promised`; the log is a prefix of that ballot's,
+    /// and no shorter than what its leader adopted.
     accepted: Epoch,
     /// The write that makes `accepted` durable.
     accepted_write: IoSeq,
@@ -117,27 +123,31 @@ pub struct Paxos {
     /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_promise_before: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    silence: Nanos,
+    vote_delay: Nanos,
     connectivity: Connectivity,
     log: Log,
     configs: ConfigStack,
+    /// The highest index known to be decided: the commit index.
     decided: Index,
     apply: Applying,
     io: Io,
+    /// What the current step must make durable.
     batch: Batch,
     fetches: Fetches,
+    /// The state of phase 1. Invariant: set exactly while `role` is `Candidate`.
     prepare: Option<Box<Preparing>>,
-    /// A peer that waits for entries from our disk.
-    recipient: Option<SuffixFetch>,
+    /// The pending disk read for a peer that requested entries.
+    suffix_fetch: Option<SuffixFetch>,
+    /// The state of phase 2. Invariant: set exactly while `role` is `Leader`.
     lead: Option<Box<Leader>>,
     /// Snapshots that this replica sends without leading.
     snapshot_handover: Option<Box<SnapshotHandover>>,
     /// The sender and ballot of the incoming snapshot. Ballot zero marks a handover.
-    source: Option<(NodeId, Epoch)>,
+    snapshot_source: Option<(NodeId, Epoch)>,
     /// When the last chunk came from a source that does not lead.
     handover_chunk_at: Option<Nanos>,
     /// Proposals that wait for phase 1, or for a stop-sign.
-    held: Held,
+    pending: PendingProposals,
     /// The change in progress, and the index of its stop-sign.
     change: Option<(AdminId, Index)>,
     reads: Reads,
@@ -149,6 +159,7 @@ pub struct Paxos {
     stopped: bool,
     /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
+    /// The last [`Effect::Role`], so that only changes are reported.
     reported_role: RoleChange,
 }
 
@@ -176,6 +187,7 @@ impl Protocol for Paxos {
             formed.validate()?;
             formed.refuse_witnesses()?;
         }
+
         let mut state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
         let (mut log, lost) = recover_log(&from)?;
         let applied = recover_applied(&from, &log)?;
@@ -183,8 +195,9 @@ impl Protocol for Paxos {
         let (mut configs, batch) = recover_configs(&from, &mut log, state.configs)?;
         // The reset discards entries beyond the snapshot (`handover`, invariant 3).
         if batch.reset.is_some_and(|reset| reset.index < last) {
-            state.promised = fence(state.promised);
+            state.promised = ceiling(state.promised);
         }
+
         let repair = Repair::found(lost, state.repair, log.last().index);
         if let Some((first, last)) = lost {
             // If every quorum needs this replica, no peer may know its last decision or a configuration that began
@@ -205,8 +218,9 @@ impl Protocol for Paxos {
         if log.last().epoch > state.promised && batch.reset.is_none() {
             return Err(RecoverError::Inconsistent("a log entry has a higher ballot than the promised one"));
         }
+
         let decided = state.decided.min(log.last().index).max(applied);
-        let no_promise_before = if state.silence == Nanos::ZERO { Nanos::ZERO } else { now.after(state.silence) };
+        let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let promised = state.promised.max(log.last().epoch);
         let mut paxos = Self {
             now,
@@ -217,7 +231,7 @@ impl Protocol for Paxos {
             leader: None,
             leader_heard: None,
             no_promise_before,
-            silence: state.silence,
+            vote_delay: state.vote_delay,
             connectivity: Connectivity::new(promised),
             io: Io::new(from.last_seq, log.last().index),
             log,
@@ -227,12 +241,12 @@ impl Protocol for Paxos {
             batch,
             fetches: Fetches::default(),
             prepare: None,
-            recipient: None,
+            suffix_fetch: None,
             lead: None,
             snapshot_handover: None,
-            source: None,
+            snapshot_source: None,
             handover_chunk_at: None,
-            held: Held::default(),
+            pending: PendingProposals::default(),
             change: None,
             reads: Reads::new(cfg.boot),
             transfer: Transfer::default(),
@@ -245,7 +259,7 @@ impl Protocol for Paxos {
         };
         paxos.configs.release(paxos.log.base().index);
         paxos.accept_ground_ballot();
-        paxos.begin_beats();
+        paxos.start_election_rounds();
         Ok(paxos)
     }
 
@@ -255,6 +269,7 @@ impl Protocol for Paxos {
             refuse_stopped(input, out);
             return;
         }
+
         match input {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
             Input::Timeout => self.on_timeout(out),
@@ -262,7 +277,8 @@ impl Protocol for Paxos {
             Input::Read(ids) => self.on_read(ids, out),
             Input::Admin { id, op: AdminOp::Transfer { to } } => self.on_transfer(id, to, out),
             Input::Admin { id, op: AdminOp::StepDown } => {
-                if crate::parts::answer_step_down(id, self.role, self.leader, out) {
+                let must_step_down = answer_step_down(id, self.role, self.leader, out);
+                if must_step_down {
                     self.lose_quorum(out);
                 }
             }
@@ -277,6 +293,7 @@ impl Protocol for Paxos {
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
+
         if !self.stopped {
             self.finish(out);
         }
@@ -286,10 +303,13 @@ impl Protocol for Paxos {
         if self.stopped {
             return None;
         }
-        let beat = Some(self.connectivity.at());
+        let election_round = Some(self.connectivity.at());
         let heartbeat = self.lead.as_ref().map(|lead| lead.heartbeat_at);
         let reads = self.reads.deadline(self.cfg.election_max);
-        [beat, heartbeat, self.transfer.deadline(), reads, self.question_deadline()].into_iter().flatten().min()
+        [election_round, heartbeat, self.transfer.deadline(), reads, self.read_index_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -302,7 +322,7 @@ impl Protocol for Paxos {
 
     fn view(&self) -> View<PaxosDetail> {
         View {
-            role: self.shown_role(),
+            role: self.visible_role(),
             leader: self.leader,
             epoch: self.promised,
             last: self.log.last(),
@@ -314,12 +334,6 @@ impl Protocol for Paxos {
             detail: self.detail(),
         }
     }
-
-    fn fingerprint(&self) -> u128 {
-        let mut hash = StateHash::new(None);
-        hash.replica(self);
-        hash.finish()
-    }
 }
 
 impl Paxos {
@@ -327,6 +341,7 @@ impl Paxos {
         if from == self.cfg.node {
             return;
         }
+
         match msg {
             PaxosMsg::BeatRequest { round } => self.on_beat_request(from, round, out),
             PaxosMsg::BeatReply { round, ballot, connected, led } => {
@@ -346,8 +361,8 @@ impl Paxos {
             PaxosMsg::Heartbeat { ballot, decided, matched, round } => {
                 self.on_heartbeat(from, ballot, decided, matched, round, out);
             }
-            PaxosMsg::HeartbeatReply { ballot, round, silence } => {
-                self.on_heartbeat_reply(from, ballot, round, silence, out);
+            PaxosMsg::HeartbeatReply { ballot, round, vote_delay } => {
+                self.on_heartbeat_reply(from, ballot, round, vote_delay, out);
             }
             PaxosMsg::ReadIndex { ctx } => self.on_read_index(from, ctx, out),
             PaxosMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
@@ -363,10 +378,10 @@ impl Paxos {
     fn on_timeout(&mut self, out: &mut Effects<PaxosMsg>) {
         self.transfer.expire(self.now, out);
         if self.now >= self.connectivity.at() {
-            self.on_beat_timeout(out);
+            self.on_election_round(out);
         }
         if self.lead.as_ref().is_some_and(|lead| self.now >= lead.heartbeat_at) {
-            self.tidy_snapshots(out);
+            self.drop_unused_snapshots(out);
             self.broadcast_heartbeat(out);
         }
         self.expire_reads(out);
@@ -379,6 +394,7 @@ impl Paxos {
         }
     }
 
+    /// Stops the replica permanently after a failed write, and answers all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<PaxosMsg>) {
         self.stopped = true;
         self.batch = Batch::default();
@@ -389,13 +405,14 @@ impl Paxos {
         self.report_role(out);
     }
 
-    /// The end of every step: replicate, apply, write.
+    /// Ends every step: sends entries, applies committed ones, writes the batch and trims the cache.
     fn finish(&mut self, out: &mut Effects<PaxosMsg>) {
         self.replicate(out);
         self.drive_snapshot_handover(out);
         self.drive_install(out);
         self.emit_applies(out);
         self.flush(out);
+        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.decided.min(durable) } else { durable };
         let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
@@ -406,19 +423,24 @@ impl Paxos {
     /// Writes the step's batch as one record.
     fn flush(&mut self, out: &mut Effects<PaxosMsg>) {
         if !self.batch.is_empty() {
-            self.cut_damage();
+            self.truncate_damage();
         }
-        let Self { cfg, promised, accepted, decided, silence, configs, log, io, batch, repair, .. } = self;
-        let repair = repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
-            let (configs, silence) = (configs.to_vec(), *silence);
-            HardState { promised: *promised, accepted: *accepted, decided: *decided, silence, repair, configs }.encode()
+            let state = HardState {
+                promised: self.promised,
+                accepted: self.accepted,
+                decided: self.decided,
+                vote_delay: self.vote_delay,
+                repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
+                configs: self.configs.to_vec(),
+            };
+            state.encode()
         };
-        io.flush(batch, cfg.group, *promised, log.last().index, state, out);
+        self.io.flush(&mut self.batch, self.cfg.group, self.promised, self.log.last().index, state, out);
     }
 
     fn report_role(&mut self, out: &mut Effects<PaxosMsg>) {
-        let change = RoleChange { role: self.shown_role(), leader: self.leader, epoch: self.promised };
+        let change = RoleChange { role: self.visible_role(), leader: self.leader, epoch: self.promised };
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
@@ -427,12 +449,12 @@ impl Paxos {
     }
 
     const fn send_context(&self) -> SendContext<'_> {
-        SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.after_hard() }
+        SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.after_hard_state() }
     }
 
     /// The write after which the ballots and the configurations are durable.
-    const fn after_hard(&self) -> IoSeq {
-        self.io.after_hard(&self.batch)
+    const fn after_hard_state(&self) -> IoSeq {
+        self.io.after_hard_state(&self.batch)
     }
 
     /// Becomes a follower in a ballot at least as high as ours, ending any campaign or leadership.
@@ -451,9 +473,10 @@ impl Paxos {
             if let Some((id, _)) = self.change.take() {
                 out.push(Effect::Admin { id, outcome: Err(AdminError::Unknown) });
             }
-            self.held.refuse(leader, out);
+            self.pending.refuse(leader, out);
             self.reroute_reads(out);
         }
+
         if leader.is_some() && self.leader != leader {
             self.leader = leader;
             self.transfer.settle(leader, out);
@@ -461,13 +484,13 @@ impl Paxos {
         }
     }
 
-    /// Promises a ballot (1b). Its leader is not known yet.
+    /// Promises a ballot (phase 1b), and forgets the leader of the previous one.
     fn promise(&mut self, ballot: Epoch) {
         assert!(ballot >= self.promised, "P1: promises never go back");
         if ballot > self.promised {
             self.promised = ballot;
             self.leader = None;
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
         }
         self.connectivity.note_elected(ballot, self.now);
     }
@@ -478,12 +501,13 @@ impl Paxos {
         if self.accepted < ballot {
             self.accepted = ballot;
             self.accepted_write = self.io.next();
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
             self.finish_repair();
         }
     }
 
-    fn shown_role(&self) -> Role {
+    /// The role to report. Internally a learner is a follower.
+    fn visible_role(&self) -> Role {
         if self.role == Role::Follower && self.config().learners.contains(&self.cfg.node) {
             Role::Learner
         } else {
@@ -505,91 +529,9 @@ impl Paxos {
         }
     }
 
-    /// Panics if an invariant that must hold between steps is violated.
-    pub fn check_invariants(&self) {
-        self.log.check_invariants();
-        self.reads.check_invariants();
-        self.apply.check_invariants(&self.log, self.decided);
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
-        assert!(self.accepted <= self.promised, "P1: accepted above what was promised");
-        assert!(self.log.last().epoch <= self.promised, "P1: an entry of a ballot that was not promised");
-        assert!(
-            self.configs.latest().0 <= self.log.last().index,
-            "a configuration refers to an index beyond the end of the log"
-        );
-        assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
-        assert_eq!(self.prepare.is_some(), self.role == Role::Candidate, "a candidate's state without the role");
-        let (index, _) = self.configs.latest();
-        if *index > self.decided && !has_bug!(self.cfg, ProposeBehindStopSign) {
-            assert_eq!(*index, self.log.last().index, "P6: an entry behind an undecided stop-sign");
-        }
-        if self.role == Role::Leader {
-            assert_eq!(self.leader, Some(self.cfg.node), "a leader must name itself as leader");
-            assert_eq!(self.accepted, self.promised, "a leader accepted what it took over");
-            assert_eq!(self.promised, self.connectivity.ballot(), "P2: a leader leads with its own ballot");
-            assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
-        }
-        if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
-        }
-        if self.role == Role::Candidate {
-            assert_eq!(self.leader, None, "a candidate knows no leader");
-            assert_eq!(self.promised, self.connectivity.ballot(), "P2: a candidate promises its own ballot");
-        }
-        for peer in self.lead.iter().flat_map(|lead| lead.peers.values()) {
-            peer.check_invariants(&self.cfg, self.log.last().index);
-        }
-    }
-
-    /// Returns a compact summary without allocating.
-    pub fn state(&self) -> PaxosState {
-        PaxosState {
-            role: self.role,
-            promised: self.promised,
-            accepted: self.accepted,
-            leader: self.leader,
-            last: self.log.last(),
-            decided: self.decided,
-            applied: self.apply.applied(),
-            base: self.log.base().index,
-            config_index: self.configuration().0,
-        }
-    }
-
-    /// The epoch of the entry at `index`, if this replica knows it.
-    pub fn epoch_at(&self, index: Index) -> Option<Epoch> {
-        self.log.epoch_at(index)
-    }
-
     /// Returns the newest configuration whose stop-sign is decided, with its log index.
-    pub fn configuration(&self) -> (Index, &Configuration) {
+    pub(crate) fn configuration(&self) -> (Index, &Configuration) {
         let (index, config) = self.configs.at(self.decided);
         (*index, config)
-    }
-
-    /// The configuration whose quorums decide the entry at `index`: for a stop-sign, the configuration that it ends.
-    pub fn configuration_before(&self, index: Index) -> &Configuration {
-        &self.configs.at(index.prev()).1
-    }
-
-    /// The last write that was reported durable.
-    pub const fn durable(&self) -> IoSeq {
-        self.io.durable()
-    }
-
-    /// Formats the replica's state as one line, for test scripts.
-    pub fn summary(&self) -> String {
-        let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        format!(
-            "{:?} promised={} accepted={} leader={leader} last={}@{} decided={} applied={}",
-            self.shown_role(),
-            ballot::text(self.promised),
-            ballot::text(self.accepted),
-            self.log.last().index.0,
-            ballot::text(self.log.last().epoch),
-            self.decided.0,
-            self.apply.applied().0
-        )
     }
 }

@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!   proposer                                  acceptor
-//!   promises itself, durably
-//!   ── Prepare(b) ──►                         b above what it promised, no leader heard
+//!   promises b itself, durably
+//!   ── Prepare(b) ──►                         if b is above its promise and it hears no leader:
 //!                                             promises b, durably
-//!   ◄── Promise(b, accepted, last) ──         from now on its log stands still, for all ballots below b
-//!   a quorum: the highest `accepted`, then the longest, is the log to take over (P3)
-//!   ── Pull(b, after) ──►                     only to that one, if it is not this one's own
-//!   ◄── Suffix(b, entries) ──                 in pieces; refused once it promised more
-//!   all there: accepts b itself, leads
+//!   ◄── Promise(b, accepted, last) ──         ballots below b can no longer change its log
+//!   with a quorum, chooses the log with the highest `accepted`, then the longest (P3)
+//!   ── Pull(b, after) ──►                     only to the owner of that log, unless it is the proposer
+//!   ◄── Suffix(b, entries) ──                 in pieces, while b is still its promise
+//!   with the whole log, accepts b and leads
 //! ```
 //! Deviation: in the paper, each promise carries a log suffix. Here a promise only identifies its log, and the proposer
 //! fetches the best one in bounded messages. Conflicting local entries are truncated; they cannot have been chosen,
@@ -26,16 +26,37 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Paxos, ballot, wire::PaxosMsg};
-use crate::parts::{StateHash, explain, has_bug};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::{explain, has_bug};
 use crate::{Effect, Effects, FetchId, Role};
 
+/// Why a replica runs phase 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Campaign {
+    /// The replica has won the ballot leader election.
+    Election,
+    /// The leader of this ballot has asked the replica to take over.
+    Transfer(Epoch),
+    /// The replica leads and needs a higher ballot. Proposals wait meanwhile.
+    Renewal,
+}
+
+impl Campaign {
+    /// The ballot of the leader that asked for this campaign, if one did.
+    const fn transfer(self) -> Option<Epoch> {
+        match self {
+            Self::Transfer(ballot) => Some(ballot),
+            Self::Election | Self::Renewal => None,
+        }
+    }
+}
+
+/// A candidate's state during phase 1.
 #[derive(Clone, Debug)]
 pub(super) struct Preparing {
-    /// The ballot of the leader that asked it to campaign.
-    transfer: Option<Epoch>,
-    /// It led until now: its proposals wait.
-    pub(super) renewing: bool,
-    /// The write that makes its own promise durable.
+    pub(super) campaign: Campaign,
+    /// The write that makes the candidate's own promise durable.
     own_promise: IoSeq,
     promises: BTreeMap<NodeId, Promised>,
     /// The owner of the log being adopted, and how far it has been copied.
@@ -56,10 +77,11 @@ impl Preparing {
         self.promises.iter().map(|(node, promised)| (*node, promised.end))
     }
 
+    #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { transfer, renewing, own_promise, promises, source } = self;
-        hash.option(*transfer, StateHash::epoch);
-        hash.flag(*renewing);
+        let Self { campaign, own_promise, promises, source } = self;
+        hash.option(campaign.transfer(), StateHash::epoch);
+        hash.flag(*campaign == Campaign::Renewal);
         hash.write(*own_promise);
         hash.by_node(promises, |hash, Promised { accepted, last: _, end }| {
             hash.epoch(*accepted);
@@ -75,21 +97,16 @@ impl Preparing {
 /// A pending disk read for a candidate, or for a peer that lacks decided entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SuffixFetch {
-    node: NodeId,
-    after: Position,
-    req: FetchId,
-    decided: bool,
+    pub(super) node: NodeId,
+    /// The position before the first entry.
+    pub(super) after: Position,
+    pub(super) req: FetchId,
+    /// Whether the entries are for a handover, and are sent as `Decided`.
+    pub(super) decided: bool,
 }
 
+#[cfg(feature = "check")]
 impl SuffixFetch {
-    pub(super) const fn new(node: NodeId, after: Position, req: FetchId, decided: bool) -> Self {
-        Self { node, after, req, decided }
-    }
-
-    pub(super) fn is_for(&self, req: FetchId) -> bool {
-        self.req == req
-    }
-
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { node, after, req, decided } = self;
         hash.flag(*decided);
@@ -101,23 +118,25 @@ impl SuffixFetch {
 
 // The proposer.
 impl Paxos {
-    /// Campaigns with the ballot that it picked.
-    pub(super) fn become_candidate(&mut self, transfer: Option<Epoch>, renewing: bool, out: &mut Effects<PaxosMsg>) {
+    /// Starts phase 1 with the ballot that this replica has picked.
+    pub(super) fn become_candidate(&mut self, campaign: Campaign, out: &mut Effects<PaxosMsg>) {
         let ballot = self.connectivity.ballot();
         assert_ne!(self.role, Role::Leader, "a leader must campaign through `renew`");
         assert!(ballot > self.promised || has_bug!(self.cfg, BallotReused), "P2: a ballot is used once");
-        let urged = transfer.is_some() || renewing;
-        assert!(urged || self.connectivity.is_connected(), "P7: a replica campaigns without a quorum");
+        assert!(
+            campaign != Campaign::Election || self.connectivity.is_connected(),
+            "P7: a replica campaigns without a quorum"
+        );
         self.promise(ballot.max(self.promised));
-        tracing::debug!(?ballot, last = ?self.log.last(), ?transfer, renewing, "campaigning: requesting promises");
+        tracing::debug!(?ballot, last = ?self.log.last(), transfer = ?campaign.transfer(), renewing = campaign == Campaign::Renewal, "campaigning: requesting promises");
         self.role = Role::Candidate;
         self.leader = None;
+
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.silence = triune_transport::Nanos::ZERO;
-        self.batch.state = true;
+        self.vote_delay = triune_transport::Nanos::ZERO;
+        self.batch.hard_state_changed = true;
         let own_promise = self.io.next();
-        let (promises, source) = (BTreeMap::new(), None);
-        self.prepare = Some(Box::new(Preparing { transfer, renewing, own_promise, promises, source }));
+        self.prepare = Some(Box::new(Preparing { campaign, own_promise, promises: BTreeMap::new(), source: None }));
         self.ask_for_promises(out);
         self.count_own_promise(out);
     }
@@ -127,7 +146,7 @@ impl Paxos {
             return;
         };
         let after = if has_bug!(self.cfg, BallotReused) { IoSeq::NONE } else { prepare.own_promise };
-        let msg = PaxosMsg::Prepare { ballot: self.promised, transfer: prepare.transfer };
+        let msg = PaxosMsg::Prepare { ballot: self.promised, transfer: prepare.campaign.transfer() };
         for &node in &self.config().voters {
             if node != self.cfg.node && !prepare.promises.contains_key(&node) {
                 self.send(node, Channel::Vote, msg.clone(), after, out);
@@ -200,6 +219,7 @@ impl Paxos {
         if !self.config().is_election_quorum(|node| prepare.promises.contains_key(&node)) {
             return;
         }
+
         let own = Promised { accepted: self.accepted, last: self.log.last().index, end: self.log.last() };
         let longest = has_bug!(self.cfg, LongestLogAdopted);
         let rank = |p: &Promised| if longest { (Epoch::ZERO, p.last) } else { (p.accepted, p.last) };
@@ -208,6 +228,7 @@ impl Paxos {
         let best = others.max_by_key(|(_, promised)| rank(promised));
         match best.map(|(node, promised)| (*node, *promised)) {
             Some((node, best)) if rank(&best) > rank(&own) => {
+                // Both logs agree up to the decided index, so the copy starts there.
                 let decided = self.log.position_at(self.decided).unwrap_or(self.log.base());
                 if let Some(prepare) = self.prepare.as_mut() {
                     prepare.source = Some((node, decided));
@@ -218,13 +239,15 @@ impl Paxos {
         }
     }
 
+    /// Requests the next piece of the log that is being adopted.
     fn pull(&self, out: &mut Effects<PaxosMsg>) {
         if let Some((node, after)) = self.prepare.as_ref().and_then(|prepare| prepare.source) {
             let msg = PaxosMsg::Pull { ballot: self.promised, after };
-            self.send(node, Channel::Log, msg, self.after_hard(), out);
+            self.send(node, Channel::Log, msg, self.after_hard_state(), out);
         }
     }
 
+    /// Appends a piece of the log that is being adopted, and becomes leader after the last.
     pub(super) fn on_suffix(
         &mut self,
         from: NodeId,
@@ -239,10 +262,11 @@ impl Paxos {
             return;
         }
         let upto = entries.last().map_or(prev, |entry| entry.position);
-        if upto.index > last.index || !self.take_entries(entries) {
+        if upto.index > last.index || !self.append_received(entries) {
             tracing::warn!(peer = %from, "rejected an inconsistent log suffix from a peer");
             return;
         }
+
         if let Some(prepare) = self.prepare.as_mut() {
             prepare.source = Some((from, upto));
         }
@@ -255,8 +279,8 @@ impl Paxos {
         }
     }
 
-    /// A peer has promised a higher ballot. A candidate steps down. A leader outbids that ballot if it has no leader,
-    /// because the peer would otherwise reject it indefinitely.
+    /// Handles a peer's report that it has promised a higher ballot. A candidate steps down. A leader outbids that
+    /// ballot if it has no leader (`led` is false), because the peer would otherwise reject it indefinitely.
     pub(super) fn on_not_accepted(
         &mut self,
         from: NodeId,
@@ -268,17 +292,21 @@ impl Paxos {
         if self.learn_stopped(from, stopped, out) {
             return;
         }
+
         self.note_stopped(from, stopped, out);
         let source = self.prepare.as_ref().and_then(|prepare| prepare.source);
         if promised == self.promised && source.is_some_and(|(node, _)| node == from) {
             self.drop_source(from, out);
         }
+
         // A peer that promised in a configuration that neither of us knows has lost it. Proceed without that peer.
         if promised <= self.promised || ballot::config_of(promised) > self.config_number() {
             return;
         }
+
         self.connectivity.note_elected(promised, self.now);
-        if self.role == Role::Leader && !led && self.draw() {
+        let can_outbid = self.role == Role::Leader && !led;
+        if can_outbid && self.pick_ballot() {
             self.renew(out);
         } else if self.role != Role::Follower {
             tracing::debug!(peer = %from, ballot = ?promised, "stepping down: a peer promised a higher ballot");
@@ -286,18 +314,19 @@ impl Paxos {
         }
     }
 
-    /// Repeats phase 1 with a higher ballot, holding proposals meanwhile.
+    /// Makes a leader repeat phase 1 with the higher ballot that it has picked. Proposals wait meanwhile.
     pub(super) fn renew(&mut self, out: &mut Effects<PaxosMsg>) {
         if let Some(lead) = self.lead.take() {
             lead.snapshots.drop_all(out);
         }
         self.role = Role::Follower;
-        self.become_candidate(None, true, out);
+        self.become_candidate(Campaign::Renewal, out);
     }
 }
 
 // The acceptor.
 impl Paxos {
+    /// Phase 1b: promises `ballot`, or logs why not.
     pub(super) fn on_prepare(
         &mut self,
         from: NodeId,
@@ -330,6 +359,7 @@ impl Paxos {
             self.ask_for_missing(from, out);
             return;
         }
+
         // A leader that renews its own ballot does not violate its lease.
         let renews = self.role == Role::Follower && self.leader_heard.is_some_and(|(leader, _)| leader == from);
         // A leader can give up only its own lease. Its request may arrive after a later leader was elected.
@@ -338,13 +368,16 @@ impl Paxos {
             log_refusal(explain::LEADER_ACTIVE);
             return;
         }
+
         if ballot > self.promised {
             self.become_follower(ballot, None, out);
             // Saves a separate write when the new leader is first heard.
-            self.promise_silence();
+            self.persist_vote_delay();
         }
-        let (accepted, last) = (self.accepted, self.log.last());
-        let mut after = self.after_hard().max(self.io.covers(last.index));
+
+        let accepted = self.accepted;
+        let last = self.log.last();
+        let mut after = self.after_hard_state().max(self.io.covers(last.index));
         if has_bug!(self.cfg, PromiseBeforeDurable) {
             after = IoSeq::NONE;
         }
@@ -352,18 +385,20 @@ impl Paxos {
         self.send(from, Channel::Vote, PaxosMsg::Promise { ballot, accepted, last }, after, out);
     }
 
-    /// Tells a proposer of a lower ballot what is promised.
+    /// Sends `NotAccepted`, which tells a peer the promised ballot and the last decided stop-sign.
     pub(super) fn refuse_ballot(&self, to: NodeId, out: &mut Effects<PaxosMsg>) {
-        let (promised, led, stopped) = (self.promised, self.leader.is_some(), self.stopped());
+        let promised = self.promised;
+        let led = self.leader.is_some();
+        let stopped = self.stopped();
         let msg = PaxosMsg::NotAccepted { promised, led, stopped };
-        self.send(to, Channel::Vote, msg, self.after_hard(), out);
+        self.send(to, Channel::Vote, msg, self.after_hard_state(), out);
     }
 
     /// Serves the promised log to a candidate, or a leader's log to a follower under repair. A promised log is stable
     /// until a higher promise.
     pub(super) fn on_pull(&mut self, from: NodeId, ballot: Epoch, after: Position, out: &mut Effects<PaxosMsg>) {
         if ballot == self.promised && self.role == Role::Leader {
-            self.hand_to_follower(from, after, out);
+            self.serve_repair(from, after, out);
             return;
         }
         if ballot != self.promised || self.role != Role::Follower || self.amnesia {
@@ -374,30 +409,33 @@ impl Paxos {
             self.refuse_ballot(from, out);
             return;
         }
+
         if after.index < self.log.base().index {
             self.start_snapshot_handover(from, after.index);
         }
         if !self.log.matches(after) {
             return;
         }
+
         let mut entries = out.spare_entries();
-        let (first, last) = (after.index.next(), self.log.last().index);
+        let first = after.index.next();
+        let last = self.log.last().index;
         let bytes_max = self.cfg.append_bytes_max;
         if first > last || self.log.cached(first, last, bytes_max, &mut entries).is_some() {
             self.send_suffix(from, after, entries, out);
             return;
         }
+
         out.recycle(entries);
         let req = self.fetches.next();
-        self.recipient = Some(SuffixFetch::new(from, after, req, false));
+        self.suffix_fetch = Some(SuffixFetch { node: from, after, req, decided: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max });
     }
 
     /// Sends fetched entries to the peer that requested them.
     pub(super) fn on_suffix_fetched(&mut self, req: FetchId, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
-        let Some(SuffixFetch { node, after, decided, .. }) = self.recipient.take_if(|recipient| recipient.req == req)
-        else {
+        let Some(SuffixFetch { node, after, decided, .. }) = self.suffix_fetch.take_if(|fetch| fetch.req == req) else {
             return;
         };
         if !self.log.matches(after) || !self.log.confirms(after.index.next(), &entries) {
@@ -414,6 +452,6 @@ impl Paxos {
 
     fn send_suffix(&self, to: NodeId, prev: Position, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
         let msg = PaxosMsg::Suffix { ballot: self.promised, prev, last: self.log.last(), entries };
-        self.send(to, Channel::Log, msg, self.after_hard(), out);
+        self.send(to, Channel::Log, msg, self.after_hard_state(), out);
     }
 }

@@ -12,7 +12,7 @@ use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, 
 use crate::{Effect, Effects, ReadId, ReadMode, Role};
 
 impl ReadMsg for PaxosMsg {
-    fn question(ctx: RoundId) -> Self {
+    fn request(ctx: RoundId) -> Self {
         Self::ReadIndex { ctx }
     }
 
@@ -23,7 +23,7 @@ impl ReadMsg for PaxosMsg {
 
 impl ServesReads for Paxos {
     fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         (&mut self.reads, SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after })
     }
 
@@ -33,7 +33,7 @@ impl ServesReads for Paxos {
                 ReadRole::Leader { commit: self.decided, at_once: self.may_read_at_once() }
             }
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
-            _ => ReadRole::Nobody,
+            _ => ReadRole::NoLeader,
         }
     }
 
@@ -56,29 +56,31 @@ impl Paxos {
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Leader && self.may_read_at_once() {
             let index = self.decided;
-            ids.into_iter().for_each(|id| out.push(Effect::Read { id, outcome: Ok(index) }));
+            for id in ids {
+                out.push(Effect::Read { id, outcome: Ok(index) });
+            }
             return;
         }
-        self.reads.take(ids, self.now, out);
+        self.reads.push_local(ids, self.now, out);
         self.drive_reads(out);
     }
 
-    /// Whether reads need no round: this leader knows all decisions, and is the sole voter or holds a lease.
+    /// Whether reads need no round: this leader knows all decisions, and is the sole voter or has a lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         self.is_ready() && (alone || leased)
     }
 
-    /// Until when, by this leader's clock, no other ballot can have been promised by a quorum.
+    /// The end of this leader's lease, by its own clock. No quorum can promise another ballot before then.
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void)?;
-        lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.silent_until))
+        lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<PaxosMsg>) {
         if self.role == Role::Leader {
-            self.reads.take_question(from, ctx, self.now);
+            self.reads.push_remote(from, ctx, self.now);
             self.drive_reads(out);
         }
     }
@@ -90,8 +92,8 @@ impl Paxos {
     }
 
     /// When a follower retransmits its read-index request.
-    pub(super) fn question_deadline(&self) -> Option<Nanos> {
+    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
         let asks = self.role == Role::Follower && self.leader.is_some();
-        self.reads.question_deadline(&self.cfg).filter(|_| asks)
+        self.reads.read_index_deadline(&self.cfg).filter(|_| asks)
     }
 }

@@ -1,12 +1,13 @@
 //! The Paxos side of log repair. `parts::repair` determines which part of a damaged log is intact.
 //!
 //! ```text
-//!   replica with a hole                         leader of the ballot it promised
-//!   hears it: Pull (ballot, end of what is intact) ──►  Accept behind the place where both can agree,
-//!                        ◄─────────────────────         or a snapshot where the log does not reach back
-//!   takes it, confirms nothing, asks on                 …
-//!   holds what it held, or accepts a higher ballot: whole. Confirms, promises, stands again
+//!   replica with a damaged log                     leader of the promised ballot
+//!   Pull (ballot, last intact position) ──►
+//!                                       ◄──        Accept, or a snapshot if the entries are released
+//!   appends without acknowledging, and asks again
 //! ```
+//! The repair ends when the log has its former length, or a higher ballot is accepted.
+//!
 //! **Why it is safe.** Let the *shadow* be this replica with an undamaged disk, receiving the same messages and sending
 //! nothing. A replica may always stay silent, so it is enough that both are in the same state when the repair ends.
 //!
@@ -34,7 +35,6 @@ use super::{
     prepare::SuffixFetch,
     wire::{Accept, PaxosMsg},
 };
-use crate::parts::Repair;
 use crate::{Effect, Effects};
 
 // The replica under repair.
@@ -42,17 +42,27 @@ impl Paxos {
     /// Requests the entries after the intact part, unless a request is pending.
     pub(super) fn drive_repair(&mut self, out: &mut Effects<PaxosMsg>) {
         let timeout = Nanos(self.cfg.heartbeat.0 * 2);
-        if self.leader.is_some()
-            && !self.receiver.is_installing()
-            && self.repair.as_mut().is_some_and(|repair| repair.ask(self.now, timeout))
-        {
+        if self.leader.is_none() || self.receiver.is_installing() {
+            return;
+        }
+        let Some(repair) = &mut self.repair else {
+            return;
+        };
+        let is_due = repair.ask(self.now, timeout);
+        if is_due {
             self.ask_leader_after(self.log.last(), out);
         }
     }
 
     fn ask_leader_after(&self, after: Position, out: &mut Effects<PaxosMsg>) {
         if let Some(leader) = self.leader {
-            self.send(leader, Channel::Log, PaxosMsg::Pull { ballot: self.promised, after }, self.after_hard(), out);
+            self.send(
+                leader,
+                Channel::Log,
+                PaxosMsg::Pull { ballot: self.promised, after },
+                self.after_hard_state(),
+                out,
+            );
         }
     }
 
@@ -68,8 +78,11 @@ impl Paxos {
 
     /// Requests the next piece if an accept brought new entries.
     pub(super) fn continue_repair(&mut self, out: &mut Effects<PaxosMsg>) {
-        if !self.batch.entries.is_empty() {
-            self.repair.iter_mut().for_each(Repair::answered);
+        // Ask again at once only after progress. Otherwise a useless answer would start a busy loop.
+        if !self.batch.entries.is_empty()
+            && let Some(repair) = &mut self.repair
+        {
+            repair.answered();
         }
         self.drive_repair(out);
     }
@@ -81,18 +94,19 @@ impl Paxos {
         }
     }
 
+    /// Ends the repair, if there is one, and clears its target in this step's write.
     pub(super) fn finish_repair(&mut self) {
-        self.cut_damage();
+        self.truncate_damage();
         if self.repair.take().is_some() {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
         }
     }
 
     /// Truncates the damaged part in this step's write.
-    pub(super) fn cut_damage(&mut self) {
+    pub(super) fn truncate_damage(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
-            repair.cut(&mut self.batch);
+            repair.truncate_damage(&mut self.batch);
         }
     }
 }
@@ -101,37 +115,50 @@ impl Paxos {
 impl Paxos {
     /// Sends a follower under repair the entries after the last position where its log may agree, in addition to normal
     /// replication.
-    pub(super) fn hand_to_follower(&mut self, to: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
-        let (base, now) = (self.log.base().index, self.now);
+    pub(super) fn serve_repair(&mut self, to: NodeId, after: Position, out: &mut Effects<PaxosMsg>) {
+        let base = self.log.base().index;
+        let now = self.now;
         let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&to)) else {
             return;
         };
+
         peer.heard_at = now;
         if after.index < base {
             peer.need_snapshot(after.index);
             return;
         }
+
         let prev = self.log.last_at_most(after.index, after.epoch);
-        let (first, last) = (prev.index.next(), self.log.last().index);
+        let first = prev.index.next();
+        let last = self.log.last().index;
         let mut entries = out.spare_entries();
         if first > last || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
             self.send_accept(to, prev, entries, out);
             return;
         }
+
         out.recycle(entries);
         let req = self.fetches.next();
-        self.recipient = Some(SuffixFetch::new(to, prev, req, false));
+        self.suffix_fetch = Some(SuffixFetch { node: to, after: prev, req, decided: false });
         let last = last.min(self.log.cache_first().prev());
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }
 
+    /// Sends a follower under repair the entries after `prev`, without changing its progress.
     pub(super) fn send_accept(&self, to: NodeId, prev: Position, entries: Vec<Entry>, out: &mut Effects<PaxosMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;
         };
         let matched = lead.peers.get(&to).map_or(Index::ZERO, |peer| peer.matched);
-        let (ballot, synced, decided) = (self.promised, lead.synced, self.decided);
-        let accept = Accept { ballot, synced, prev, decided, matched, probe: true, entries };
+        let accept = Accept {
+            ballot: self.promised,
+            synced: lead.synced,
+            prev,
+            decided: self.decided,
+            matched,
+            probe: true,
+            entries,
+        };
         self.send(to, Channel::Log, PaxosMsg::Accept(accept), IoSeq::NONE, out);
     }
 }

@@ -1,4 +1,5 @@
-//! The Paxos side of snapshot transfer. `parts::snapshots` shows the message flow.
+//! The Paxos side of snapshot transfer. `parts::snapshots` shows the message flow. A leader sends with its ballot. Any
+//! other replica sends with ballot zero, as part of a handover (see `handover`).
 //!
 //! 1. A snapshot is never installed at or below what is decided here, nor while entries are being applied.
 //! 2. During an install, the replica does not accept, promise or campaign.
@@ -37,24 +38,26 @@ impl Paxos {
         upto: u64,
         out: &mut Effects<PaxosMsg>,
     ) {
-        let (now, promised) = (self.now, self.promised);
-        let send_context = SendContext { cfg: &self.cfg, now, epoch: ballot, after: self.io.after_hard(&self.batch) };
+        let now = self.now;
+        let promised = self.promised;
+        let send_context =
+            SendContext { cfg: &self.cfg, now, epoch: ballot, after: self.io.after_hard_state(&self.batch) };
         let recipient = if ballot == Epoch::ZERO {
-            self.snapshot_handover.as_mut().and_then(|snapshot_handover| snapshot_handover.recipients.get_mut(&from))
+            self.snapshot_handover.as_mut().and_then(|handover| handover.recipients.get_mut(&from))
         } else {
             self.lead.as_mut().filter(|_| ballot == promised).and_then(|lead| lead.peers.get_mut(&from))
         };
         if let Some(recipient) = recipient {
             recipient.heard_at = now;
-            Snapshots::on_chunk_reply(&send_context, from, recipient, (position, upto), out);
+            Snapshots::on_chunk_reply(&send_context, from, recipient, position, upto, out);
         }
     }
 
     /// Drops the snapshot when no peer needs it.
-    pub(super) fn tidy_snapshots(&mut self, out: &mut Effects<PaxosMsg>) {
+    pub(super) fn drop_unused_snapshots(&mut self, out: &mut Effects<PaxosMsg>) {
         let base = self.log.base().index;
         if let Some(lead) = self.lead.as_mut() {
-            lead.snapshots.tidy(lead.peers.values(), base, out);
+            lead.snapshots.drop_unused(lead.peers.values(), base, out);
         }
     }
 }
@@ -69,48 +72,52 @@ impl Paxos {
         !self.is_led() && !self.amnesia
     }
 
+    /// Accepts or declines a snapshot, and remembers its sender.
     pub(super) fn on_offer(&mut self, from: NodeId, ballot: Epoch, meta: SnapshotMeta, out: &mut Effects<PaxosMsg>) {
-        if !self.hear_sender(from, ballot, out) || self.receiver.is_installing() {
+        let is_accepted = self.hear_sender(from, ballot, out);
+        if !is_accepted || self.receiver.is_installing() {
             return;
         }
+
         // Without a leader, several peers can offer a snapshot again and again. If each offer replaced the sender, no
         // transfer would ever finish.
         let is_receiving = self.handover_chunk_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min);
-        if is_receiving && ballot == Epoch::ZERO && self.source != Some((from, ballot)) {
+        if is_receiving && ballot == Epoch::ZERO && self.snapshot_source != Some((from, ballot)) {
             return;
         }
-        self.source = Some((from, ballot));
+
+        self.snapshot_source = Some((from, ballot));
         if self.decline(&meta.mark, out) {
             // Drop a partial copy. This replica may now send the same snapshot itself.
             self.receiver.drop_upto(self.decided, out);
             return;
         }
+
         let send_context =
-            SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
-        if self.receiver.answer(&send_context, from, &meta, out) {
-            return;
+            SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard_state(&self.batch) };
+        let is_repeated = self.receiver.answer(&send_context, from, &meta, out);
+        if !is_repeated {
+            self.receiver.accept(&send_context, from, meta, out);
         }
-        let send_context =
-            SendContext { cfg: &self.cfg, now: self.now, epoch: ballot, after: self.io.after_hard(&self.batch) };
-        self.receiver.accept(&send_context, from, meta, out);
     }
 
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<PaxosMsg>) -> bool {
+        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
         if mark.position.index > self.decided && self.log.matches(mark.position) {
             self.decide_to(mark.position.index, out);
         }
-        let held = mark.position.index <= self.decided;
-        if held {
+        let is_covered = mark.position.index <= self.decided;
+        if is_covered {
             self.confirm_to_source(out);
         }
-        held
+        is_covered
     }
 
     /// Acknowledges the snapshot to a leader, or asks any other sender for the entries after it.
     fn confirm_to_source(&mut self, out: &mut Effects<PaxosMsg>) {
-        match self.source {
+        match self.snapshot_source {
             Some((from, Epoch::ZERO)) => self.ask_for_missing(from, out),
             Some((from, ballot)) if self.leader == Some(from) && ballot == self.promised => {
                 self.confirm_decided(from, ballot, out);
@@ -128,7 +135,8 @@ impl Paxos {
         data: Bytes,
         out: &mut Effects<PaxosMsg>,
     ) {
-        if self.hear_sender(from, ballot, out) && self.source == Some((from, ballot)) {
+        let is_accepted = self.hear_sender(from, ballot, out);
+        if is_accepted && self.snapshot_source == Some((from, ballot)) {
             self.handover_chunk_at = (ballot == Epoch::ZERO).then_some(self.now);
             self.receiver.on_chunk(position, offset, data, out);
         }
@@ -139,18 +147,21 @@ impl Paxos {
         let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
             return;
         };
+
+        // The log may have caught up while the chunks arrived.
         let mark = meta.mark.clone();
         if self.decline(&mark, out) {
             self.receiver.drop_partial(out);
             return;
         }
+
         if self.role == Role::Candidate {
             // The campaign was based on the current log, so it must restart after the install.
             tracing::debug!("campaign abandoned: installing a snapshot first");
             self.become_follower(self.promised, None, out);
         }
         self.apply.forget_fetch();
-        self.recipient = None;
+        self.suffix_fetch = None;
         self.receiver.install(out);
     }
 
@@ -164,11 +175,11 @@ impl Paxos {
         self.confirm_to_source(out);
     }
 
-    /// The state machine is now at `mark`, and the log starts after it.
+    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
-        if position.index < self.log.last().index && matches!(self.source, Some((_, Epoch::ZERO))) {
-            self.promise(ballot::fence(self.promised)); // `handover`, invariant 3.
+        if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
+            self.promise(ballot::ceiling(self.promised)); // `handover`, invariant 3.
         }
         self.log.reset(position);
         self.io.reset(position.index);
@@ -176,35 +187,38 @@ impl Paxos {
         if mark.config_index > self.configuration().0 {
             self.connectivity.forget_knows();
         }
+
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
-        (self.decided, self.apply) = (position.index, Applying::new(position.index));
+        self.decided = position.index;
+        self.apply = Applying::new(position.index);
         assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");
         self.batch.reset = Some(position);
         self.batch.truncate_from = None;
-        self.batch.state = true;
+        self.batch.hard_state_changed = true;
         self.promise(position.epoch.max(self.promised));
         self.accept_ground_ballot();
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<PaxosMsg>) {
-        let (now, after) = (self.now, self.after_hard());
-        let (source, ballot) = self.source.unzip();
+        let now = self.now;
+        let after = self.after_hard_state();
+        let (source, ballot) = self.snapshot_source.unzip();
         let send_context = SendContext { cfg: &self.cfg, now, epoch: ballot.unwrap_or_default(), after };
         match event {
             SnapshotEvent::Taken(meta) => self.on_taken(meta, out),
             SnapshotEvent::Chunk { req, offset, data } => {
-                let leading = SendContext { epoch: self.promised, ..send_context };
-                let handing = SendContext { epoch: Epoch::ZERO, ..send_context };
+                let as_leader = SendContext { epoch: self.promised, ..send_context };
+                let as_handover = SendContext { epoch: Epoch::ZERO, ..send_context };
                 if let Some(Leader { peers, snapshots, .. }) = self.lead.as_deref_mut() {
                     let peers = peers.iter_mut().map(|(node, peer)| (*node, peer));
-                    snapshots.on_chunk_read(&leading, peers, (req, offset, data), out);
+                    snapshots.on_chunk_read(&as_leader, peers, req, offset, data, out);
                 } else if let Some(SnapshotHandover { recipients, snapshots }) = self.snapshot_handover.as_deref_mut() {
                     let recipients = recipients.iter_mut().map(|(node, recipient)| (*node, recipient));
-                    snapshots.on_chunk_read(&handing, recipients, (req, offset, data), out);
+                    snapshots.on_chunk_read(&as_handover, recipients, req, offset, data, out);
                 }
             }
             SnapshotEvent::Written { position, upto } => {
-                self.receiver.on_written(&send_context, source, (position, upto), out);
+                self.receiver.on_written(&send_context, source, position, upto, out);
             }
             SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
             SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, source, position, out),
@@ -212,10 +226,11 @@ impl Paxos {
     }
 
     fn on_taken(&mut self, meta: Option<SnapshotMeta>, out: &mut Effects<PaxosMsg>) {
-        let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.io.hard() };
-        let lead = self.lead.as_mut().map(|lead| &mut lead.snapshots);
-        match (lead.or(self.snapshot_handover.as_mut().map(|snapshot_handover| &mut snapshot_handover.snapshots)), meta)
-        {
+        let send_context =
+            SendContext { cfg: &self.cfg, now: self.now, epoch: self.promised, after: self.io.hard_state_write() };
+        let of_leader = self.lead.as_mut().map(|lead| &mut lead.snapshots);
+        let of_handover = self.snapshot_handover.as_mut().map(|handover| &mut handover.snapshots);
+        match (of_leader.or(of_handover), meta) {
             (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
             (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
             (None, None) => {}

@@ -4,7 +4,7 @@
 //!   configuration 1 ballots │stop-sign│ configuration 2 ballots ...
 //!   ────────────────────────┼─────────┼────────────────────────►
 //!                           │ decided by configuration 1
-//!                           └─ whoever knows: has promised and accepted ballot 2.0 (the ground of 2)
+//!                           └─ a replica that learns this promises and accepts 2.0, the ground of 2
 //! ```
 //! - Every change uses a stop-sign, even for a learner, so that the log alone determines the configuration number. It
 //!   costs one phase 1, during which proposals wait.
@@ -38,9 +38,11 @@ impl Paxos {
         &self.configs.at(self.decided).1
     }
 
-    /// Its number: one more than that of the ballot that wrote its stop-sign.
+    /// The number of the active configuration: one more than that of the ballot that wrote its stop-sign.
     pub(super) fn config_number(&self) -> u64 {
-        let (index, base) = (self.configs.at(self.decided).0, self.log.base());
+        let index = self.configs.at(self.decided).0;
+        let base = self.log.base();
+        // The stop-sign is released. The base is a later entry, whose ballot belongs to this configuration.
         if index < base.index {
             return ballot::config_of(base.epoch);
         }
@@ -102,12 +104,14 @@ impl Paxos {
     pub(super) fn note_stop_sign(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
-        self.batch.state = true;
+        self.batch.hard_state_changed = true;
     }
 
     /// Makes a leader track all members of the active configuration.
-    pub(super) fn follow_configuration(&mut self) {
-        let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
+    pub(super) fn track_members(&mut self) {
+        let me = self.cfg.node;
+        let now = self.now;
+        let last = self.log.last().index;
         let members = self.config().members();
         if let Some(lead) = self.lead.as_mut() {
             for node in members.into_iter().filter(|node| *node != me) {
@@ -116,12 +120,12 @@ impl Paxos {
         }
     }
 
-    /// A stop-sign is decided: the next configuration begins here.
+    /// Begins the next configuration after its stop-sign is decided.
     pub(super) fn on_stop_sign_decided(&mut self, out: &mut Effects<PaxosMsg>) {
         tracing::debug!(config = ?self.config(), "configuration change decided");
         match self.role {
             Role::Leader => self.broadcast_decide(out),
-            // Its ballot belongs to the configuration that ended. It campaigns again in this one.
+            // The candidate's ballot belongs to the configuration that ended. It campaigns again in the new one.
             Role::Candidate => self.become_follower(self.promised, None, out),
             _ => {}
         }
@@ -130,10 +134,11 @@ impl Paxos {
         if self.role != Role::Leader {
             return;
         }
+
         if let Some((id, _)) = self.change.take_if(|(_, at)| *at <= self.decided) {
             out.push(Effect::Admin { id, outcome: Ok(()) });
         }
-        if self.config().voters.contains(&self.cfg.node) && self.draw() {
+        if self.config().voters.contains(&self.cfg.node) && self.pick_ballot() {
             self.renew(out);
         } else {
             self.leave(out);
@@ -152,11 +157,11 @@ impl Paxos {
         self.lead = Some(lead);
     }
 
-    /// This leader is removed: it names a successor and steps down.
+    /// Steps down after this leader's removal, and asks a successor to campaign.
     fn leave(&mut self, out: &mut Effects<PaxosMsg>) {
         let ballot = self.promised;
         if let Some(node) = self.best_follower() {
-            self.send(node, Channel::Vote, PaxosMsg::Lead { ballot }, self.after_hard(), out);
+            self.send(node, Channel::Vote, PaxosMsg::Lead { ballot }, self.after_hard_state(), out);
         }
         tracing::debug!("stepping down: this replica is no longer a voter");
         self.become_follower(ballot, None, out);

@@ -1,18 +1,18 @@
-//! Multi-Paxos messages and their encoding.
+//! Multi-Paxos messages and their encoding: a kind byte, then the fields in little-endian order.
 //!
 //! | message | channel | named in | deviation |
 //! |--|--|--|--|
 //! | `BeatRequest`, `BeatReply` | heartbeat | Omni-Paxos 5.2 | the reply also says whether a leader is heard |
-//! | `Prepare` | vote | 1a; Sequence Paxos | `transfer` lifts the acceptors' promise of silence to that leader |
-//! | `Promise` | vote | 1b; Sequence Paxos | names its log, does not carry it: only the best is fetched |
+//! | `Prepare` | vote | 1a; Sequence Paxos | `transfer` ends the vote delay that the acceptors owe that leader |
+//! | `Promise` | vote | 1b; Sequence Paxos | identifies its log; only the best one is fetched |
 //! | `Pull`, `Suffix` | log | – | the fetch; the suffix travels once, in pieces, not with every promise |
 //! | `Pull` to a leader | log | – | a damaged log is repaired; the answer is an `Accept` |
 //! | `NotAccepted` | vote | Omni-Paxos 4 | also tells where a configuration ended |
 //! | `Missing`, `Decided` | log | Omni-Paxos 6.1 | decided entries, from any replica |
 //! | `Accept` | log | 2a; `AcceptSync`, `Accept` and `Decide` in one | names the entry before it, so that a lost frame is seen |
 //! | `Accepted` | log | 2b | says where the logs may agree, when they do not |
-//! | `Heartbeat` | heartbeat | – | the leader's own: rounds for reads and leases, and what is decided |
-//! | `Lead` | vote | – | "draw a ballot now": transfer, and a leader that its stop-sign removes |
+//! | `Heartbeat` | heartbeat | – | rounds for reads and leases; carries the decided index |
+//! | `Lead` | vote | – | for a transfer, and from a leader that is removed |
 //! | `ReadIndex` | heartbeat | – | |
 //! | `Offer`, `Chunk` | bulk | – | |
 //!
@@ -35,9 +35,9 @@ pub struct Accept {
     pub ballot: Epoch,
     /// The end of the log that the leader adopted. An acceptor that reaches it accepts the ballot.
     pub synced: Index,
-    /// What the acceptor must hold before the first entry.
+    /// The position before the first entry, which the acceptor's log must contain.
     pub prev: Position,
-    /// Known decided.
+    /// The leader's decided index.
     pub decided: Index,
     /// The last index that the acceptor acknowledged. A shorter log means that its disk lost data.
     pub matched: Index,
@@ -59,9 +59,9 @@ pub enum PaxosMsg {
     },
     /// The reply to a connectivity probe (`HBReply`).
     BeatReply {
-        /// The round it answers.
+        /// Copied from the request.
         round: RoundId,
-        /// The highest ballot it drew.
+        /// The highest ballot that the sender has picked.
         ballot: Epoch,
         /// The sender was quorum-connected in its last round.
         connected: bool,
@@ -77,17 +77,17 @@ pub enum PaxosMsg {
     /// Phase 1b: a durable promise, which describes the accepted log.
     Promise {
         ballot: Epoch,
-        /// The ballot whose log it accepted.
+        /// The ballot whose log the sender has accepted.
         accepted: Epoch,
-        /// The end of that log.
+        /// The end of the sender's log.
         last: Position,
     },
-    /// A higher ballot was promised here.
+    /// Reports the sender's promise, usually to refuse a lower ballot.
     NotAccepted {
         promised: Epoch,
-        /// That ballot has an active leader.
+        /// Whether the promised ballot has a known leader.
         led: bool,
-        /// A configuration ends here: all up to it is decided.
+        /// The sender's last decided stop-sign, or its log's base. Everything up to here is decided.
         stopped: Position,
     },
     /// Requests the decided entries after the sender's own.
@@ -95,11 +95,11 @@ pub enum PaxosMsg {
         /// The requester's last decided position.
         after: Position,
     },
-    /// Decided entries.
+    /// Decided entries, in reply to `Missing`.
     Decided {
         /// The position before the first entry.
         prev: Position,
-        /// Known decided at the sender.
+        /// The sender's decided index.
         decided: Index,
         /// Contiguous after `prev`.
         entries: Vec<Entry>,
@@ -120,11 +120,11 @@ pub enum PaxosMsg {
         /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
-    /// Phase 2a.
+    /// Phase 2a: replicates entries.
     Accept(Accept),
-    /// Phase 2b; what it confirms is durable.
+    /// Phase 2b: the response to an `Accept`. The entries that it acknowledges are durable.
     Accepted {
-        /// The ballot it accepts.
+        /// The leader's ballot.
         ballot: Epoch,
         outcome: AppendOutcome,
     },
@@ -132,9 +132,9 @@ pub enum PaxosMsg {
     Heartbeat {
         /// The leader's ballot.
         ballot: Epoch,
-        /// Known decided, and at most what the acceptor is known to hold.
+        /// The leader's decided index, capped at `matched`.
         decided: Index,
-        /// As in `Accept`.
+        /// The acceptor's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
     },
@@ -142,10 +142,10 @@ pub enum PaxosMsg {
     HeartbeatReply {
         /// The leader's ballot.
         ballot: Epoch,
-        /// The round it answers.
+        /// Copied from the request.
         round: RoundId,
         /// How long after this round the sender refuses other candidates.
-        silence: Nanos,
+        vote_delay: Nanos,
     },
     /// A follower requests a read index.
     ReadIndex { ctx: RoundId },
@@ -244,7 +244,9 @@ impl Wire for PaxosMsg {
             Self::Prepare { ballot, transfer } => {
                 put_head(buf, PREPARE, *ballot);
                 buf.put_u8(u8::from(transfer.is_some()));
-                transfer.iter().for_each(|requester| buf.put_u64_le(requester.0));
+                if let Some(requester) = transfer {
+                    buf.put_u64_le(requester.0);
+                }
             }
             Self::Promise { ballot, accepted, last } => {
                 put_head(buf, PROMISE, *ballot);
@@ -295,10 +297,10 @@ impl Wire for PaxosMsg {
                 buf.put_u64_le(matched.0);
                 put_round(buf, *round);
             }
-            Self::HeartbeatReply { ballot, round, silence } => {
+            Self::HeartbeatReply { ballot, round, vote_delay } => {
                 put_head(buf, HEARTBEAT_REPLY, *ballot);
                 put_round(buf, *round);
-                buf.put_u64_le(silence.0);
+                buf.put_u64_le(vote_delay.0);
             }
             Self::ReadIndex { ctx } => {
                 buf.put_u8(READ_INDEX);
@@ -338,12 +340,11 @@ impl Wire for PaxosMsg {
     }
 
     fn encoded_len(&self) -> usize {
-        SMALL_BYTES_MAX
-            + entries_len(self.entries())
-            + match self {
-                Self::Chunk { data, .. } => data.len(),
-                _ => 0,
-            }
+        let chunk_len = match self {
+            Self::Chunk { data, .. } => data.len(),
+            _ => 0,
+        };
+        SMALL_BYTES_MAX + entries_len(self.entries()) + chunk_len
     }
 
     fn into_entries(self) -> Option<Vec<Entry>> {
@@ -365,27 +366,35 @@ impl Wire for PaxosMsg {
                 connected: cursor.bool("connected")?,
                 led: cursor.bool("led")?,
             },
-            PREPARE => Self::Prepare {
-                ballot: cursor.epoch()?,
-                transfer: cursor.bool("transfer")?.then(|| cursor.epoch()).transpose()?,
-            },
+            PREPARE => {
+                let ballot = cursor.epoch()?;
+                let transfer = if cursor.bool("transfer")? { Some(cursor.epoch()?) } else { None };
+                Self::Prepare { ballot, transfer }
+            }
             PROMISE => Self::Promise { ballot: cursor.epoch()?, accepted: cursor.epoch()?, last: cursor.position()? },
             NOT_ACCEPTED => {
                 Self::NotAccepted { promised: cursor.epoch()?, led: cursor.bool("led")?, stopped: cursor.position()? }
             }
             MISSING => Self::Missing { after: cursor.position()? },
             DECIDED => {
-                let (prev, decided) = (cursor.position()?, cursor.index()?);
+                let prev = cursor.position()?;
+                let decided = cursor.index()?;
                 Self::Decided { prev, decided, entries: cursor.entries(prev, spare)? }
             }
             PULL => Self::Pull { ballot: cursor.epoch()?, after: cursor.position()? },
             SUFFIX => {
-                let (ballot, prev, last) = (cursor.epoch()?, cursor.position()?, cursor.position()?);
+                let ballot = cursor.epoch()?;
+                let prev = cursor.position()?;
+                let last = cursor.position()?;
                 Self::Suffix { ballot, prev, last, entries: cursor.entries(prev, spare)? }
             }
             ACCEPT => {
-                let (ballot, synced, prev) = (cursor.epoch()?, cursor.index()?, cursor.position()?);
-                let (decided, matched, probe) = (cursor.index()?, cursor.index()?, cursor.bool("probe")?);
+                let ballot = cursor.epoch()?;
+                let synced = cursor.index()?;
+                let prev = cursor.position()?;
+                let decided = cursor.index()?;
+                let matched = cursor.index()?;
+                let probe = cursor.bool("probe")?;
                 let entries = cursor.entries(prev, spare)?;
                 Self::Accept(Accept { ballot, synced, prev, decided, matched, probe, entries })
             }
@@ -400,9 +409,11 @@ impl Wire for PaxosMsg {
                 matched: cursor.index()?,
                 round: cursor.round()?,
             },
-            HEARTBEAT_REPLY => {
-                Self::HeartbeatReply { ballot: cursor.epoch()?, round: cursor.round()?, silence: Nanos(cursor.u64()?) }
-            }
+            HEARTBEAT_REPLY => Self::HeartbeatReply {
+                ballot: cursor.epoch()?,
+                round: cursor.round()?,
+                vote_delay: Nanos(cursor.u64()?),
+            },
             READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
             LEAD => Self::Lead { ballot: cursor.epoch()? },
@@ -490,7 +501,7 @@ mod tests {
                 7 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Matched(index) },
                 8 => PaxosMsg::Accepted { ballot, outcome: AppendOutcome::Rejected { prev: index, hint: last } },
                 9 => PaxosMsg::Heartbeat { ballot, decided: index, matched: index, round },
-                10 => PaxosMsg::HeartbeatReply { ballot, round, silence: Nanos(n) },
+                10 => PaxosMsg::HeartbeatReply { ballot, round, vote_delay: Nanos(n) },
                 11 => PaxosMsg::ReadIndex { ctx: round },
                 12 => PaxosMsg::ReadIndexReply { ctx: round, index },
                 13 => PaxosMsg::Lead { ballot },

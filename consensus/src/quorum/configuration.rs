@@ -1,4 +1,8 @@
-//! The members of a group, the changes to them, and which of them form a quorum.
+//! The members of a group ([`Configuration`]), the changes that can be requested ([`ConfigChange`]), and the log entry
+//! that records one ([`ConfigEntry`]).
+//!
+//! The protocols ask a configuration whether a set of nodes is a quorum. A *joint* configuration (Raft thesis 4.3) has
+//! two *halves*, the old voters and the new ones, and needs a quorum in each. The parent module has the counting rules.
 
 use std::collections::BTreeSet;
 
@@ -69,11 +73,11 @@ impl Configuration {
     /// Takes what [`Configuration::put`] wrote off the front of `bytes`. Counts are checked against the input length.
     pub(crate) fn take(bytes: &mut Bytes) -> Result<Self, WireError> {
         let mut config = Self::default();
-        let mut counted = false;
+        let mut has_quorum_system = false;
         for (n, set) in [&mut config.voters, &mut config.outgoing, &mut config.learners].into_iter().enumerate() {
             let mut count = bytes.try_get_u16_le().map_err(|_| WireError::Truncated)?;
             if n == 0 {
-                counted = count & QUORUMS_FOLLOW != 0;
+                has_quorum_system = count & QUORUMS_FOLLOW != 0;
                 count &= !QUORUMS_FOLLOW;
             } else if count & QUORUMS_FOLLOW != 0 {
                 // `put` could not encode so many members again.
@@ -91,7 +95,8 @@ impl Configuration {
                 set.insert(node);
             }
         }
-        if counted {
+
+        if has_quorum_system {
             config.quorums = Quorums::take(bytes)?;
         }
         Ok(config)
@@ -100,7 +105,7 @@ impl Configuration {
 
 // Quorums.
 impl Configuration {
-    /// The same members, counted by `system`.
+    /// Returns this configuration with the counting rules of `system`.
     #[must_use]
     pub fn with_quorums(self, system: QuorumSystem) -> Self {
         Self { quorums: Quorums::of(system), ..self }
@@ -112,8 +117,8 @@ impl Configuration {
         [Some(incoming), self.is_joint().then_some(outgoing)].into_iter().flatten()
     }
 
-    fn in_each_half(&self, holds: impl Fn(Half<'_>) -> bool) -> bool {
-        !self.voters.is_empty() && self.halves().all(holds)
+    fn in_each_half(&self, is_quorum: impl Fn(Half<'_>) -> bool) -> bool {
+        !self.voters.is_empty() && self.halves().all(is_quorum)
     }
 
     /// Whether the nodes selected by `has` can elect a leader (Raft's votes, Paxos' promises, Zab's discovery).
@@ -128,13 +133,13 @@ impl Configuration {
 
     /// Whether the nodes selected by `has` intersect every election quorum, as read rounds and leases require.
     pub fn is_read_quorum(&self, has: impl Fn(NodeId) -> bool) -> bool {
-        self.in_each_half(|half| half.outweighs(&has))
+        self.in_each_half(|half| half.has_commit_weight(&has))
     }
 
-    /// The largest index `i` for which the nodes that hold at least `i` are a commit quorum. O(n log n) for n voters,
-    /// without an allocation up to 8 a half.
-    pub fn commit_index(&self, held: impl Fn(NodeId) -> Index) -> Index {
-        self.halves().map(|half| half.commit_index(&held)).min().unwrap_or_default()
+    /// The largest index `i` for which the nodes that have `stored` at least `i` are a commit quorum. O(n log n) for n
+    /// voters, without an allocation up to 8 per half.
+    pub fn commit_index(&self, stored: impl Fn(NodeId) -> Index) -> Index {
+        self.halves().map(|half| half.commit_index(&stored)).min().unwrap_or_default()
     }
 
     /// Whether `node` is a witness: it receives and applies no commands and never leads. If it needs a snapshot, it
@@ -144,7 +149,8 @@ impl Configuration {
             && [self.quorums.incoming(), self.quorums.outgoing()].iter().any(|s| s.witnesses.contains(&node))
     }
 
-    /// A Paxos or Zab leader adopts the best log in its quorum, so every voter must be able to send payloads.
+    /// Rejects a configuration with witnesses. A Paxos or Zab leader adopts the best log in its quorum, so every voter
+    /// must be able to send payloads.
     #[cfg(any(feature = "paxos", feature = "zab"))]
     pub(crate) fn refuse_witnesses(&self) -> Result<(), QuorumError> {
         let none = self.quorums.incoming().witnesses.is_empty() && self.quorums.outgoing().witnesses.is_empty();
@@ -171,19 +177,24 @@ impl Configuration {
     pub fn settled(&self, mut next: Self) -> Result<Self, QuorumError> {
         debug_assert!(!self.is_joint(), "a joint configuration is left before the next change");
         let mut system = next.quorums.incoming().clone();
+        // Settings of unknown nodes stay, so that `validate` reports them.
         system.retain(|node| next.voters.contains(&node) || next.learners.contains(&node) || !self.contains(node));
         if next.outgoing.is_empty() && !self.is_step_to(&next.voters, &system) {
             next.outgoing = self.voters.clone();
         }
+
         let before = self.quorums.incoming();
         let stays = |node: &NodeId| next.voters.contains(node) || next.learners.contains(node);
-        let turned = |node: &NodeId| {
-            let (was, is) = (before.witnesses.contains(node), system.witnesses.contains(node));
+        // A full learner may still become a witness. A full voter may not, and a witness stays one.
+        let changes_kind = |node: &NodeId| {
+            let was = before.witnesses.contains(node);
+            let is = system.witnesses.contains(node);
             was != is && (was || self.voters.contains(node))
         };
-        if let Some(node) = self.members().into_iter().find(|node| stays(node) && turned(node)) {
+        if let Some(node) = self.members().into_iter().find(|node| stays(node) && changes_kind(node)) {
             return Err(QuorumError::WitnessFixed { node });
         }
+
         let outgoing = if next.is_joint() { before.clone() } else { QuorumSystem::default() };
         next.quorums = Quorums::new(system, outgoing);
         next.validate()?;
@@ -245,8 +256,8 @@ pub struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    /// The head of an entry of kind [`crate::EntryKind::Config`]: three sets, each `u16` count and `u64` ids, any non-default
-    /// quorum systems ([`Quorums::encode`]), then the context.
+    /// The head of an entry of kind [`crate::EntryKind::Config`]: three sets, each `u16` count and `u64` ids, any
+    /// non-default quorum systems ([`Quorums::encode`]), then the context.
     pub fn encode(&self) -> Bytes {
         let members = self.config.voters.len() + self.config.outgoing.len() + self.config.learners.len();
         let mut buf = BytesMut::with_capacity(6 + members * 8 + self.context.len());

@@ -25,8 +25,8 @@
 //! because the old half alone can elect a candidate that lacks the joint entry. Zones and payloads do not matter here.
 //! The round confirms the leader's own commit index, so it need not intersect other commit quorums.
 //!
-//! 1. Any two election quorums share a voter, and so do any election and any commit quorum: [`Configuration::validate`].
-//!    Two commit quorums need not.
+//! 1. Any two election quorums share a voter, and so do any election and any commit quorum:
+//!    [`Configuration::validate`]. Two commit quorums need not.
 //! 2. A superset of a quorum is a quorum.
 //! 3. A single-step change preserves invariant 1 across both configurations. It is used only between plain majorities
 //!    that differ by one voter, or if counting is unchanged. All other changes use joint consensus
@@ -84,6 +84,7 @@ impl QuorumSystem {
         self.election == 0 && self.commit == 0 && self.commit_zones == 0 && self.weights.is_empty()
     }
 
+    /// The nodes that have a setting of their own.
     fn names(&self) -> impl Iterator<Item = NodeId> {
         self.weights.keys().chain(self.zones.keys()).chain(&self.witnesses).copied()
     }
@@ -128,13 +129,16 @@ impl QuorumSystem {
             buf.put_u64_le(node.0);
             buf.put_u32_le(*weight);
         }
+
         put_count(buf, zones.len());
         for (node, zone) in zones {
             buf.put_u64_le(node.0);
             buf.put_u16_le(zone.0);
         }
         put_count(buf, witnesses.len());
-        witnesses.iter().for_each(|node| buf.put_u64_le(node.0));
+        for node in witnesses {
+            buf.put_u64_le(node.0);
+        }
     }
 
     fn take(bytes: &mut Bytes) -> Result<Self, WireError> {
@@ -150,6 +154,7 @@ impl QuorumSystem {
             let node = take_rising(bytes, &mut last)?;
             system.zones.insert(node, Zone(take_u16(bytes)?));
         }
+
         last = NodeId(0);
         for _ in 0..take_count(bytes, 8)? {
             system.witnesses.insert(take_rising(bytes, &mut last)?);
@@ -176,6 +181,7 @@ fn take_count(bytes: &mut Bytes, each: usize) -> Result<usize, WireError> {
     if bytes.len() < count * each { Err(WireError::Truncated) } else { Ok(count) }
 }
 
+/// Reads a node id, and checks that it is above `last`.
 fn take_rising(bytes: &mut Bytes, last: &mut NodeId) -> Result<NodeId, WireError> {
     let node = NodeId(bytes.try_get_u64_le().map_err(|_| WireError::Truncated)?);
     if node <= *last {
@@ -208,7 +214,7 @@ impl Quorums {
     }
 
     /// Whether both halves are the default.
-    pub const fn are_majorities(&self) -> bool {
+    pub(crate) const fn are_majorities(&self) -> bool {
         self.0.is_none()
     }
 
@@ -285,7 +291,7 @@ pub enum QuorumError {
     /// The full voters span too few zones.
     #[error("{wanted} zones are required, but the full voters span only {found}")]
     TooFewZones { wanted: u16, found: usize },
-    /// A weight of 0: make it a learner.
+    /// A voter has a weight of 0. Make it a learner instead.
     #[error("the weight of {node} must be at least 1")]
     Weightless { node: NodeId },
     /// The system names a node that is not in the configuration.
@@ -294,7 +300,7 @@ pub enum QuorumError {
     /// The protocol does not support witnesses. Use full voters or Raft.
     #[error("this protocol does not support witnesses")]
     Witnesses,
-    /// It would become a witness, or cease to be one. Add a fresh replica instead.
+    /// A member would become a witness, or cease to be one. Add a new replica instead.
     #[error("{node} cannot change between witness and full replica")]
     WitnessFixed { node: NodeId },
 }
@@ -336,37 +342,43 @@ impl Half<'_> {
         }
     }
 
+    /// Whether the nodes selected by `has` reach the election weight.
     fn elects(self, has: impl Fn(NodeId) -> bool) -> bool {
         self.weight_of(has) >= self.election()
     }
 
-    /// Whether the sizes alone would commit.
-    fn outweighs(self, has: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether the nodes selected by `has` reach the commit weight, regardless of zones and witnesses.
+    fn has_commit_weight(self, has: impl Fn(NodeId) -> bool) -> bool {
         self.weight_of(has) >= self.commit()
     }
 
+    /// Whether the nodes selected by `has` form a commit quorum.
     fn commits(self, has: impl Fn(NodeId) -> bool) -> bool {
         let system = self.system;
-        let holds = |node: NodeId| self.voters.contains(&node) && !system.witnesses.contains(&node) && has(node);
-        let payload = system.witnesses.is_empty() || self.voters.iter().any(|node| holds(*node));
-        let zones = system.commit_zones == 0 || self.zones_of(holds) >= usize::from(system.commit_zones);
-        payload && zones && self.outweighs(&has)
+        let has_payload = |node: NodeId| self.voters.contains(&node) && !system.witnesses.contains(&node) && has(node);
+        let has_full_voter = system.witnesses.is_empty() || self.voters.iter().any(|node| has_payload(*node));
+        let has_zones = system.commit_zones == 0 || self.zones_of(has_payload) >= usize::from(system.commit_zones);
+        has_full_voter && has_zones && self.has_commit_weight(&has)
     }
 
     /// Counts the zones of these voters. O(n²) in the voters that have one, without an allocation.
     fn zones_of(self, has: impl Fn(NodeId) -> bool) -> usize {
-        let those = || self.system.zones.iter().filter(|(node, _)| has(**node));
-        let is_first = |n: usize, zone: &Zone| !those().take(n).any(|(_, earlier)| earlier == zone);
-        those().enumerate().filter(|(n, (_, zone))| is_first(*n, zone)).count()
+        let selected = || self.system.zones.iter().filter(|(node, _)| has(**node));
+        let is_first = |n: usize, zone: &Zone| !selected().take(n).any(|(_, earlier)| earlier == zone);
+        selected().enumerate().filter(|(n, (_, zone))| is_first(*n, zone)).count()
     }
 
-    /// The largest index that a commit quorum holds.
-    fn commit_index(self, held: impl Fn(NodeId) -> Index) -> Index {
-        let (mut few, mut many) = ([Index::ZERO; FEW_VOTERS], Vec::new());
-        let indexes = self.voters.iter().map(|node| held(*node));
+    /// The largest index that a commit quorum has stored. `stored` gives each voter's index.
+    fn commit_index(self, stored: impl Fn(NodeId) -> Index) -> Index {
+        // This runs for every acknowledgement, so a usual number of voters is sorted on the stack.
+        let mut few = [Index::ZERO; FEW_VOTERS];
+        let mut many = Vec::new();
+        let indexes = self.voters.iter().map(|node| stored(*node));
         let sorted = match few.get_mut(..self.voters.len()) {
             Some(few) => {
-                few.iter_mut().zip(indexes).for_each(|(place, index)| *place = index);
+                for (slot, index) in few.iter_mut().zip(indexes) {
+                    *slot = index;
+                }
                 few
             }
             None => {
@@ -375,15 +387,16 @@ impl Half<'_> {
             }
         };
         sorted.sort_unstable();
+
         // Compare by address. An equal system built elsewhere takes the general path.
-        let above = if std::ptr::eq(self.system, &raw const MAJORITY) {
+        let committed_count = if std::ptr::eq(self.system, &raw const MAJORITY) {
             // All but the (count - 1) / 2 smallest reach this index, which is the smallest majority.
             sorted.len().div_ceil(2)
         } else {
             // The predicate is monotonic: logs are prefixes, and a superset of a quorum is a quorum.
-            sorted.partition_point(|index| self.commits(|node| held(node) >= *index))
+            sorted.partition_point(|index| self.commits(|node| stored(node) >= *index))
         };
-        above.checked_sub(1).and_then(|at| sorted.get(at)).copied().unwrap_or_default()
+        committed_count.checked_sub(1).and_then(|at| sorted.get(at)).copied().unwrap_or_default()
     }
 
     fn validate(self) -> Result<(), QuorumError> {
@@ -397,7 +410,10 @@ impl Half<'_> {
         if self.voters.is_subset(&system.witnesses) {
             return Err(QuorumError::NoPayload);
         }
-        let (election, commit, total) = (self.election(), self.commit(), self.total());
+
+        let election = self.election();
+        let commit = self.commit();
+        let total = self.total();
         if let Some(size) = [election, commit].into_iter().find(|size| *size > total) {
             return Err(QuorumError::Unreachable { size, total });
         }

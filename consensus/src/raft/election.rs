@@ -1,15 +1,16 @@
-//! Elections (thesis 3.4, 3.6.1; pre-vote 9.6; check-quorum and stickiness 6.2, 4.2.3).
+//! Leader election (thesis 3.4, 3.6.1), with pre-vote (9.6) and leader stickiness (4.2.3).
 //!
 //! ```text
-//!   Follower ──timeout──► PreCandidate ──quorum says "you could"──► Candidate ──quorum──► Leader
-//!      ▲  ▲                    │                                       │                   │
-//!      │  └──── TimeoutNow: straight to Candidate                      │                   │
-//!      └────────── newer term, a leader of this term, refused, no quorum heard ◄───────────┘
+//!   Follower ──timeout──► PreCandidate ──quorum of pre-votes──► Candidate ──quorum of votes──► Leader
+//!      ▲  │                     │                                ▲  │                            │
+//!      │  └─────────────────────┼──── TimeoutNow ────────────────┘  │                            │
+//!      └────────────────────────┴───────────────────────────────────┴────────────────────────────┘
+//!               a newer term, a leader of this term, too many refusals, or no quorum answers
 //! ```
-//! 1. One vote per term, durable before it is sent; one's own is counted only when durable.
+//! 1. A replica casts one vote per term, which is durable before it is sent. Its own vote counts only once durable.
 //! 2. Terms never decrease. Pre-vote changes neither term nor vote.
 //! 3. For the minimum election timeout after hearing a leader, a replica does not vote, even for itself, unless that
-//!    leader requests it.
+//!    leader requests it. This *vote delay* makes the leader's lease safe.
 
 use triune_storage::{Entry, Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -29,16 +30,16 @@ impl Raft {
         self.election.skip_min_timeout(self.now, &self.cfg);
     }
 
-    /// Whether this replica may campaign: a voter of the active configuration, or of the one before while the change
-    /// that removes it is not known committed (thesis 4.2.2: it may be the only one with the newest log). A witness
-    /// never does: it holds nothing to lead with.
+    /// Whether this replica may campaign. It must be a voter of the active configuration, or of the previous one while
+    /// its removal is uncommitted: it may be the only one with the newest log (thesis 4.2.2). A witness never
+    /// campaigns, because it has no payloads to replicate.
     pub(super) fn may_campaign(&self) -> bool {
         let me = self.cfg.node;
         let (index, config) = self.configs.latest();
-        let voter = self.config().is_voter(me);
-        let leaving = *index > self.commit && self.configs.previous().is_some_and(|old| old.is_voter(me));
-        let fit = self.holds_its_log() && !self.receiver.is_installing() && !config.is_witness(me);
-        (voter || leaving) && !config.voters.is_empty() && fit
+        let is_voter = self.config().is_voter(me);
+        let is_leaving = *index > self.commit && self.configs.previous().is_some_and(|old| old.is_voter(me));
+        let has_usable_log = self.is_log_intact() && !self.receiver.is_installing() && !config.is_witness(me);
+        (is_voter || is_leaving) && !config.voters.is_empty() && has_usable_log
     }
 
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<RaftMsg>) {
@@ -50,6 +51,7 @@ impl Raft {
             self.election.set(promised);
             return;
         }
+
         self.log_election_timeout();
         self.restart_election_timer();
         if self.may_campaign() {
@@ -81,6 +83,7 @@ impl Raft {
         }
     }
 
+    /// The voters that refused this campaign.
     fn refusers(&self) -> Vec<NodeId> {
         explain::voters(self.config(), |node| self.votes.get(&node) == Some(&false))
     }
@@ -97,6 +100,8 @@ impl Raft {
         }
     }
 
+    /// Asks the voters whether they would elect this replica. The term stays, so a replica that cannot win does not
+    /// depose a working leader (thesis 9.6).
     fn become_pre_candidate(&mut self, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         self.asleep = false;
@@ -110,9 +115,10 @@ impl Raft {
             return;
         }
         let msg = RaftMsg::PreVote { term: self.term.next(), last: self.log.last() };
-        self.ask_voters(&msg, self.io.hard(), out);
+        self.ask_voters(&msg, self.io.hard_state_write(), out);
     }
 
+    /// Begins a new term and requests votes. `transfer` is set if the leader asked for it with `TimeoutNow`.
     pub(super) fn become_candidate(&mut self, transfer: bool, out: &mut Effects<RaftMsg>) {
         assert_ne!(self.role, Role::Leader, "a leader does not campaign");
         debug_assert!(transfer || !self.is_sticky(), "a candidate promised a leader its silence");
@@ -122,10 +128,11 @@ impl Raft {
         self.term = self.term.next();
         tracing::debug!(term = ?self.term, last = ?self.log.last(), transfer, "campaigning: requesting votes");
         self.vote = Some(self.cfg.node);
-        self.batch.state = true;
+        self.batch.hard_state_changed = true;
         self.votes.clear();
+
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.silence = Nanos::ZERO;
+        self.vote_delay = Nanos::ZERO;
         self.restart_election_timer();
         // Both the term and the end of the log it names must be durable here: after a crash this replica could
         // otherwise win with a shorter log than its voters were shown.
@@ -135,6 +142,7 @@ impl Raft {
             after = IoSeq::NONE;
             self.self_vote = IoSeq::NONE;
         }
+
         let msg = RaftMsg::Vote { term: self.term, last: self.log.last(), transfer };
         self.ask_voters(&msg, after, out);
         self.count_own_vote(out);
@@ -156,16 +164,19 @@ impl Raft {
         }
     }
 
+    /// Whether an election quorum has granted this campaign.
     fn won(&self) -> bool {
         let granted = |node: NodeId| self.votes.get(&node) == Some(&true);
         self.config().is_election_quorum(granted)
             || has_bug!(self.cfg, CommitSizeElects) && self.config().is_read_quorum(granted)
     }
 
+    /// Whether so many voters have refused that the others cannot form an election quorum.
     fn lost(&self) -> bool {
         !self.config().is_election_quorum(|node| self.votes.get(&node) != Some(&false))
     }
 
+    /// Moves on to the next role if the campaign is won or lost.
     fn count_votes(&mut self, out: &mut Effects<RaftMsg>) {
         match self.role {
             Role::PreCandidate if self.won() => self.become_candidate(false, out),
@@ -178,6 +189,7 @@ impl Raft {
         }
     }
 
+    /// Takes over after winning the election: tracks all members, appends the barrier and sends the first heartbeat.
     fn become_leader(&mut self, out: &mut Effects<RaftMsg>) {
         assert_eq!(self.role, Role::Candidate, "only a candidate becomes leader");
         assert!(self.won(), "a leader has the votes of a quorum");
@@ -187,17 +199,17 @@ impl Raft {
         self.votes.clear();
         self.receiver.drop_partial(out);
         self.lead = Some(Box::new(Leader::new(self.log.last().index.next(), self.now)));
-        self.follow_configuration();
+        self.track_members();
         // The barrier: nothing of an older term commits before an entry of this one does (thesis 3.6.2, 6.4).
         let position = Position { epoch: self.term, index: self.log.last().index.next() };
         self.append(Entry { position, kind: EntryKind::Barrier as u8, ..Entry::default() });
         self.transfer.settle(self.leader, out);
-        self.reads.adopt();
+        self.reads.requeue();
         self.broadcast_heartbeat(out);
         self.advance_commit(out);
     }
 
-    /// Steps down or follows. `term` is at least ours.
+    /// Becomes a follower in `term`, which is at least the current one. `leader` is its leader, if known.
     pub(super) fn become_follower(&mut self, term: Epoch, leader: Option<NodeId>, out: &mut Effects<RaftMsg>) {
         assert!(term >= self.term, "terms never go back");
         if term > self.term && self.role != Role::Follower {
@@ -209,11 +221,12 @@ impl Raft {
         if term > self.term {
             self.term = term;
             self.vote = None;
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
             // Saves a separate write when the new leader is first heard.
-            self.promise_silence();
+            self.persist_vote_delay();
             self.leader = None;
         }
+
         if self.role != Role::Follower {
             self.restart_election_timer();
             self.role = Role::Follower;
@@ -223,6 +236,7 @@ impl Raft {
         if let Some(lead) = self.lead.take() {
             self.resign(*lead, out);
         }
+
         if leader.is_some() && self.leader != leader {
             assert!(self.leader.is_none(), "R1: two leaders in one term");
             self.leader = leader;
@@ -232,10 +246,10 @@ impl Raft {
 
     /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
     /// promise.
-    pub(super) fn promise_silence(&mut self) {
-        if self.silence < self.cfg.election_min {
-            self.silence = self.cfg.election_min;
-            self.batch.state = true;
+    pub(super) fn persist_vote_delay(&mut self) {
+        if self.vote_delay < self.cfg.election_min {
+            self.vote_delay = self.cfg.election_min;
+            self.batch.hard_state_changed = true;
         }
     }
 
@@ -247,13 +261,16 @@ impl Raft {
             || self.leader_heard_at.is_some_and(|at| self.now.since(at) < self.cfg.election_min)
     }
 
-    /// Moves to a message's newer term if required. Returns whether to process the message.
-    pub(super) fn meet_newer_term(&mut self, from: NodeId, msg: &RaftMsg, out: &mut Effects<RaftMsg>) -> bool {
+    /// Moves to a message's newer term if required (thesis 3.3). Returns whether to process the message.
+    pub(super) fn adopt_newer_term(&mut self, from: NodeId, msg: &RaftMsg, out: &mut Effects<RaftMsg>) -> bool {
         let Some(term) = msg.term().filter(|term| *term > self.term) else {
             return true;
         };
+
         match msg {
+            // These carry a term that has not begun.
             RaftMsg::PreVote { .. } | RaftMsg::PreVoteReply { granted: true, .. } => true,
+            // Adopting the term would depose a leader that is still heard (thesis 4.2.3).
             RaftMsg::Vote { transfer: false, .. } if self.is_sticky() => {
                 tracing::debug!(candidate = %from, ?term, reason = explain::LEADER_ACTIVE, "vote refused");
                 false
@@ -269,9 +286,11 @@ impl Raft {
         }
     }
 
+    /// Answers a pre-vote by the rules of a real vote, but changes no state (thesis 9.6).
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
-        let whole = self.holds_its_log() || has_bug!(self.cfg, HoleVotes);
-        let granted = term > self.term && !self.is_sticky() && last >= self.log.last() && whole;
+        let is_intact = self.is_log_intact() || has_bug!(self.cfg, HoleVotes);
+        let is_up_to_date = last >= self.log.last();
+        let granted = term > self.term && !self.is_sticky() && is_up_to_date && is_intact;
         if granted {
             tracing::debug!(candidate = %from, ?term, "pre-vote granted");
         } else {
@@ -282,18 +301,20 @@ impl Raft {
             );
         }
         let term = if granted { term } else { self.term };
-        self.send(from, Channel::Vote, RaftMsg::PreVoteReply { term, granted }, self.after_hard(), out);
-        self.hand_to_candidate(from, last, out);
+        self.send(from, Channel::Vote, RaftMsg::PreVoteReply { term, granted }, self.after_hard_state(), out);
+        self.send_suffix_to_candidate(from, last, out);
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Epoch, granted: bool, out: &mut Effects<RaftMsg>) {
-        let ours = if granted { self.term.next() } else { self.term };
-        if self.role == Role::PreCandidate && term == ours {
+        // A grant echoes the term that was asked for. A refusal carries the voter's own term.
+        let expected = if granted { self.term.next() } else { self.term };
+        if self.role == Role::PreCandidate && term == expected {
             self.votes.insert(from, granted);
             self.count_votes(out);
         }
     }
 
+    /// Answers `RequestVote` (thesis 3.4). The reply waits until the vote is durable.
     pub(super) fn on_vote(
         &mut self,
         from: NodeId,
@@ -302,14 +323,17 @@ impl Raft {
         transfer: bool,
         out: &mut Effects<RaftMsg>,
     ) {
-        let free = self.vote.is_none_or(|node| node == from) && self.leader.is_none();
+        let has_free_vote = self.vote.is_none_or(|node| node == from) && self.leader.is_none();
         let promised = self.is_sticky() && !transfer;
-        let whole = self.holds_its_log() || has_bug!(self.cfg, HoleVotes);
-        let granted = term == self.term && free && !promised && last >= self.log.last() && whole;
+        // A damaged log looks shorter than it was, so its vote could elect a leader without a committed entry.
+        let is_intact = self.is_log_intact() || has_bug!(self.cfg, HoleVotes);
+        // The election restriction (thesis 3.6.1). Positions compare by term first, then by index.
+        let is_up_to_date = last >= self.log.last();
+        let granted = term == self.term && has_free_vote && !promised && is_up_to_date && is_intact;
         if granted {
             if self.vote.is_none() {
                 self.vote = Some(from);
-                self.batch.state = true;
+                self.batch.hard_state_changed = true;
             }
             self.restart_election_timer();
             tracing::debug!(candidate = %from, ?term, "vote granted");
@@ -320,9 +344,10 @@ impl Raft {
                 "vote refused"
             );
         }
-        let after = if has_bug!(self.cfg, VoteBeforeDurable) { IoSeq::NONE } else { self.after_hard() };
+
+        let after = if has_bug!(self.cfg, VoteBeforeDurable) { IoSeq::NONE } else { self.after_hard_state() };
         self.send(from, Channel::Vote, RaftMsg::VoteReply { term: self.term, granted }, after, out);
-        self.hand_to_candidate(from, last, out);
+        self.send_suffix_to_candidate(from, last, out);
     }
 
     pub(super) fn on_vote_reply(&mut self, from: NodeId, term: Epoch, granted: bool, out: &mut Effects<RaftMsg>) {

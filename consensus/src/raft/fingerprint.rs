@@ -1,11 +1,12 @@
 //! Hashes Raft replicas, messages and hard states for exhaustive search.
+//!
+//! The search explores a state only once, so the hash must cover every field that affects later steps. `parts::hash`
+//! has the rules.
 
 use std::mem::take;
 
-#[cfg(feature = "check")]
 use bytes::Bytes;
 
-#[cfg(feature = "check")]
 use super::hard_state::HardState;
 use super::wire::RaftMsg;
 use super::{Leader, Raft};
@@ -22,7 +23,7 @@ impl Hashed for Raft {
             leader,
             leader_heard_at,
             no_vote_before,
-            silence,
+            vote_delay,
             election: _,
             asleep,
             votes,
@@ -38,7 +39,7 @@ impl Hashed for Raft {
             reads,
             transfer,
             receiver,
-            handing,
+            suffix_fetch,
             repair,
             stopped,
             amnesia,
@@ -55,7 +56,7 @@ impl Hashed for Raft {
         let heard_at = leader_heard_at.filter(|at| hash.since(*at) < cfg.election_min);
         hash.option(heard_at, StateHash::age);
         hash.until(*no_vote_before);
-        hash.number(silence.0);
+        hash.number(vote_delay.0);
         hash.by_node(votes, |hash, granted| hash.flag(*granted));
         hash.write(*self_vote);
         log.hash_into(hash);
@@ -68,7 +69,7 @@ impl Hashed for Raft {
         reads.hash_into(hash);
         transfer.hash_into(hash);
         receiver.hash_into(hash);
-        hash.option(*handing, |hash, handing| handing.hash_into(hash));
+        hash.option(*suffix_fetch, |hash, suffix_fetch| suffix_fetch.hash_into(hash));
         hash.option(repair.as_ref(), |hash, repair| repair.hash_into(hash));
         hash.flag(*stopped);
         hash.flag(*amnesia);
@@ -88,7 +89,7 @@ impl Leader {
             lease_void,
             snapshots,
             active,
-            idle_beats,
+            idle_heartbeats,
             awake_at,
         } = self;
         hash.by_node(peers, |hash, peer| peer.hash_into(hash));
@@ -101,7 +102,7 @@ impl Leader {
         });
         hash.flag(*lease_void);
         hash.flag(*active);
-        hash.number(u64::from(*idle_beats));
+        hash.number(u64::from(*idle_heartbeats));
         hash.age(*awake_at);
         snapshots.hash_into(hash);
     }
@@ -121,15 +122,14 @@ impl Hashed for RaftMsg {
 }
 
 /// Hashes an encoded hard state.
-#[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(state: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(state.clone()) {
-        Ok(HardState { term, vote, commit, silence, repair, configs }) => {
+        Ok(HardState { term, vote, commit, vote_delay, repair, configs }) => {
             hash.index(repair);
             hash.epoch(term);
             hash.option(vote, StateHash::node);
             hash.index(commit);
-            hash.number(silence.0);
+            hash.number(vote_delay.0);
             hash.configs(&configs);
         }
         Err(_) => hash.bytes(state),

@@ -1,27 +1,39 @@
-//! The Raft hard state for forcing a single-member cluster. See `parts::force`.
+//! Disaster recovery for Raft: turns a stopped replica into a single-member cluster after its quorum is lost.
+//!
+//! `parts::force` builds the write. This file supplies Raft's hard state: the replica has voted for itself in a new
+//! term, and has committed its whole log.
 
 use bytes::Bytes;
 use triune_storage::Index;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::hard_state::HardState;
-pub use crate::parts::Forced;
-use crate::parts::{Known, force};
+use crate::parts::{Forced, PriorState, force};
 use crate::{RecoverError, Recovered};
 
-/// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
+/// Makes `node` the only voter of `group`, given the contents of a stopped replica's disk. `context` goes into the new
+/// configuration entry.
+///
+/// Use it only when the old quorum is permanently lost. The caller makes the returned write durable.
 ///
 /// # Errors
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
-    let known = |bytes| {
+    let decode_state = |bytes| {
         let HardState { term, commit, repair, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: term, committed: commit, held: repair, configs })
+        Ok(PriorState { epoch: term, committed: commit, repair_target: repair, configs })
     };
-    force(group, from, node, context, known, |at, configs| {
-        let (term, vote, commit) = (at.epoch, Some(node), at.index);
+    force(group, from, node, context, decode_state, |at, configs| {
         // Promises to the old cluster's leader no longer apply.
-        HardState { term, vote, commit, silence: Nanos::ZERO, repair: Index::ZERO, configs }.encode()
+        HardState {
+            term: at.epoch,
+            vote: Some(node),
+            commit: at.index,
+            vote_delay: Nanos::ZERO,
+            repair: Index::ZERO,
+            configs,
+        }
+        .encode()
     })
 }
 
@@ -49,7 +61,7 @@ mod tests {
             term: Epoch(4),
             vote: Some(NodeId(2)),
             commit: Index(6),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs,
         };

@@ -1,19 +1,19 @@
-//! Log transfer outside normal leader replication. Not in the thesis.
+//! Log transfer outside normal replication, for pulls and repairs. This is not in the thesis.
 //!
-//! **The pull rule.** A voter that refuses a candidate for its older log hands it the entries it lacks, terms unchanged.
-//! Without it a group is stuck where the one replica that is connected to a quorum holds an older log than those around
-//! it (the constrained topology of Omni-Paxos, EuroSys 2023, 2).
+//! **Pull.** A voter that refuses a candidate because of its older log sends it the missing entries, with their
+//! original terms. Without this, a group is stuck if the only replica that reaches a quorum has an older log than its
+//! peers (the constrained election of Omni-Paxos, EuroSys 2023, section 2).
 //!
 //! ```text
 //!   candidate                                      voter with the newer log
-//!   PreVote or Vote (its last) ───────────────►    last is older: no
-//!                              ◄───────────────    Suffix: entries behind where both can agree, and its own last
-//!   stands no more; takes them as a follower would
-//!   SuffixAsk (its last)       ───────────────►    while the voter's last is newer still, one message at a time
+//!   PreVote or Vote (its last) ───────────────►    refuses, because the candidate's log is older
+//!                              ◄───────────────    Suffix: the entries after the last possible match
+//!   stops campaigning, appends them
+//!   SuffixAsk (its last)       ───────────────►    one message at a time, while the voter's log is newer
 //!                              ◄───────────────    Suffix
-//!   holds all of it: stands in a new term
+//!   has all entries: campaigns in a new term
 //! ```
-//! **Repair.** A replica whose disk lost entries asks its leader for them by the same two messages (`repair`).
+//! **Repair.** A replica with a damaged log asks its leader for entries with the same two messages (see `repair`).
 //!
 //! 1. Only a replica without a known leader pulls. A follower that hears its leader does not serve pulls.
 //! 2. Only a more up-to-date log (3.6.1) is pulled. It is a prefix of the log of its last term's leader, which by
@@ -27,8 +27,19 @@ use triune_storage::{Entry, Epoch, Position};
 use triune_transport::{Channel, NodeId};
 
 use super::{Raft, wire::RaftMsg};
-use crate::parts::{StateHash, has_bug};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::has_bug;
 use crate::{Effect, Effects, FetchId, Role};
+
+/// The fields of a received [`RaftMsg::Suffix`].
+pub(super) struct Suffix {
+    pub(super) term: Epoch,
+    pub(super) last: Position,
+    pub(super) ctx: u64,
+    pub(super) prev: Position,
+    pub(super) entries: Vec<Entry>,
+}
 
 /// A pending disk read for a peer that requested entries.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +51,7 @@ pub(super) struct SuffixFetch {
     prev: Position,
 }
 
+#[cfg(feature = "check")]
 impl SuffixFetch {
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         // The recipient identifies it, because only one read is pending.
@@ -50,15 +62,15 @@ impl SuffixFetch {
     }
 }
 
-/// The context of unsolicited entries, and of those that a candidate requests.
-const PULLED: u64 = 0;
+/// The `ctx` of a pull. A repair uses the boot of the requesting replica instead.
+const PULL_CTX: u64 = 0;
 
 // The sender.
 impl Raft {
     /// Sends missing entries to a refused candidate whose log, ending at `last`, is older than ours.
-    pub(super) fn hand_to_candidate(&mut self, to: NodeId, last: Position, out: &mut Effects<RaftMsg>) {
-        if self.is_newer_than(last) && self.may_hand_over(to) {
-            self.hand_over(to, last, PULLED, out);
+    pub(super) fn send_suffix_to_candidate(&mut self, to: NodeId, last: Position, out: &mut Effects<RaftMsg>) {
+        if self.is_newer_than(last) && self.may_serve_pull(to) {
+            self.serve_suffix(to, last, PULL_CTX, out);
         }
     }
 
@@ -67,20 +79,22 @@ impl Raft {
     }
 
     /// Whether to help a candidate: there is no active leader, and both replicas are voters.
-    fn may_hand_over(&self, to: NodeId) -> bool {
-        let (me, config) = (self.cfg.node, self.config());
+    fn may_serve_pull(&self, to: NodeId) -> bool {
+        let me = self.cfg.node;
+        let config = self.config();
         !self.is_sticky()
-            && self.holds_its_log()
+            && self.is_log_intact()
             && config.is_voter(to)
             && !config.is_witness(me)
             && config.is_voter(me)
     }
 
+    /// Answers a request for the entries after `at`: as a leader for a repair, otherwise for a pull.
     pub(super) fn on_suffix_ask(&mut self, from: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
         let base = self.log.base().index;
         let Some(lead) = self.lead.as_mut() else {
-            if ctx == PULLED && self.is_newer_than(at) && self.may_hand_over(from) {
-                self.hand_over(from, at, ctx, out);
+            if ctx == PULL_CTX && self.is_newer_than(at) && self.may_serve_pull(from) {
+                self.serve_suffix(from, at, ctx, out);
             }
             return;
         };
@@ -91,18 +105,19 @@ impl Raft {
         if at.index < base {
             peer.need_snapshot(at.index);
         } else {
-            self.hand_over(from, at, ctx, out);
+            self.serve_suffix(from, at, ctx, out);
         }
     }
 
     /// Sends the entries after the last position where a log ending at `at` may agree with ours, unless they are
     /// released.
-    fn hand_over(&mut self, to: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
+    fn serve_suffix(&mut self, to: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
         if at.index < self.log.base().index {
             return;
         }
         let prev = self.log.last_at_most(at.index, at.epoch);
-        let (first, last) = (prev.index.next(), self.log.last().index);
+        let first = prev.index.next();
+        let last = self.log.last().index;
         let mut entries = out.spare_entries();
         if first > last || self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
             self.send_suffix(to, ctx, prev, entries, out);
@@ -110,7 +125,7 @@ impl Raft {
         }
         out.recycle(entries);
         let req = self.fetches.next();
-        self.handing = Some(SuffixFetch { req, to, ctx, prev });
+        self.suffix_fetch = Some(SuffixFetch { req, to, ctx, prev });
         let last = self.log.cache_first().prev();
         out.push(Effect::Fetch { req, first, last, bytes_max: self.cfg.append_bytes_max });
     }
@@ -118,21 +133,25 @@ impl Raft {
     fn send_suffix(&self, to: NodeId, ctx: u64, prev: Position, mut entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         self.withhold(to, &mut entries);
         let msg = RaftMsg::Suffix { term: self.term, last: self.log.last(), ctx, prev, entries };
-        self.send(to, Channel::Log, msg, self.after_hard(), out);
+        self.send(to, Channel::Log, msg, self.after_hard_state(), out);
     }
 
-    /// Returns whether the fetched entries were for a handover. The peer requests stale ones again.
-    pub(super) fn on_handed(
+    /// Sends fetched entries to the peer that requested a suffix. Returns false, and leaves `entries` alone, if they
+    /// were fetched for another purpose. Stale entries are dropped, and the peer asks again.
+    pub(super) fn on_suffix_fetched(
         &mut self,
         req: FetchId,
         entries: &mut Option<Vec<Entry>>,
         out: &mut Effects<RaftMsg>,
     ) -> bool {
-        let Some(SuffixFetch { to, ctx, prev, .. }) = self.handing.take_if(|handing| handing.req == req) else {
+        let Some(SuffixFetch { to, ctx, prev, .. }) = self.suffix_fetch.take_if(|suffix_fetch| suffix_fetch.req == req)
+        else {
             return false;
         };
-        let held = |entries: &Vec<Entry>| self.log.matches(prev) && self.log.confirms(prev.index.next(), entries);
-        if let Some(entries) = entries.take().filter(held) {
+        if let Some(entries) = entries.take()
+            && self.log.matches(prev)
+            && self.log.confirms(prev.index.next(), &entries)
+        {
             self.send_suffix(to, ctx, prev, entries, out);
         }
         true
@@ -141,56 +160,55 @@ impl Raft {
 
 // The receiver.
 impl Raft {
-    /// Whether the log still holds every acknowledged entry.
-    pub(super) const fn holds_its_log(&self) -> bool {
+    /// Whether the log still contains every entry that this replica has acknowledged.
+    pub(super) const fn is_log_intact(&self) -> bool {
         self.repair.is_none() && !self.amnesia
     }
 
-    pub(super) fn on_suffix(
-        &mut self,
-        from: NodeId,
-        (term, last): (Epoch, Position),
-        ctx: u64,
-        prev: Position,
-        entries: Vec<Entry>,
-        out: &mut Effects<RaftMsg>,
-    ) {
+    pub(super) fn on_suffix(&mut self, from: NodeId, suffix: Suffix, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
-            self.on_repair_suffix(from, (term, last), ctx, prev, entries, out);
-        } else if self.may_pull(from, last) {
-            self.pull(from, last, prev, entries, out);
+            self.on_repair_suffix(from, suffix, out);
+        } else if self.may_pull(from, suffix.last) {
+            self.pull(from, suffix.last, suffix.prev, suffix.entries, out);
         }
     }
 
+    /// Whether to copy from a peer whose log ends at `last` (invariants 1 and 2).
     fn may_pull(&self, from: NodeId, last: Position) -> bool {
-        let newer = last > self.log.last();
-        let alone = self.leader.is_none() && self.role != Role::Leader;
-        (alone && newer || has_bug!(self.cfg, LeaderPulls)) && self.may_campaign() && self.config().is_voter(from)
+        let is_newer = last > self.log.last();
+        let is_leaderless = self.leader.is_none() && self.role != Role::Leader;
+        let is_useful = (is_leaderless && is_newer) || has_bug!(self.cfg, LeaderPulls);
+        is_useful && self.may_campaign() && self.config().is_voter(from)
     }
 
+    /// Appends one piece of a peer's newer log, then asks for the next piece or campaigns.
     fn pull(&mut self, from: NodeId, last: Position, prev: Position, entries: Vec<Entry>, out: &mut Effects<RaftMsg>) {
         if !self.log.matches(prev) {
-            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULLED, out);
+            self.ask_for_suffix(from, self.log.last_at_most(prev.index, prev.epoch), PULL_CTX, out);
             return;
         }
+
         let new = self.log.known(&entries);
-        let cuts = entries.get(new).is_some_and(|entry| entry.position.index <= self.log.last().index);
-        let term = if cuts { self.term.next() } else { self.term };
+        let truncates = entries.get(new).is_some_and(|entry| entry.position.index <= self.log.last().index);
+        // A truncation needs a new term (invariant 4).
+        let term = if truncates { self.term.next() } else { self.term };
         tracing::debug!(peer = %from, ?last, "copying a newer log from a peer before campaigning");
         self.become_follower(term, None, out);
-        if !self.take_entries(entries) {
+        if !self.append_received(entries) {
             return;
         }
+
         if self.log.last() < last {
             self.restart_election_timer();
-            self.ask_for_suffix(from, self.log.last(), PULLED, out);
+            self.ask_for_suffix(from, self.log.last(), PULL_CTX, out);
         } else {
+            // The copy is complete, so campaign at once.
             self.election.set(self.now);
         }
     }
 
     pub(super) fn ask_for_suffix(&self, of: NodeId, at: Position, ctx: u64, out: &mut Effects<RaftMsg>) {
         let msg = RaftMsg::SuffixAsk { term: self.term, at, ctx };
-        self.send(of, Channel::Log, msg, self.after_hard(), out);
+        self.send(of, Channel::Log, msg, self.after_hard_state(), out);
     }
 }

@@ -21,7 +21,7 @@ pub(super) struct HardState {
     /// A lower bound on the commit index.
     pub(super) commit: Index,
     /// How long to refuse votes after a restart, to protect a leader's lease.
-    pub(super) silence: Nanos,
+    pub(super) vote_delay: Nanos,
     /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
@@ -30,7 +30,7 @@ pub(super) struct HardState {
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
         let vote = self.vote.map_or(0, |node| node.0);
-        FORMAT.encode(&[self.term.0, vote, self.commit.0, self.silence.0], self.repair, &self.configs)
+        FORMAT.encode(&[self.term.0, vote, self.commit.0, self.vote_delay.0], self.repair, &self.configs)
     }
 
     pub(super) fn decode(bytes: Bytes) -> Result<Self, RecoverError> {
@@ -41,10 +41,10 @@ impl HardState {
         let term = cursor.epoch()?;
         let vote = Some(NodeId(cursor.u64()?)).filter(|node| node.0 != 0);
         let commit = Index(cursor.u64()?);
-        let silence = Nanos(cursor.u64()?);
+        let vote_delay = Nanos(cursor.u64()?);
         let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
-        Ok(Self { term, vote, commit, silence, repair, configs })
+        Ok(Self { term, vote, commit, vote_delay, repair, configs })
     }
 }
 
@@ -63,7 +63,7 @@ mod tests {
             term: Epoch(7),
             vote: Some(NodeId(3)),
             commit: Index(40),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index(0),
             configs: vec![(Index(0), Configuration::of([NodeId(1)])), (Index(41), joint)],
         }

@@ -3,7 +3,7 @@
 //! 1. A configuration is active as soon as it is appended, even if uncommitted. A truncation reverts it.
 //! 2. At most one configuration is uncommitted, and none is proposed before this leader committed in its own term
 //!    (the 2015 single-server bug).
-//! 3. While joint, both halves decide everything; when the joint entry commits, the leader leaves it by itself.
+//! 3. In a joint configuration, both halves must agree. When it commits, the leader appends the final one by itself.
 //! 4. A removal or quorum change is appended only if the reachable voters could commit it. It takes effect at append,
 //!    so it would otherwise stop the group.
 //! 5. A removed replica receives the log up to and including the commit of its removal.
@@ -71,11 +71,11 @@ impl Raft {
     pub(super) fn adopt_config(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
-        self.batch.state = true;
-        self.follow_configuration();
+        self.batch.hard_state_changed = true;
+        self.track_members();
     }
 
-    /// If `to` is a witness, strips the commands that follow the configuration that made it one.
+    /// Replaces commands with empty entries if `to` is a witness. Commands from before it became one stay whole.
     pub(super) fn withhold(&self, to: NodeId, entries: &mut [Entry]) {
         if !self.config().is_witness(to) {
             return;
@@ -89,8 +89,10 @@ impl Raft {
     }
 
     /// Makes a leader track all members, including removed ones until their removal commits.
-    pub(super) fn follow_configuration(&mut self) {
-        let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
+    pub(super) fn track_members(&mut self) {
+        let me = self.cfg.node;
+        let now = self.now;
+        let last = self.log.last().index;
         let (index, config) = self.configs.latest();
         let mut members: BTreeSet<NodeId> = config.members();
         members.extend(self.config().members());
@@ -99,6 +101,7 @@ impl Raft {
         {
             members.extend(old.members());
         }
+
         if let Some(lead) = self.lead.as_mut() {
             // Probe a new peer with the last entry, because the next one may not come soon.
             let known = if last < lead.first { last } else { last.prev() };
@@ -112,24 +115,31 @@ impl Raft {
     /// After a configuration commits: leaves a joint one, answers the request, and steps down if removed.
     pub(super) fn on_config_committed(&mut self, out: &mut Effects<RaftMsg>) {
         self.notify_removed(out);
-        self.follow_configuration();
+        self.track_members();
         let (index, config) = self.configs.latest();
-        let (index, joint, voter) = (*index, config.is_joint(), config.is_voter(self.cfg.node));
+        let index = *index;
+        let is_joint = config.is_joint();
+        let is_voter = config.is_voter(self.cfg.node);
+        // Leaving a joint configuration is a change too, so it waits for a commit in this term (invariant 2).
         if self.role != Role::Leader || index > self.commit || !self.has_committed_in_term() {
             return;
         }
-        if joint {
+        if is_joint {
             let config = config.left();
             let index = self.append_config(config, Bytes::new());
+            // The request is answered when the final configuration commits.
             if let Some((_, at)) = self.lead.as_mut().and_then(|lead| lead.change.as_mut()) {
                 *at = index;
             }
             return;
         }
-        if let Some((id, _)) = self.lead.as_mut().and_then(|lead| lead.change.take_if(|(_, at)| *at <= index)) {
+
+        if let Some(lead) = &mut self.lead
+            && let Some((id, _)) = lead.change.take_if(|(_, at)| *at <= index)
+        {
             out.push(Effect::Admin { id, outcome: Ok(()) });
         }
-        if !voter {
+        if !is_voter {
             self.leave(out);
         }
     }
@@ -145,11 +155,12 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// A removed leader sends the commit index, names a successor and steps down.
+    /// Steps down after this leader's removal has committed (thesis 4.2.2). It first sends the commit index and asks a
+    /// successor to campaign.
     fn leave(&mut self, out: &mut Effects<RaftMsg>) {
         self.replicate(out);
-        let (successor, term) = (self.best_follower(), self.term);
-        if let Some(node) = successor {
+        let term = self.term;
+        if let Some(node) = self.best_follower() {
             self.send(node, Channel::Vote, RaftMsg::TimeoutNow { term }, IoSeq::NONE, out);
         }
         tracing::debug!("stepping down: this replica is no longer a voter");

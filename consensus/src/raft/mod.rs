@@ -3,31 +3,34 @@
 //! | file | decides | thesis |
 //! |--|--|--|
 //! | `election` | leader election | 3.4, 3.6.1, 6.2, 9.6 |
-//! | `replication` | what the log is, what is committed | 3.5, 3.6.2, 10.2.1 |
+//! | `replication` | log replication and commitment | 3.5, 3.6.2, 10.2.1 |
 //! | `read` | which reads are linearizable | 6.4 |
 //! | `membership` | configuration changes | 4 |
 //! | `snapshot` | how a replica far behind catches up | 5 |
-//! | `handover` | how a candidate with an older log gets the newer one | - |
+//! | `handover` | how a candidate with an older log pulls the newer one | - |
 //! | `repair` | how a damaged log is repaired | - |
-//! | `transfer` | how a leader leaves | 3.10 |
+//! | `transfer` | leadership transfer | 3.10 |
 //! | `force` | a new cluster of one when the majority is lost | - |
 //! | `sleep` | when an idle group is silent | |
 //! | `hard_state`, `wire` | durable state and messages | figure 2 |
-//! | `status` | what a replica reports | |
-//! | `fingerprint` | what decides the next step, for exhaustive search | |
+//! | `status`, `check` | reports to the embedder; to the checkers | |
+//! | `fingerprint` | state hashing for exhaustive search | |
 //!
 //! Each input is one `step`. Handlers update the state and collect changes in `batch`. `finish` then replicates,
-//! applies, and writes the batch as *one* record. `after_hard` and `Io::covers` return the write that an effect depends
-//! on.
+//! applies, and writes the batch as *one* record. `after_hard_state` and `Io::covers` return the write that an effect
+//! depends on. The components in `crate::parts` are shared with the other protocols.
 //!
 //! 1. At most one `Persist` per step; writes are numbered without gap.
-//! 2. `base ≤ applied ≤ applying ≤ commit ≤ last`.
+//! 2. `base ≤ applied ≤ emitted ≤ commit ≤ last`.
 //! 3. A message that refers to the current term waits until the term is durable.
 //!
 //! Deviations from the thesis: read-index requests and heartbeats are separate from appends; a leader sends before its
 //! own disk is done; a follower whose log is shorter than what its leader knows stops responding (its disk lost data).
 
+#[cfg(feature = "check")]
+mod check;
 mod election;
+#[cfg(feature = "check")]
 mod fingerprint;
 mod force;
 mod handover;
@@ -48,25 +51,27 @@ use triune_storage::{Epoch, Index, IoSeq};
 use triune_transport::{Channel, Nanos, NodeId};
 
 #[cfg(feature = "check")]
+pub use self::check::RaftState;
+#[cfg(feature = "check")]
+pub(crate) use self::check::{hard_state_of, repair_target_of};
+#[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
-pub use self::force::{Forced, force_sole_voter};
-use self::handover::SuffixFetch;
+pub use self::force::force_sole_voter;
+use self::handover::{Suffix, SuffixFetch};
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
-pub use self::status::{RaftDetail, RaftState};
-#[cfg(feature = "check")]
-pub use self::status::{hard_state_of, repair_target_of};
+pub use self::status::RaftDetail;
 pub use self::wire::RaftMsg;
-pub use crate::parts::{AppendOutcome, PeerDetail, RoundId, StateHash};
+pub use crate::parts::{AppendOutcome, PeerDetail};
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Progress, Reads, Receiver, Repair, Rounds,
-    SendContext, ServesReads, Snapshots, State, Transfer, Uncommitted, explain, recover_applied, recover_configs,
-    recover_log, refuse_stopped, report_role,
+    SendContext, ServesReads, Snapshots, State, Transfer, Uncommitted, answer_step_down, explain, recover_applied,
+    recover_configs, recover_log, refuse_stopped, report_role,
 };
 use crate::{
-    AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
-    Role, RoleChange, View,
+    AdminError, AdminId, AdminOp, Config, Effect, Effects, Input, Protocol, RecoverError, Recovered, Role, RoleChange,
+    View,
 };
 
 /// One Raft replica.
@@ -74,8 +79,9 @@ use crate::{
 pub struct Raft {
     cfg: Config,
     now: Nanos,
-    /// Invariant: never decreases, also across a restart.
+    /// The current term. Invariant: never decreases, also across a restart.
     term: Epoch,
+    /// The candidate that this replica voted for in `term`.
     vote: Option<NodeId>,
     role: Role,
     /// The leader of `term`. It can be forgotten, but never changes within a term.
@@ -85,10 +91,11 @@ pub struct Raft {
     /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_vote_before: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    silence: Nanos,
+    vote_delay: Nanos,
     election: ElectionTimer,
-    /// Its timer does not run.
+    /// Whether the group is idle and this replica's timer is stopped (see `sleep`).
     asleep: bool,
+    /// The answers to this replica's pre-vote or vote: whether each voter granted it.
     votes: BTreeMap<NodeId, bool>,
     /// The write that makes this candidate's own vote durable.
     self_vote: IoSeq,
@@ -97,29 +104,34 @@ pub struct Raft {
     commit: Index,
     apply: Applying,
     io: Io,
+    /// What the current step must make durable.
     batch: Batch,
     fetches: Fetches,
+    /// Invariant: set exactly while `role` is `Leader`.
     lead: Option<Box<Leader>>,
     reads: Reads,
     transfer: Transfer,
     receiver: Receiver,
     /// A pending disk read for a peer that requested entries.
-    handing: Option<SuffixFetch>,
+    suffix_fetch: Option<SuffixFetch>,
     /// Set while the log is damaged. The replica then neither votes nor acknowledges.
     repair: Option<Repair>,
     /// A write failed, so the replica sends nothing more.
     stopped: bool,
     /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
+    /// The last [`Effect::Role`], so that only changes are reported.
     reported_role: RoleChange,
 }
 
+/// The state that only a leader has. It is dropped when the leadership ends.
 #[derive(Clone, Debug)]
 struct Leader {
     /// All other replicas.
     peers: BTreeMap<NodeId, Progress>,
-    /// The index of its barrier: its first own entry.
+    /// The index of this leader's first entry, the no-op barrier.
     first: Index,
+    /// When the next heartbeat is due.
     heartbeat_at: Nanos,
     rounds: Rounds,
     uncommitted: Uncommitted,
@@ -130,9 +142,9 @@ struct Leader {
     snapshots: Snapshots,
     /// A request arrived since the last heartbeat.
     active: bool,
-    /// Heartbeats in a row at which the group was idle.
-    idle_beats: u32,
-    /// When it was elected or woken. Peers get a full timeout from then to respond.
+    /// The number of consecutive heartbeats at which the group was idle.
+    idle_heartbeats: u32,
+    /// When this leader was elected or woken. Peers get a full timeout from then to respond.
     awake_at: Nanos,
 }
 
@@ -148,7 +160,7 @@ impl Leader {
             lease_void: false,
             snapshots: Snapshots::default(),
             active: false,
-            idle_beats: 0,
+            idle_heartbeats: 0,
             awake_at: now,
         }
     }
@@ -168,13 +180,15 @@ impl Protocol for Raft {
         if let Some(formed) = from.formed.as_ref().filter(|formed| !formed.voters.is_empty()) {
             formed.validate()?;
         }
-        let HardState { term, vote, commit: hint, silence, repair, configs: stack } = state.unwrap_or_default();
+
+        let HardState { term, vote, commit: hint, vote_delay, repair, configs: stack } = state.unwrap_or_default();
         let (mut configs, batch) = recover_configs(&from, &mut log, stack)?;
         let repair = Repair::found(lost, repair, log.last().index);
         if let Some((first, last)) = lost {
-            // A repair in progress implies a leader, whatever configuration has been restored so far.
-            let (me, config) = (cfg.node, &configs.latest().1);
-            if config.is_voter(me) && !config.is_election_quorum(|node| node != me) {
+            // Only a leader can repair the log, and this replica does not vote until then. So the others must be
+            // able to elect one without it.
+            let config = &configs.latest().1;
+            if config.is_voter(cfg.node) && !config.is_election_quorum(|node| node != cfg.node) {
                 return Err(RecoverError::Faulty { first, last });
             }
             // Configurations from the damage on are restored by the repair.
@@ -186,8 +200,10 @@ impl Protocol for Raft {
         if log.last().epoch > term && batch.reset.is_none() {
             return Err(RecoverError::Inconsistent("a log entry has a higher term than the hard state"));
         }
+
+        // The stored commit index may lie in the damaged part, or lag behind the state machine.
         let commit = hint.min(log.last().index).max(applied);
-        let no_vote_before = if silence == Nanos::ZERO { Nanos::ZERO } else { now.after(silence) };
+        let no_vote_before = if vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(vote_delay) };
         let mut raft = Self {
             now,
             term: term.max(log.last().epoch),
@@ -196,7 +212,7 @@ impl Protocol for Raft {
             leader: None,
             leader_heard_at: None,
             no_vote_before,
-            silence,
+            vote_delay,
             election: ElectionTimer::new(&cfg),
             asleep: false,
             votes: BTreeMap::new(),
@@ -212,7 +228,7 @@ impl Protocol for Raft {
             reads: Reads::new(cfg.boot),
             transfer: Transfer::default(),
             receiver: Receiver::default(),
-            handing: None,
+            suffix_fetch: None,
             repair,
             stopped: false,
             amnesia: false,
@@ -236,6 +252,7 @@ impl Protocol for Raft {
             refuse_stopped(input, out);
             return;
         }
+
         if self.asleep {
             self.wake_on_input(&input);
         }
@@ -256,6 +273,7 @@ impl Protocol for Raft {
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
+
         if !self.stopped {
             self.finish(out);
         }
@@ -265,10 +283,14 @@ impl Protocol for Raft {
         if self.stopped {
             return None;
         }
-        let role = (!self.asleep).then(|| self.lead.as_ref().map_or(self.election.at(), |lead| lead.heartbeat_at));
+        let role = match &self.lead {
+            _ if self.asleep => None,
+            Some(lead) => Some(lead.heartbeat_at),
+            None => Some(self.election.at()),
+        };
         let transfer = self.transfer.deadline();
         let reads = self.reads.deadline(self.cfg.election_max);
-        [role, transfer, reads, self.question_deadline()].into_iter().flatten().min()
+        [role, transfer, reads, self.read_index_deadline()].into_iter().flatten().min()
     }
 
     fn is_asleep(&self) -> bool {
@@ -285,7 +307,7 @@ impl Protocol for Raft {
 
     fn view(&self) -> View<RaftDetail> {
         View {
-            role: self.shown_role(),
+            role: self.visible_role(),
             leader: self.leader,
             epoch: self.term,
             last: self.log.last(),
@@ -297,19 +319,18 @@ impl Protocol for Raft {
             detail: self.detail(),
         }
     }
-
-    fn fingerprint(&self) -> u128 {
-        let mut hash = StateHash::new(None);
-        hash.replica(self);
-        hash.finish()
-    }
 }
 
 impl Raft {
     fn on_message(&mut self, from: NodeId, msg: RaftMsg, out: &mut Effects<RaftMsg>) {
-        if from == self.cfg.node || !self.meet_newer_term(from, &msg, out) {
+        if from == self.cfg.node {
             return;
         }
+        let is_relevant = self.adopt_newer_term(from, &msg, out);
+        if !is_relevant {
+            return;
+        }
+
         match msg {
             RaftMsg::PreVote { term, last } => self.on_pre_vote(from, term, last, out),
             RaftMsg::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, term, granted, out),
@@ -322,8 +343,8 @@ impl Raft {
             RaftMsg::Heartbeat { term, commit, matched, round } => {
                 self.on_heartbeat(from, term, commit, matched, round, out);
             }
-            RaftMsg::HeartbeatReply { term, round, silence } => {
-                self.on_heartbeat_reply(from, term, round, silence, out);
+            RaftMsg::HeartbeatReply { term, round, vote_delay } => {
+                self.on_heartbeat_reply(from, term, round, vote_delay, out);
             }
             RaftMsg::ReadIndex { ctx } => self.on_read_index(from, ctx, out),
             RaftMsg::ReadIndexReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
@@ -334,7 +355,7 @@ impl Raft {
             RaftMsg::Chunk { term, position, offset, data } => self.on_chunk(from, term, position, offset, data, out),
             RaftMsg::ChunkReply { term, position, upto } => self.on_chunk_reply(from, term, position, upto, out),
             RaftMsg::Suffix { term, last, ctx, prev, entries } => {
-                self.on_suffix(from, (term, last), ctx, prev, entries, out);
+                self.on_suffix(from, Suffix { term, last, ctx, prev, entries }, out);
             }
             RaftMsg::SuffixAsk { term: _, at, ctx } => self.on_suffix_ask(from, at, ctx, out),
         }
@@ -355,7 +376,8 @@ impl Raft {
         self.expire_reads(out);
     }
 
-    /// Steps down unless a commit quorum answered within the minimum election timeout (thesis 6.2).
+    /// Sends the next heartbeat, or steps down unless a commit quorum answered within the minimum election timeout
+    /// (check-quorum, thesis 6.2). A partitioned leader would otherwise keep clients waiting.
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<RaftMsg>) {
         let heard = |node: NodeId| {
             let peer = self.lead.as_ref().and_then(|lead| lead.peers.get(&node));
@@ -364,8 +386,9 @@ impl Raft {
             node == self.cfg.node || peer.is_some_and(recent)
         };
         if self.config().is_commit_quorum(heard) {
-            self.tidy_snapshots(out);
-            if !self.fall_asleep(out) {
+            self.drop_unused_snapshots(out);
+            let has_fallen_asleep = self.fall_asleep(out);
+            if !has_fallen_asleep {
                 self.broadcast_heartbeat(out);
             }
         } else {
@@ -382,7 +405,8 @@ impl Raft {
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
             AdminOp::StepDown => {
-                if crate::parts::answer_step_down(id, self.role, self.leader, out) {
+                let must_step_down = answer_step_down(id, self.role, self.leader, out);
+                if must_step_down {
                     self.become_follower(self.term, None, out);
                 }
             }
@@ -398,19 +422,23 @@ impl Raft {
         self.advance_commit(out);
     }
 
-    /// A link has changed, so frames in flight may be lost.
+    /// Handles the start or end of a link session. Frames in flight may be lost, so a leader probes the peer again.
     fn on_link(&mut self, peer: NodeId, up: bool, out: &mut Effects<RaftMsg>) {
-        if up && self.leader.is_none() && !self.may_campaign() {
+        if !up {
+            return;
+        }
+        if self.leader.is_none() && !self.may_campaign() {
             self.probe_leader(peer, out);
         }
-        let progress = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&peer));
-        if let Some(progress) = progress.filter(|_| up)
+        if let Some(lead) = &mut self.lead
+            && let Some(progress) = lead.peers.get_mut(&peer)
             && progress.state != State::Snapshot
         {
             progress.probe(progress.matched.next());
         }
     }
 
+    /// Stops the replica permanently after a failed write, and answers all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<RaftMsg>) {
         self.stopped = true;
         self.batch = Batch::default();
@@ -424,12 +452,13 @@ impl Raft {
         self.report_role(out);
     }
 
-    /// The end of every step: replicate, apply, write.
+    /// Ends every step: sends entries, applies committed ones, writes the batch and trims the cache.
     fn finish(&mut self, out: &mut Effects<RaftMsg>) {
         self.replicate(out);
         self.drive_install(out);
         self.emit_applies(out);
         self.flush(out);
+        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
         let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.matched);
@@ -440,19 +469,24 @@ impl Raft {
     /// Writes the step's batch as one record.
     fn flush(&mut self, out: &mut Effects<RaftMsg>) {
         if !self.batch.is_empty() {
-            self.cut_damage();
+            self.truncate_damage();
         }
-        let Self { cfg, term, vote, commit, silence, configs, log, io, batch, repair, .. } = self;
-        let repair = repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
-            let (configs, silence) = (configs.to_vec(), *silence);
-            HardState { term: *term, vote: *vote, commit: *commit, silence, repair, configs }.encode()
+            let state = HardState {
+                term: self.term,
+                vote: self.vote,
+                commit: self.commit,
+                vote_delay: self.vote_delay,
+                repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
+                configs: self.configs.to_vec(),
+            };
+            state.encode()
         };
-        io.flush(batch, cfg.group, *term, log.last().index, state, out);
+        self.io.flush(&mut self.batch, self.cfg.group, self.term, self.log.last().index, state, out);
     }
 
     fn report_role(&mut self, out: &mut Effects<RaftMsg>) {
-        let change = RoleChange { role: self.shown_role(), leader: self.leader, epoch: self.term };
+        let change = RoleChange { role: self.visible_role(), leader: self.leader, epoch: self.term };
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
@@ -465,7 +499,7 @@ impl Raft {
         self.reroute_reads(out);
     }
 
-    /// A leader of this term became known.
+    /// Ends any transfer and redirects reads, once the leader of this term is known.
     fn on_new_leader(&mut self, out: &mut Effects<RaftMsg>) {
         self.transfer.settle(self.leader, out);
         self.reroute_reads(out);
@@ -477,20 +511,22 @@ impl Raft {
     }
 
     const fn send_context(&self) -> SendContext<'_> {
-        SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after: self.after_hard() }
+        SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after: self.after_hard_state() }
     }
 
     /// The write after which the term, the vote and the configurations are durable.
-    const fn after_hard(&self) -> IoSeq {
-        self.io.after_hard(&self.batch)
+    const fn after_hard_state(&self) -> IoSeq {
+        self.io.after_hard_state(&self.batch)
     }
 
-    /// Whether this leader committed an entry of its own term: from then on it knows what is committed.
+    /// Whether this replica leads and has committed an entry of its own term. Only then does it know the commit index
+    /// (thesis 6.4).
     fn has_committed_in_term(&self) -> bool {
         self.lead.as_ref().is_some_and(|lead| self.commit >= lead.first)
     }
 
-    fn shown_role(&self) -> Role {
+    /// The role to report. Internally a learner is a follower.
+    fn visible_role(&self) -> Role {
         if self.role == Role::Follower && self.config().learners.contains(&self.cfg.node) {
             Role::Learner
         } else {
@@ -509,82 +545,5 @@ impl Raft {
             receiving_snapshot: self.receiver.is_receiving(),
             peers: peers.collect(),
         }
-    }
-
-    /// Panics if an invariant that must hold between steps is violated.
-    pub fn check_invariants(&self) {
-        self.log.check_invariants();
-        self.reads.check_invariants();
-        assert!(self.batch.is_empty() || self.io.last() == self.io.durable(), "a step left its write behind");
-        self.apply.check_invariants(&self.log, self.commit);
-        assert!(self.log.last().epoch <= self.term, "an entry of a later term");
-        assert!(
-            self.configs.latest().0 <= self.log.last().index,
-            "a configuration refers to an index beyond the end of the log"
-        );
-        assert_eq!(self.lead.is_some(), self.role == Role::Leader, "a leader's state without the role");
-        if self.role == Role::Leader {
-            assert_eq!(self.leader, Some(self.cfg.node), "a leader must name itself as leader");
-            assert!(!self.receiver.is_installing(), "a leader installs no snapshot");
-        }
-        if let Some(repair) = &self.repair {
-            assert_eq!(self.role, Role::Follower, "G12: a replica with a damaged log campaigns or leads");
-            assert!(self.log.last().index < repair.upto(), "a log that is whole is still being repaired");
-        }
-        if matches!(self.role, Role::Candidate | Role::PreCandidate) {
-            assert_eq!(self.leader, None, "a candidate knows no leader");
-        }
-        if self.role == Role::Candidate {
-            assert_eq!(self.vote, Some(self.cfg.node), "a candidate votes for itself");
-        }
-        self.check_sleep();
-        for peer in self.lead.iter().flat_map(|lead| lead.peers.values()) {
-            peer.check_invariants(&self.cfg, self.log.last().index);
-        }
-    }
-
-    /// Returns a compact summary without allocating.
-    pub fn state(&self) -> RaftState {
-        RaftState {
-            role: self.role,
-            term: self.term,
-            leader: self.leader,
-            last: self.log.last(),
-            commit: self.commit,
-            applied: self.apply.applied(),
-            base: self.log.base().index,
-            config_index: self.configs.latest().0,
-        }
-    }
-
-    /// The epoch of the entry at `index`, if this replica knows it.
-    pub fn epoch_at(&self, index: Index) -> Option<Epoch> {
-        self.log.epoch_at(index)
-    }
-
-    /// Returns the active configuration, committed or not, with its log index.
-    pub fn configuration(&self) -> (Index, &Configuration) {
-        let (index, config) = self.configs.latest();
-        (*index, config)
-    }
-
-    /// The last write that was reported durable.
-    pub const fn durable(&self) -> IoSeq {
-        self.io.durable()
-    }
-
-    /// Formats the replica's state as one line, for test scripts.
-    pub fn summary(&self) -> String {
-        let vote = self.vote.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let leader = self.leader.map_or_else(|| "-".to_owned(), |node| format!("{node:?}"));
-        let asleep = if self.asleep { " asleep" } else { "" };
-        format!(
-            "{:?} {:?} vote={vote} leader={leader} last={:?} commit={} applied={}{asleep}",
-            self.shown_role(),
-            self.term,
-            self.log.last(),
-            self.commit.0,
-            self.apply.applied().0
-        )
     }
 }

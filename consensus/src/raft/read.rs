@@ -11,7 +11,7 @@ use crate::parts::{ReadMsg, ReadRole, Reads, RoundId, SendContext, ServesReads, 
 use crate::{Effect, Effects, ReadError, ReadId, ReadMode, Role};
 
 impl ReadMsg for RaftMsg {
-    fn question(ctx: RoundId) -> Self {
+    fn request(ctx: RoundId) -> Self {
         Self::ReadIndex { ctx }
     }
 
@@ -22,7 +22,7 @@ impl ReadMsg for RaftMsg {
 
 impl ServesReads for Raft {
     fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         (&mut self.reads, SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after })
     }
 
@@ -32,7 +32,7 @@ impl ServesReads for Raft {
                 ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() }
             }
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
-            _ => ReadRole::Nobody,
+            _ => ReadRole::NoLeader,
         }
     }
 
@@ -55,30 +55,33 @@ impl Raft {
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<RaftMsg>) {
         self.note_active();
         if self.config().is_witness(self.cfg.node) {
-            let refuse = |id| out.push(Effect::Read { id, outcome: Err(ReadError::Witness) });
-            ids.into_iter().for_each(refuse);
+            for id in ids {
+                out.push(Effect::Read { id, outcome: Err(ReadError::Witness) });
+            }
             return;
         }
         if self.role == Role::Leader && self.may_read_at_once() {
             let index = self.commit;
-            ids.into_iter().for_each(|id| out.push(Effect::Read { id, outcome: Ok(index) }));
+            for id in ids {
+                out.push(Effect::Read { id, outcome: Ok(index) });
+            }
             return;
         }
-        self.reads.take(ids, self.now, out);
+        self.reads.push_local(ids, self.now, out);
         self.drive_reads(out);
     }
 
-    /// Whether no round is needed: the only voter, or a leader within its lease; and committed in its own term.
+    /// Whether reads need no heartbeat round: this leader knows the commit index, and is the only voter or has a lease.
     fn may_read_at_once(&self) -> bool {
         let alone = self.config().is_read_quorum(|node| node == self.cfg.node);
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         self.has_committed_in_term() && (alone || leased)
     }
 
-    /// Until when, by this leader's clock, no other leader can have been elected.
+    /// The end of this leader's lease, by its own clock. No other leader can be elected before then.
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let lead = self.lead.as_ref().filter(|lead| !lead.lease_void && !self.asleep)?;
-        lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.silent_until))
+        lease_until(self.config(), &self.cfg, self.now, |node| lead.peers.get(&node).map(|peer| peer.no_vote_until))
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<RaftMsg>) {
@@ -86,7 +89,7 @@ impl Raft {
             return;
         }
         self.note_active();
-        self.reads.take_question(from, ctx, self.now);
+        self.reads.push_remote(from, ctx, self.now);
         self.drive_reads(out);
     }
 
@@ -97,8 +100,8 @@ impl Raft {
     }
 
     /// When a follower retransmits its read-index request.
-    pub(super) fn question_deadline(&self) -> Option<Nanos> {
+    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
         let asks = self.role == Role::Follower && self.leader.is_some();
-        self.reads.question_deadline(&self.cfg).filter(|_| asks)
+        self.reads.read_index_deadline(&self.cfg).filter(|_| asks)
     }
 }

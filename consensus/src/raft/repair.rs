@@ -1,20 +1,20 @@
-//! The Raft side of log repair. `parts::repair` explains why it is safe.
+//! The Raft side of log repair. `parts::repair` finds the damage, and explains why the repair is safe.
 //!
 //! ```text
-//!   replica with a hole                            its leader
-//!   hears it: SuffixAsk (last intact, boot) ──►    Suffix, or a snapshot where the log does not reach back
-//!                         ◄────────────────────
-//!   takes them; confirms nothing; asks on          …
-//!   holds all it held, or all the leader holds: whole. Confirms, votes, stands again
+//!   replica with a damaged log                     its leader
+//!   SuffixAsk (last intact position, boot) ──►
+//!                                          ◄──     Suffix, or a snapshot if the entries are released
+//!   appends without acknowledging, and asks again
 //! ```
-//! Appends are ignored during the repair. Heartbeats are answered, because the reply only confirms the term.
+//! The repair ends when the log has its former length, or all the leader's entries. The replica then acknowledges,
+//! votes and campaigns again. Appends are ignored during the repair. Heartbeats are answered, because the reply only
+//! confirms the term.
 
-use triune_storage::{Entry, Epoch, Index, Position};
+use triune_storage::Index;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Raft, wire::RaftMsg};
+use super::{Raft, Suffix, wire::RaftMsg};
 use crate::Effects;
-use crate::parts::Repair;
 
 impl Raft {
     /// Requests the entries after the intact part, unless a request is pending.
@@ -23,31 +23,31 @@ impl Raft {
         let Some(leader) = self.leader.filter(|_| !self.receiver.is_installing()) else {
             return;
         };
-        if self.repair.as_mut().is_some_and(|repair| repair.ask(self.now, timeout)) {
+        let Some(repair) = &mut self.repair else {
+            return;
+        };
+        let is_due = repair.ask(self.now, timeout);
+        if is_due {
             self.ask_for_suffix(leader, self.log.last(), self.cfg.boot, out);
         }
     }
 
-    /// Asks all voters, because the leader is unknown and may be asleep.
+    /// Sends the repair request to all other members, because the leader is unknown and may be asleep.
     pub(super) fn request_repair_from_all(&self, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
             let others = self.config().members().into_iter().filter(|node| *node != self.cfg.node);
-            others.for_each(|node| self.ask_for_suffix(node, self.log.last(), self.cfg.boot, out));
+            for node in others {
+                self.ask_for_suffix(node, self.log.last(), self.cfg.boot, out);
+            }
         }
     }
 
     /// Handles the leader's replacement for the damaged entries.
-    pub(super) fn on_repair_suffix(
-        &mut self,
-        from: NodeId,
-        (term, last): (Epoch, Position),
-        ctx: u64,
-        prev: Position,
-        entries: Vec<Entry>,
-        out: &mut Effects<RaftMsg>,
-    ) {
-        let asked = term == self.term && self.leader == Some(from) && ctx == self.cfg.boot;
-        if !asked || self.receiver.is_installing() {
+    pub(super) fn on_repair_suffix(&mut self, from: NodeId, suffix: Suffix, out: &mut Effects<RaftMsg>) {
+        let Suffix { term, last, ctx, prev, entries } = suffix;
+        // An answer to an earlier boot may describe a shorter log, and would end the repair too early.
+        let was_requested = term == self.term && self.leader == Some(from) && ctx == self.cfg.boot;
+        if !was_requested || self.receiver.is_installing() {
             return;
         }
         if !self.log.matches(prev) {
@@ -55,24 +55,30 @@ impl Raft {
             return;
         }
         let verified = Index(prev.index.0 + entries.len() as u64);
-        if !self.take_entries(entries) {
+        if !self.append_received(entries) {
             return;
         }
-        let whole = self.repair.as_ref().is_none_or(|repair| self.log.last().index >= repair.upto());
-        if whole || self.log.matches(last) {
+
+        let has_former_length = self.repair.as_ref().is_none_or(|repair| self.log.last().index >= repair.upto());
+        let has_leaders_log = self.log.matches(last);
+        if has_former_length || has_leaders_log {
             self.finish_repair(from, verified, out);
             return;
         }
-        if !self.batch.entries.is_empty() {
-            self.repair.iter_mut().for_each(Repair::answered);
+
+        // Ask again at once only after progress. Otherwise a useless answer would start a busy loop.
+        if !self.batch.entries.is_empty()
+            && let Some(repair) = &mut self.repair
+        {
+            repair.answered();
         }
         self.drive_repair(out);
     }
 
     /// Truncates the damaged part in this step's write.
-    pub(super) fn cut_damage(&mut self) {
+    pub(super) fn truncate_damage(&mut self) {
         if let Some(repair) = self.repair.as_mut() {
-            repair.cut(&mut self.batch);
+            repair.truncate_damage(&mut self.batch);
         }
     }
 
@@ -80,16 +86,21 @@ impl Raft {
     /// `verified`.
     fn finish_repair(&mut self, leader: NodeId, verified: Index, out: &mut Effects<RaftMsg>) {
         tracing::info!(node = %self.cfg.node, group = %self.cfg.group, last = ?self.log.last(), "log repair complete");
-        self.cut_damage();
+        self.truncate_damage();
         self.repair = None;
-        self.batch.state = true;
-        self.confirm_to(leader, verified, out);
+        self.batch.hard_state_changed = true;
+        self.acknowledge_to(leader, verified, out);
     }
 
-    /// A snapshot took the place of the log up to `index`.
+    /// Advances the repair after a snapshot has replaced the log up to `index`.
     pub(super) fn repair_by_snapshot(&mut self, index: Index) {
-        self.cut_damage();
-        self.repair.iter_mut().for_each(Repair::answered);
-        self.repair.take_if(|repair| index >= repair.upto());
+        self.truncate_damage();
+        let Some(repair) = &mut self.repair else {
+            return;
+        };
+        repair.answered();
+        if index >= repair.upto() {
+            self.repair = None;
+        }
     }
 }

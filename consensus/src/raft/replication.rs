@@ -1,9 +1,9 @@
-//! Log replication (thesis 3.5, 3.6; pipelining 10.2.1): the leader's appends, the follower's answers, the commit.
+//! Log replication (thesis 3.5, 3.6): the leader's appends, the follower's responses, commitment and compaction.
 //!
-//! 1. The leader only appends (R2); its own write runs in parallel with the send and counts when durable (10.2.1).
-//! 2. A follower acknowledges what equals the leader's log *and* is durable here (`after`).
-//! 3. Counting commits only entries of the leader's own term; older ones commit with them (3.6.2).
-//! 4. Late, repeated and reordered messages change nothing.
+//! 1. The leader only appends (R2). Its own write runs in parallel with the sends, and counts once durable (10.2.1).
+//! 2. A follower acknowledges only entries that equal the leader's *and* are durable on its own disk.
+//! 3. The leader commits by counting replicas only for entries of its own term. Older ones commit with them (3.6.2).
+//! 4. Late, repeated and reordered messages are harmless.
 
 use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
@@ -25,6 +25,7 @@ impl Raft {
             out.recycle_proposals(proposals);
             return;
         }
+
         self.note_active();
         if self.batch.entries.capacity() == 0 {
             self.batch.entries = out.spare_entries();
@@ -46,6 +47,7 @@ impl Raft {
         self.append_to_log(entry);
     }
 
+    /// Appends an entry in memory only. A configuration becomes active at once (thesis 4.1).
     fn append_to_log(&mut self, entry: Entry) {
         let index = entry.position.index;
         let config = (entry.kind == EntryKind::Config as u8).then(|| entry.head.clone());
@@ -57,16 +59,19 @@ impl Raft {
 
     /// Sends each peer missing entries within its window, and any new commit index.
     pub(super) fn replicate(&mut self, out: &mut Effects<RaftMsg>) {
+        // The leader state is taken out, so that the loop can borrow the rest of `self`.
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         let Leader { peers, snapshots, .. } = &mut *lead;
-        let (base, mut fetches) = (self.log.base().index, std::mem::take(&mut self.fetches));
+        let base = self.log.base().index;
+        let mut fetches = std::mem::take(&mut self.fetches);
         let send_context = self.send_context();
         for (&node, peer) in peers.iter_mut() {
             if peer.next <= self.log.last().index {
                 let append = |peer: &mut Progress, prev, entries| self.append_msg(node, peer, prev, entries);
-                peer.fill(node, &send_context, &self.log, &mut fetches, append, out);
+                peer.send_appends(node, &send_context, &self.log, &mut fetches, append, out);
             }
             self.send_commit(node, peer, out);
             snapshots.drive(&send_context, node, peer, base, &mut fetches, out);
@@ -82,6 +87,7 @@ impl Raft {
         RaftMsg::Append { term: self.term, prev, commit: self.commit, matched: peer.matched, entries }
     }
 
+    /// Sends an empty append if the peer has not been told the current commit index.
     pub(super) fn send_commit(&self, node: NodeId, peer: &mut Progress, out: &mut Effects<RaftMsg>) {
         if peer.state == State::Replicate
             && peer.commit_sent < self.commit
@@ -97,8 +103,10 @@ impl Raft {
         self.send_heartbeats(round, out);
     }
 
+    /// Sends heartbeat round `count` to all peers.
     pub(super) fn send_heartbeats(&mut self, count: u64, out: &mut Effects<RaftMsg>) {
-        let (term, now) = (self.term, self.now);
+        let term = self.term;
+        let now = self.now;
         let round = self.reads.id(count);
         let next = now.after(self.cfg.heartbeat);
         let Some(lead) = self.lead.as_mut() else {
@@ -107,6 +115,7 @@ impl Raft {
         lead.heartbeat_at = next;
         lead.rounds.sent(count, now);
         for (&node, peer) in &lead.peers {
+            // Beyond `matched`, the follower may have other entries, which it must not commit.
             let commit = self.commit.min(peer.matched);
             let msg = RaftMsg::Heartbeat { term, commit, matched: peer.matched, round };
             out.push(Effect::Send { to: node, channel: Channel::Heartbeat, msg, after: IoSeq::NONE });
@@ -118,17 +127,19 @@ impl Raft {
         from: NodeId,
         term: Epoch,
         round: RoundId,
-        silence: Nanos,
+        vote_delay: Nanos,
         out: &mut Effects<RaftMsg>,
     ) {
-        let current = term == self.term;
-        let Some(Leader { peers, rounds, .. }) = self.lead.as_deref_mut().filter(|_| current) else {
+        if term != self.term {
+            return;
+        }
+        let Some(Leader { peers, rounds, .. }) = self.lead.as_deref_mut() else {
             return;
         };
         let Some(peer) = peers.get_mut(&from) else {
             return;
         };
-        peer.heard_round(round, silence, rounds, self.now, &self.cfg);
+        peer.heard_round(round, vote_delay, rounds, self.now, &self.cfg);
         peer.probe_if_stalled(self.now, &self.cfg);
         self.confirm_reads(out);
     }
@@ -140,23 +151,27 @@ impl Raft {
         outcome: AppendOutcome,
         out: &mut Effects<RaftMsg>,
     ) {
-        let (now, ends) = (self.now, (outcome.agreed(&self.log), self.log.last().index));
-        let current = term == self.term;
-        let Some(peer) = self.lead.as_mut().filter(|_| current).and_then(|lead| lead.peers.get_mut(&from)) else {
+        if term != self.term {
+            return;
+        }
+        let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&from)) else {
             return;
         };
-        if peer.answered(from, outcome, ends, now) {
+        let has_advanced = peer.on_append_outcome(from, outcome, &self.log, self.now);
+        if has_advanced {
             self.advance_commit(out);
             self.drive_transfer(out);
         }
     }
 
-    /// Commits what a quorum holds durably (5.3, 5.4.2), and what follows from it.
+    /// Commits the entries that a quorum has stored durably (thesis 3.5). It loops, because a commit can change the
+    /// configuration and with it the quorum.
     pub(super) fn advance_commit(&mut self, out: &mut Effects<RaftMsg>) {
         while self.role == Role::Leader && self.commit < self.log.last().index {
             let index = self.quorum_index();
-            let countable = self.log.epoch_at(index) == Some(self.term) || has_bug!(self.cfg, CommitOlderTerm);
-            if index <= self.commit || !countable {
+            // An entry of an older term can still be overwritten although a quorum has it (thesis 3.6.2).
+            let is_own_term = self.log.epoch_at(index) == Some(self.term) || has_bug!(self.cfg, CommitOlderTerm);
+            if index <= self.commit || !is_own_term {
                 return;
             }
             self.commit_to(index, out);
@@ -164,26 +179,26 @@ impl Raft {
         }
     }
 
-    /// The largest index a quorum of the active configuration holds durably.
+    /// The largest index that a quorum of the active configuration has stored durably.
     fn quorum_index(&self) -> Index {
         let Some(lead) = self.lead.as_ref() else {
             return Index::ZERO;
         };
         let own = if self.mutant_apply_before_durable() { self.log.last().index } else { self.io.durable_last() };
-        let held = |node: NodeId| {
+        let stored = |node: NodeId| {
             if node == self.cfg.node { own } else { lead.peers.get(&node).map_or(Index::ZERO, |peer| peer.matched) }
         };
         if has_bug!(self.cfg, HeadsCounted) {
-            return self.config().clone().with_quorums(crate::QuorumSystem::default()).commit_index(held);
+            return self.config().clone().with_quorums(crate::QuorumSystem::default()).commit_index(stored);
         }
-        self.config().commit_index(held)
+        self.config().commit_index(stored)
     }
 }
 
 // The follower.
 impl Raft {
-    /// Follows the sender of a leader message. Returns false if it is deposed, or this replica has lost acknowledged
-    /// entries.
+    /// Follows the sender of a leader message. `matched` is what that leader believes this replica has acknowledged.
+    /// Returns false if the sender is deposed, or this replica has lost acknowledged entries.
     pub(super) fn hear_leader(
         &mut self,
         from: NodeId,
@@ -192,22 +207,28 @@ impl Raft {
         out: &mut Effects<RaftMsg>,
     ) -> bool {
         if term < self.term {
-            let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), silence: Nanos::ZERO };
-            self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
+            // The newer term in this reply makes the deposed leader step down.
+            let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), vote_delay: Nanos::ZERO };
+            self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
             return false;
         }
+
         debug_assert_eq!(term, self.term, "a newer term is followed first");
         if self.role == Role::Leader || self.leader.is_some_and(|leader| leader != from) {
             tracing::error!(peer = %from, ?term, "two leaders in one term");
             return false;
         }
+
         self.become_follower(term, Some(from), out);
         self.asleep = false;
         self.leader_heard_at = Some(self.now);
-        self.promise_silence();
+        self.persist_vote_delay();
         self.restart_election_timer();
-        let held = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
-        if held < matched && !self.amnesia {
+
+        // A log shorter than what was acknowledged means that the disk lost data. Votes based on it could elect a
+        // leader without committed entries.
+        let known_last = self.repair.as_ref().map_or(self.log.last().index, Repair::upto);
+        if known_last < matched && !self.amnesia {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
@@ -224,7 +245,8 @@ impl Raft {
         round: RoundId,
         out: &mut Effects<RaftMsg>,
     ) {
-        if !self.hear_leader(from, term, matched, out) {
+        let is_following = self.hear_leader(from, term, matched, out);
+        if !is_following {
             return;
         }
         // The logs are known to match only up to `matched`, and a damaged log may be shorter.
@@ -232,10 +254,12 @@ impl Raft {
             self.commit_to(commit.min(self.log.last().index), out);
         }
         self.drive_repair(out);
-        let msg = RaftMsg::HeartbeatReply { term: self.term, round, silence: self.cfg.election_min };
-        self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
+        let msg = RaftMsg::HeartbeatReply { term: self.term, round, vote_delay: self.cfg.election_min };
+        self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
     }
 
+    /// Handles `AppendEntries` (thesis 3.5): checks that the log contains `prev`, appends, and acknowledges once
+    /// durable.
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_append(
         &mut self,
@@ -247,7 +271,8 @@ impl Raft {
         entries: Vec<Entry>,
         out: &mut Effects<RaftMsg>,
     ) {
-        if !self.hear_leader(from, term, matched, out) || self.receiver.is_installing() {
+        let is_following = self.hear_leader(from, term, matched, out);
+        if !is_following || self.receiver.is_installing() {
             return;
         }
         if self.repair.is_some() {
@@ -256,30 +281,36 @@ impl Raft {
         }
         if prev.index < self.commit {
             // A late or repeated message. The leader has every entry committed here (R4).
-            self.confirm_to(from, self.commit, out);
+            self.acknowledge_to(from, self.commit, out);
             return;
         }
+
+        // The consistency check (thesis 3.5). The hint lets the leader skip whole terms.
         let unchecked = has_bug!(self.cfg, NoLogMatch) && prev.index <= self.log.last().index;
         if !unchecked && !self.log.matches(prev) {
             let hint = self.log.last_at_most(prev.index, prev.epoch);
             let outcome = AppendOutcome::Rejected { prev: prev.index, hint };
             let msg = RaftMsg::AppendReply { term: self.term, outcome };
-            self.send(from, Channel::Log, msg, self.after_hard(), out);
+            self.send(from, Channel::Log, msg, self.after_hard_state(), out);
             return;
         }
-        let (last_new, asked) = (Index(prev.index.0 + entries.len() as u64), !entries.is_empty());
-        if !self.take_entries(entries) {
+
+        let last_new = Index(prev.index.0 + entries.len() as u64);
+        let needs_reply = !entries.is_empty();
+        if !self.append_received(entries) {
             return;
         }
+
+        // Entries after `last_new` have not been compared with the leader's log.
         self.commit_to(commit.min(last_new), out);
-        if asked {
-            self.confirm_to(from, last_new, out);
+        if needs_reply {
+            self.acknowledge_to(from, last_new, out);
         }
     }
 
     /// Appends new entries, truncating any conflict. Returns whether they were valid.
-    pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
-        let sound = |entry: &Entry| {
+    pub(super) fn append_received(&mut self, mut entries: Vec<Entry>) -> bool {
+        let is_valid = |entry: &Entry| {
             entry.kind != EntryKind::Config as u8
                 || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| e.config.validate().is_ok())
         };
@@ -287,15 +318,19 @@ impl Raft {
         let Some(first) = entries.get(new).map(|entry| entry.position.index) else {
             return true;
         };
-        if first <= self.commit || !entries.iter().skip(new).all(sound) {
+        if first <= self.commit || !entries.iter().skip(new).all(is_valid) {
             tracing::error!(?first, commit = ?self.commit, "rejected entries that conflict with the committed log or are invalid");
             return false;
         }
+
         if first <= self.log.last().index {
             self.truncate_from(first);
         }
         entries.drain(..new);
-        entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
+        for entry in &entries {
+            self.append_to_log(entry.clone());
+        }
+
         // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
@@ -305,6 +340,7 @@ impl Raft {
         true
     }
 
+    /// Removes the entries from `index` on, and any configurations among them, in memory and in this step's write.
     fn truncate_from(&mut self, index: Index) {
         assert!(index > self.commit, "R4: a truncation reaches into what is committed");
         assert!(self.batch.entries.is_empty(), "a step truncates before it appends");
@@ -314,22 +350,23 @@ impl Raft {
         }
         self.batch.truncate_from = Some(index);
         if self.configs.truncate_from(index) {
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
         }
     }
 
     /// Acknowledges everything ≤ `index` once it is durable. Does nothing during a repair.
-    pub(super) fn confirm_to(&self, leader: NodeId, index: Index, out: &mut Effects<RaftMsg>) {
+    pub(super) fn acknowledge_to(&self, leader: NodeId, index: Index, out: &mut Effects<RaftMsg>) {
         if self.repair.is_some() {
             return;
         }
         let msg = RaftMsg::AppendReply { term: self.term, outcome: AppendOutcome::Matched(index) };
-        self.send(leader, Channel::Log, msg, self.after_hard().max(self.io.covers(index)), out);
+        self.send(leader, Channel::Log, msg, self.after_hard_state().max(self.io.covers(index)), out);
     }
 }
 
 // Both.
 impl Raft {
+    /// Raises the commit index, and acts on a configuration that is now committed.
     pub(super) fn commit_to(&mut self, index: Index, out: &mut Effects<RaftMsg>) {
         if index <= self.commit {
             return;
@@ -340,10 +377,10 @@ impl Raft {
             lead.uncommitted.commit(index);
         }
         let config_at = self.configs.latest().0;
-        if config_at > before && config_at <= index {
-            self.on_config_committed(out);
-        } else if self.lead.as_ref().is_some_and(|lead| lead.first > before && lead.first <= index) {
-            // A new leader may have to leave its predecessor's joint configuration.
+        let commits_config = config_at > before && config_at <= index;
+        // A new leader may have to leave its predecessor's joint configuration.
+        let commits_barrier = self.lead.as_ref().is_some_and(|lead| lead.first > before && lead.first <= index);
+        if commits_config || commits_barrier {
             self.on_config_committed(out);
         }
     }
@@ -363,12 +400,12 @@ impl Raft {
 
     /// Handles fetched entries. They are dropped if the log has changed since the request.
     pub(super) fn on_entries(&mut self, req: FetchId, mut entries: Option<Vec<Entry>>, out: &mut Effects<RaftMsg>) {
-        if self.on_handed(req, &mut entries, out) {
+        if self.on_suffix_fetched(req, &mut entries, out) {
             return;
         }
+
         let ungated = self.mutant_apply_before_durable();
-        let log = (&self.log, &self.io, self.commit);
-        let entries = match self.apply.on_entries(req, entries, log, ungated, out) {
+        let entries = match self.apply.on_entries(req, entries, &self.log, &self.io, self.commit, ungated, out) {
             Fetched::Taken => return,
             Fetched::Gone => return self.on_io_failed(out),
             Fetched::NotAsked(entries) => entries,
@@ -376,6 +413,7 @@ impl Raft {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.fetch == Some(req)) {
             let append = |peer: &mut Progress, prev, entries| self.append_msg(node, peer, prev, entries);
             peer.on_fetched(node, &self.send_context(), &self.log, entries, append, out);
@@ -383,12 +421,13 @@ impl Raft {
         self.lead = Some(lead);
     }
 
-    /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
+    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// followers are likely to need.
     pub(super) fn on_compact(&mut self, upto: Index, out: &mut Effects<RaftMsg>) {
         let upto = upto.min(self.apply.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let target =
-            self.log.release_target(&self.cfg, upto, peers.filter_map(|it| it.held_index(self.now, &self.cfg)));
+        let retained = peers.filter_map(|peer| peer.retained_index(self.now, &self.cfg));
+        let target = self.log.release_target(&self.cfg, upto, retained);
         release(&mut self.log, &mut self.configs, target, out);
     }
 

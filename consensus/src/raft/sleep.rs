@@ -1,13 +1,11 @@
 //! An idle group sleeps: it sends nothing and has no timer. This follows CockroachDB's quiescence, which tracks the
 //! liveness of nodes separately from that of groups ([`crate::heartbeat`]).
 //!
-//! ```text
-//!                 idle for `sleep_after` heartbeats: Sleep(term, last) to all that hold the whole log
-//!   leader  awake ───────────────────────────────────────────────────────────────────────────────▶ asleep
-//!           asleep ── proposal, read, request; a peer that campaigns, asks or knocks; a peer's node silent or back ──▶ awake
-//!   follower awake ── Sleep(term, last), whole log here, all of it committed ──▶ asleep
-//!           asleep ── its leader speaks, or campaigns; its leader's node silent or back; a read here ──▶ awake
-//! ```
+//! | replica | falls asleep | wakes |
+//! |--|--|--|
+//! | leader | after `sleep_after` idle heartbeats; it sends `Sleep` to the peers that have the whole log | on a request; when a peer campaigns, asks for entries or probes; when a peer's node goes silent or returns |
+//! | follower | on `Sleep`, if its log equals the leader's | on a read; on a message from its leader; when the leader's node goes silent or returns |
+//!
 //! 1. Safety does not depend on sleep. It only stops the timer; state and promises are unchanged.
 //! 2. A sleeping leader has no lease and confirms nothing: a read or proposal wakes it first. Once awake it has the
 //!    shortest election timeout to hear a quorum, as a new leader has.
@@ -22,8 +20,8 @@
 use triune_storage::{Epoch, IoSeq, Position};
 use triune_transport::{Channel, Nanos, NodeId};
 
+use super::Raft;
 use super::wire::RaftMsg;
-use super::{Raft, Role};
 use crate::parts::{AppendOutcome, has_bug};
 use crate::parts::{Progress, RoundId};
 use crate::{Effects, Input, Wake};
@@ -34,49 +32,52 @@ impl Raft {
         if self.cfg.sleep_after == 0 {
             return false;
         }
+
         let idle = self.is_idle();
         let last = self.log.last();
         let Some(lead) = self.lead.as_mut() else { return false };
         let active = std::mem::replace(&mut lead.active, false);
-        lead.idle_beats = if idle && !active { lead.idle_beats + 1 } else { 0 };
-        if lead.idle_beats < self.cfg.sleep_after {
+        lead.idle_heartbeats = if idle && !active { lead.idle_heartbeats + 1 } else { 0 };
+        if lead.idle_heartbeats < self.cfg.sleep_after {
             return false;
         }
+
         self.asleep = true;
-        let whole = |(node, peer): (&NodeId, &Progress)| (peer.matched == last.index).then_some(*node);
-        let notified: Vec<NodeId> = self.lead.iter().flat_map(|lead| &lead.peers).filter_map(whole).collect();
-        for node in notified {
-            self.send(node, Channel::Heartbeat, RaftMsg::Sleep { term: self.term, last }, IoSeq::NONE, out);
+        for (&node, peer) in self.lead.iter().flat_map(|lead| &lead.peers) {
+            if peer.matched == last.index {
+                self.send(node, Channel::Heartbeat, RaftMsg::Sleep { term: self.term, last }, IoSeq::NONE, out);
+            }
         }
         true
     }
 
-    /// Whether nothing is in progress, and every peer that answers holds everything.
+    /// Whether nothing is in progress, and every peer that responds has the whole log.
     fn is_idle(&self) -> bool {
         let Some(lead) = self.lead.as_ref() else { return false };
         let last = self.log.last().index;
-        let rests = self.commit == last && self.apply.applied() == last && self.io.durable_last() == last;
+        let is_log_settled = self.commit == last && self.apply.applied() == last && self.io.durable_last() == last;
         // Use the index acknowledged in this term. After a reconnect, nothing prompts the peer to repeat it.
-        let settled = |peer: &Progress| {
+        let needs_nothing = |peer: &Progress| {
             peer.matched == last || self.now.since(peer.heard_at.max(lead.awake_at)) >= self.cfg.election_max
         };
+
         // Ignore the grace period after waking, or the leader could sleep without a quorum.
         let recent = |peer: &Progress| self.now.since(peer.heard_at) < self.cfg.election_min;
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
-        rests
+        is_log_settled
             && self.config().is_commit_quorum(heard)
             && self.has_committed_in_term()
             && lead.change.is_none()
             && !self.config().is_joint()
             && self.reads.is_empty()
             && !self.transfer.is_under_way()
-            && lead.peers.values().all(settled)
+            && lead.peers.values().all(needs_nothing)
     }
 
     /// Follows the leader into sleep if this log is up to date.
     pub(super) fn on_sleep(&mut self, from: NodeId, term: Epoch, last: Position, out: &mut Effects<RaftMsg>) {
-        let whole = self.hear_leader(from, term, last.index, out) && self.repair.is_none();
-        if !whole || self.receiver.is_installing() || self.log.last() != last {
+        let is_following = self.hear_leader(from, term, last.index, out);
+        if !is_following || self.repair.is_some() || self.receiver.is_installing() || self.log.last() != last {
             return;
         }
         // The same end in the same term: the logs are equal, and the leader had committed all of it.
@@ -110,14 +111,15 @@ impl Raft {
         if !wakes {
             return;
         }
+
         self.wake();
-        if let (Input::Wake(Wake::Silent(_)), false) = (input, leads) {
+        if !leads && matches!(input, Input::Wake(Wake::Silent(_))) {
             // The minimum timeout has already passed, so only the random part remains.
             self.shorten_election_timeout();
         }
     }
 
-    /// Whether a message from its leader, or to a leader from its peer, ends the sleep.
+    /// Whether a message from a monitored peer wakes this replica.
     fn ends_sleep(&self, msg: &RaftMsg) -> bool {
         match msg {
             RaftMsg::PreVote { .. } | RaftMsg::Vote { .. } | RaftMsg::SuffixAsk { .. } => true,
@@ -133,13 +135,18 @@ impl Raft {
         }
     }
 
-    /// A woken leader sends a heartbeat immediately. Other replicas restart their election timer.
+    /// Ends the sleep, if any. A leader sends a heartbeat immediately, and other replicas restart their election timer.
     pub(super) fn wake(&mut self) {
-        if !std::mem::replace(&mut self.asleep, false) {
+        if !self.asleep {
             return;
         }
+        self.asleep = false;
         match self.lead.as_mut() {
-            Some(lead) => (lead.awake_at, lead.heartbeat_at, lead.idle_beats) = (self.now, self.now, 0),
+            Some(lead) => {
+                lead.awake_at = self.now;
+                lead.heartbeat_at = self.now;
+                lead.idle_heartbeats = 0;
+            }
             None => self.restart_election_timer(),
         }
     }
@@ -151,28 +158,22 @@ impl Raft {
         }
     }
 
-    /// A learner cannot campaign, so it probes for a leader that may be asleep.
+    /// Sends a heartbeat reply without a round, which wakes `to` if it is a sleeping leader. A learner needs this,
+    /// because it cannot wake the leader by campaigning.
     pub(super) fn probe_leader(&self, to: NodeId, out: &mut Effects<RaftMsg>) {
         if self.cfg.sleep_after > 0 {
-            let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), silence: Nanos::ZERO };
-            self.send(to, Channel::Heartbeat, msg, self.after_hard(), out);
+            let msg = RaftMsg::HeartbeatReply { term: self.term, round: RoundId::default(), vote_delay: Nanos::ZERO };
+            self.send(to, Channel::Heartbeat, msg, self.after_hard_state(), out);
         }
     }
 
-    /// Probes every known voter.
+    /// Makes a learner probe every voter.
     pub(super) fn probe_all_voters(&self, out: &mut Effects<RaftMsg>) {
         if self.config().learners.contains(&self.cfg.node) {
             let voters = self.config().members().into_iter().filter(|node| self.config().is_voter(*node));
-            voters.filter(|node| *node != self.cfg.node).for_each(|node| self.probe_leader(node, out));
-        }
-    }
-
-    pub(super) fn check_sleep(&self) {
-        if self.asleep {
-            assert!(matches!(self.role, Role::Leader | Role::Follower), "a candidate does not sleep");
-            assert!(self.reads.is_empty(), "a sleeping replica has waiting requests");
-            assert!(self.leader.is_some(), "a sleeping replica must know its leader");
-            assert!(self.lease_end().is_none(), "a sleeping leader has no lease");
+            for node in voters.filter(|node| *node != self.cfg.node) {
+                self.probe_leader(node, out);
+            }
         }
     }
 }

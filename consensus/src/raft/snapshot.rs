@@ -40,16 +40,16 @@ impl Raft {
         };
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.heard_at = self.now;
-            Snapshots::on_chunk_reply(&self.send_context(), from, peer, (position, upto), out);
+            Snapshots::on_chunk_reply(&self.send_context(), from, peer, position, upto, out);
         }
         self.lead = Some(lead);
     }
 
     /// Drops the snapshot when no peer needs it.
-    pub(super) fn tidy_snapshots(&mut self, out: &mut Effects<RaftMsg>) {
+    pub(super) fn drop_unused_snapshots(&mut self, out: &mut Effects<RaftMsg>) {
         let base = self.log.base().index;
         if let Some(lead) = self.lead.as_mut() {
-            lead.snapshots.tidy(lead.peers.values(), base, out);
+            lead.snapshots.drop_unused(lead.peers.values(), base, out);
         }
     }
 }
@@ -57,14 +57,19 @@ impl Raft {
 // The follower.
 impl Raft {
     pub(super) fn on_offer(&mut self, from: NodeId, term: Epoch, meta: SnapshotMeta, out: &mut Effects<RaftMsg>) {
-        if !self.hear_leader(from, term, Index::ZERO, out)
-            || self.receiver.answer(&self.send_context(), from, &meta, out)
-        {
+        let is_following = self.hear_leader(from, term, Index::ZERO, out);
+        if !is_following {
             return;
         }
-        if self.receiver.is_installing() || self.decline(Some(from), &meta.mark, out) {
+        let is_repeated = self.receiver.answer(&self.send_context(), from, &meta, out);
+        if is_repeated || self.receiver.is_installing() {
             return;
         }
+        let is_declined = self.decline(Some(from), &meta.mark, out);
+        if is_declined {
+            return;
+        }
+
         let mut receiver = std::mem::take(&mut self.receiver);
         receiver.accept(&self.send_context(), from, meta, out);
         self.receiver = receiver;
@@ -73,14 +78,15 @@ impl Raft {
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, leader: Option<NodeId>, mark: &SnapshotMark, out: &mut Effects<RaftMsg>) -> bool {
+        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
         }
-        let held = mark.position.index <= self.commit;
-        if held && let Some(leader) = leader.filter(|leader| *leader != self.cfg.node) {
-            self.confirm_to(leader, self.commit, out);
+        let is_covered = mark.position.index <= self.commit;
+        if is_covered && let Some(leader) = leader.filter(|leader| *leader != self.cfg.node) {
+            self.acknowledge_to(leader, self.commit, out);
         }
-        held
+        is_covered
     }
 
     pub(super) fn on_chunk(
@@ -102,6 +108,7 @@ impl Raft {
         let Some(meta) = self.receiver.complete().filter(|_| self.apply.is_idle()) else {
             return;
         };
+        // The log may have caught up while the chunks arrived.
         let mark = meta.mark.clone();
         if self.decline(self.leader, &mark, out) {
             self.receiver.drop_partial(out);
@@ -123,26 +130,28 @@ impl Raft {
         self.rebase(&mark);
         self.repair_by_snapshot(mark.position.index);
         if let Some(leader) = self.leader {
-            self.confirm_to(leader, mark.position.index, out);
+            self.acknowledge_to(leader, mark.position.index, out);
         }
     }
 
-    /// The state machine is now at `mark`, and the log starts after it.
+    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         self.log.reset(position);
         self.io.reset(position.index);
         tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
-        (self.commit, self.apply) = (position.index, Applying::new(position.index));
+        self.commit = position.index;
+        self.apply = Applying::new(position.index);
         assert!(self.batch.entries.is_empty(), "a step resets the log before it appends");
         self.batch.reset = Some(position);
         self.batch.truncate_from = None;
-        self.batch.state = true;
+        self.batch.hard_state_changed = true;
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<RaftMsg>) {
-        let (leader, after) = (self.leader, self.after_hard());
+        let leader = self.leader;
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.term, after };
         match event {
             SnapshotEvent::Taken(meta) => match (self.lead.as_mut(), meta) {
@@ -153,11 +162,11 @@ impl Raft {
             SnapshotEvent::Chunk { req, offset, data } => {
                 if let Some(Leader { peers, snapshots, .. }) = self.lead.as_deref_mut() {
                     let peers = peers.iter_mut().map(|(node, peer)| (*node, peer));
-                    snapshots.on_chunk_read(&send_context, peers, (req, offset, data), out);
+                    snapshots.on_chunk_read(&send_context, peers, req, offset, data, out);
                 }
             }
             SnapshotEvent::Written { position, upto } => {
-                self.receiver.on_written(&send_context, leader, (position, upto), out);
+                self.receiver.on_written(&send_context, leader, position, upto, out);
             }
             SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
             SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, leader, position, out),

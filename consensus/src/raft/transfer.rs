@@ -1,4 +1,5 @@
-//! Leadership transfer (thesis 3.10): stop proposing, bring the target up to date, tell it to campaign; with a deadline.
+//! Leadership transfer (thesis 3.10). The leader stops accepting proposals, brings the target up to date, and sends it
+//! `TimeoutNow`. `parts::transfer` keeps the request and its deadline.
 //!
 //! 1. After sending `TimeoutNow`, the leader serves no lease reads in its term. That message lets followers vote early,
 //!    and may arrive after the transfer has timed out.
@@ -16,7 +17,8 @@ impl Raft {
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader }),
         };
-        if self.transfer.begin(id, target, &self.cfg, self.now, out) {
+        let has_begun = self.transfer.begin(id, target, &self.cfg, self.now, out);
+        if has_begun {
             self.drive_transfer(out);
         }
     }
@@ -30,19 +32,20 @@ impl Raft {
         voters.max_by_key(|(node, peer)| (peer.matched, **node)).map(|(node, _)| *node)
     }
 
-    /// Tells the target to campaign as soon as it holds the whole log.
+    /// Asks the target of a transfer to campaign, as soon as it has the whole log.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<RaftMsg>) {
         let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
         if lead.peers.get(&target).is_some_and(|peer| peer.matched == self.log.last().index) {
-            self.transfer.tell();
+            self.transfer.mark_notified();
             lead.lease_void = true;
             let term = self.term;
             self.send(target, Channel::Vote, RaftMsg::TimeoutNow { term }, IoSeq::NONE, out);
         }
     }
 
+    /// Campaigns at once, without a pre-vote, because the leader has asked for it.
     pub(super) fn on_timeout_now(&mut self, out: &mut Effects<RaftMsg>) {
         if self.role != Role::Leader && self.may_campaign() {
             self.become_candidate(true, out);

@@ -1,4 +1,4 @@
-//! Raft's messages and their bytes.
+//! Raft's messages and their encoding: a kind byte, then the fields in little-endian order.
 //!
 //! | message | channel | source | deviation |
 //! |--|--|--|--|
@@ -6,11 +6,11 @@
 //! | `Vote` | vote | figure 2 | `transfer` lifts the voters' stickiness (thesis 4.2.3, 3.10) |
 //! | `Sleep` | heartbeat | none (`sleep`) | |
 //! | `TimeoutNow` | vote | thesis 3.10 | |
-//! | `Append` | log | figure 2 | carries the match the leader knows, to find lost disks |
-//! | `Heartbeat` | heartbeat | thesis 6.4 | apart from `Append`, so that it waits behind no entry |
+//! | `Append` | log | figure 2 | carries the leader's match index, to detect a disk that lost data |
+//! | `Heartbeat` | heartbeat | thesis 6.4 | separate from `Append`, so that it does not wait behind entries |
 //! | `ReadIndex` | heartbeat | thesis 6.4 | |
 //! | `Suffix`, `SuffixAsk` | log | none (`handover`, `repair`) | |
-//! | `Offer`, `Chunk` | bulk | figure 3.13 | the receiver says from where on it needs the bytes |
+//! | `Offer`, `Chunk` | bulk | figure 5.3 | the receiver chooses the offset |
 //!
 //! All protocols share the field encodings in `parts::wire`.
 
@@ -33,7 +33,7 @@ pub enum RaftMsg {
     PreVote {
         /// The term the candidate would campaign in.
         term: Epoch,
-        /// The end of its log.
+        /// The end of the sender's log.
         last: Position,
     },
     /// Grants or refuses a pre-vote.
@@ -46,12 +46,12 @@ pub enum RaftMsg {
     Vote {
         /// The candidate's term.
         term: Epoch,
-        /// The end of its log.
+        /// The end of the sender's log.
         last: Position,
-        /// The leader asked it to campaign.
+        /// Whether the leader asked the sender to campaign.
         transfer: bool,
     },
-    /// The answer; durable before it is sent.
+    /// Grants or refuses a vote. A granted vote is durable before this is sent.
     VoteReply {
         /// The voter's term.
         term: Epoch,
@@ -61,7 +61,7 @@ pub enum RaftMsg {
     Append {
         /// The leader's term.
         term: Epoch,
-        /// What the follower must hold before the first entry.
+        /// The position before the first entry, which the follower's log must contain.
         prev: Position,
         commit: Index,
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
@@ -70,7 +70,7 @@ pub enum RaftMsg {
         /// a mismatch.
         entries: Vec<Entry>,
     },
-    /// The answer; what it confirms is durable.
+    /// The response to an `Append`. The entries that it acknowledges are durable.
     AppendReply {
         /// The follower's term.
         term: Epoch,
@@ -80,20 +80,21 @@ pub enum RaftMsg {
     Heartbeat {
         /// The leader's term.
         term: Epoch,
-        /// Known committed, and at most what the follower is known to hold.
+        /// The leader's commit index, capped at `matched`.
         commit: Index,
-        /// As in `Append`.
+        /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
         round: RoundId,
     },
-    /// The answer. Also sent, with round zero, to tell a deposed leader the newer term.
+    /// The response to a `Heartbeat`. With round zero, it tells a deposed leader the newer term, or wakes a sleeping
+    /// one.
     HeartbeatReply {
         /// The follower's term.
         term: Epoch,
-        /// The round it answers.
+        /// Copied from the heartbeat.
         round: RoundId,
         /// How long after this round the follower refuses other candidates.
-        silence: Nanos,
+        vote_delay: Nanos,
     },
     /// A follower requests a read index.
     ReadIndex { ctx: RoundId },
@@ -103,10 +104,10 @@ pub enum RaftMsg {
     Sleep {
         /// The leader's term.
         term: Epoch,
-        /// The end of its log.
+        /// The end of the sender's log.
         last: Position,
     },
-    /// Campaign now.
+    /// Asks the receiver to campaign immediately.
     TimeoutNow {
         /// The leader's term.
         term: Epoch,
@@ -130,11 +131,11 @@ pub enum RaftMsg {
     Suffix {
         /// The sender's term.
         term: Epoch,
-        /// The end of its log.
+        /// The end of the sender's log.
         last: Position,
         /// Copied from the request; 0 if unsolicited.
         ctx: u64,
-        /// What the receiver must hold before the first entry.
+        /// The position before the first entry, which the receiver's log must contain.
         prev: Position,
         /// Contiguous entries after `prev`, with their original terms.
         entries: Vec<Entry>,
@@ -158,7 +159,7 @@ pub enum RaftMsg {
 }
 
 impl RaftMsg {
-    /// The term it was sent in, where it has one.
+    /// The term that the message carries, if any.
     pub const fn term(&self) -> Option<Epoch> {
         match self {
             Self::PreVote { term, .. }
@@ -236,10 +237,10 @@ impl Wire for RaftMsg {
                 buf.put_u64_le(matched.0);
                 put_round(buf, *round);
             }
-            Self::HeartbeatReply { term, round, silence } => {
+            Self::HeartbeatReply { term, round, vote_delay } => {
                 put_head(buf, HEARTBEAT_REPLY, *term);
                 put_round(buf, *round);
-                buf.put_u64_le(silence.0);
+                buf.put_u64_le(vote_delay.0);
             }
             Self::ReadIndex { ctx } => {
                 buf.put_u8(READ_INDEX);
@@ -293,12 +294,11 @@ impl Wire for RaftMsg {
     }
 
     fn encoded_len(&self) -> usize {
-        SMALL_BYTES_MAX
-            + entries_len(self.entries())
-            + match self {
-                Self::Chunk { data, .. } => data.len(),
-                _ => 0,
-            }
+        let chunk_len = match self {
+            Self::Chunk { data, .. } => data.len(),
+            _ => 0,
+        };
+        SMALL_BYTES_MAX + entries_len(self.entries()) + chunk_len
     }
 
     fn into_entries(self) -> Option<Vec<Entry>> {
@@ -316,8 +316,10 @@ impl Wire for RaftMsg {
             VOTE => Self::Vote { term: cursor.epoch()?, last: cursor.position()?, transfer: cursor.bool("transfer")? },
             VOTE_REPLY => Self::VoteReply { term: cursor.epoch()?, granted: cursor.bool("granted")? },
             APPEND => {
-                let (term, prev) = (cursor.epoch()?, cursor.position()?);
-                let (commit, matched) = (cursor.index()?, cursor.index()?);
+                let term = cursor.epoch()?;
+                let prev = cursor.position()?;
+                let commit = cursor.index()?;
+                let matched = cursor.index()?;
                 Self::Append { term, prev, commit, matched, entries: cursor.entries(prev, spare)? }
             }
             APPEND_REPLY => {
@@ -332,7 +334,7 @@ impl Wire for RaftMsg {
                 round: cursor.round()?,
             },
             HEARTBEAT_REPLY => {
-                Self::HeartbeatReply { term: cursor.epoch()?, round: cursor.round()?, silence: Nanos(cursor.u64()?) }
+                Self::HeartbeatReply { term: cursor.epoch()?, round: cursor.round()?, vote_delay: Nanos(cursor.u64()?) }
             }
             READ_INDEX => Self::ReadIndex { ctx: cursor.round()? },
             READ_INDEX_REPLY => Self::ReadIndexReply { ctx: cursor.round()?, index: cursor.index()? },
@@ -346,7 +348,10 @@ impl Wire for RaftMsg {
                 data: cursor.bytes()?,
             },
             SUFFIX => {
-                let (term, last, ctx, prev) = (cursor.epoch()?, cursor.position()?, cursor.u64()?, cursor.position()?);
+                let term = cursor.epoch()?;
+                let last = cursor.position()?;
+                let ctx = cursor.u64()?;
+                let prev = cursor.position()?;
                 Self::Suffix { term, last, ctx, prev, entries: cursor.entries(prev, spare)? }
             }
             SUFFIX_ASK => Self::SuffixAsk { term: cursor.epoch()?, at: cursor.position()?, ctx: cursor.u64()? },

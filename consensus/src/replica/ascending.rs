@@ -1,9 +1,9 @@
-//! A map for the pending proposals of a replica.
+//! A map for the pending proposals of a [`super::Replica`]. Their ids and indexes arrive and leave almost in order, so
+//! a sorted ring buffer serves them without the allocations of a tree.
 
 use std::collections::VecDeque;
 
-/// A map whose keys come and go nearly in order: a sorted ring, where the usual insertion is at its end, the usual
-/// removal at its front, and neither allocates.
+/// A map as a sorted ring buffer. The usual insertion is at the end, and the usual removal at the front.
 pub(super) struct Ascending<K, V>(VecDeque<(K, V)>);
 
 impl<K, V> Default for Ascending<K, V> {
@@ -21,7 +21,7 @@ impl<K: Ord, V> Ascending<K, V> {
         self.0.is_empty()
     }
 
-    /// Returns the value that was there.
+    /// Inserts a value, and returns the one that it replaces.
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
         if self.0.back().is_none_or(|(last, _)| *last < key) {
             self.0.push_back((key, value));
@@ -45,7 +45,7 @@ impl<K: Ord, V> Ascending<K, V> {
         self.0.remove(place).map(|(_, value)| value)
     }
 
-    /// Takes out the smallest, if it is at most `key`.
+    /// Removes the value with the smallest key, if that key is at most `key`.
     pub(super) fn pop_upto(&mut self, key: &K) -> Option<V> {
         self.0.pop_front_if(|(first, _)| *first <= *key).map(|(_, value)| value)
     }

@@ -1,10 +1,14 @@
-//! The application's state as one byte string: sent to peers, received from them, and saved by the embedder.
+//! The snapshot side of [`Replica`]. The application's state is one byte string, which is sent to peers, received from
+//! them, and saved by the embedder.
+//!
+//! A saved state is little-endian: version `u8`, CRC32C of the application's bytes `u32`, epoch `u64`, index `u64`,
+//! configuration index `u64`, the configuration after its `u32` length, then the application's bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Index, Position};
 use triune_transport::Nanos;
 
-use super::{App, OUTGOING_MAX, OutputOf, Replica, ReplicaOutput};
+use super::{App, OUTGOING_MAX, OutputOf, Replica, ReplicaOutput, Saving};
 use crate::{
     ConfigEntry, Configuration, Input, MachineEffect, Protocol, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp,
 };
@@ -12,6 +16,7 @@ use crate::{
 const SAVED_VERSION: u8 = 1;
 
 impl<P: Protocol, A: App> Replica<P, A> {
+    /// Executes a snapshot operation. Returns the event that answers it, if that is known at once.
     pub(super) fn on_snapshot_op(
         &mut self,
         op: SnapshotOp,
@@ -33,6 +38,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
     }
 
+    /// Serializes the state for peers, unless it is older than `at_least`.
     fn take(&mut self, at_least: Index) -> Option<SnapshotMeta> {
         if self.mark.position.index < at_least || self.mark.position == Position::ZERO {
             return None;
@@ -46,6 +52,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         Some(meta)
     }
 
+    /// Appends a chunk to the incoming snapshot. A repeated chunk is ignored, and a gap fails the transfer.
     fn receive(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> SnapshotEvent {
         let position = meta.mark.position;
         if offset == 0 {
@@ -64,6 +71,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         SnapshotEvent::Written { position, upto: state.len() as u64 }
     }
 
+    /// Verifies and restores the received snapshot. Returns `None` if the answer has to wait until the state is saved.
     fn install(&mut self, meta: &SnapshotMeta, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
         let received = self.incoming.take().filter(|(kept, _)| kept == meta).map(|(_, state)| state.freeze());
@@ -72,15 +80,17 @@ impl<P: Protocol, A: App> Replica<P, A> {
         if state.len() as u64 != meta.bytes || crc32c::crc32c(&state) != meta.crc {
             return Some(SnapshotEvent::Failed { position });
         }
+
         assert!(position.index > self.mark.position.index, "a snapshot is never installed below what is applied");
         if let Err(error) = self.app.restore(state) {
             tracing::warn!(?position, error, "the application rejected a snapshot");
             return Some(SnapshotEvent::Failed { position });
         }
+
         self.mark = meta.mark.clone();
         self.early.clear();
         let installed = if self.config.durable {
-            self.saving.push_back((self.mark.clone(), true));
+            self.saving.push_back(Saving { mark: self.mark.clone(), is_received: true });
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
             None
         } else {
@@ -99,17 +109,17 @@ impl<P: Protocol, A: App> Replica<P, A> {
         if !due {
             return;
         }
-        self.saving.push_back((self.mark.clone(), false));
+        self.saving.push_back(Saving { mark: self.mark.clone(), is_received: false });
         if self.config.durable {
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
         }
     }
 
-    /// The oldest state in `saving` is durable.
+    /// Tells the protocol that the oldest state in `saving` is durable.
     pub(super) fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some((mark, received)) = self.saving.pop_front() else { return };
+        let Some(Saving { mark, is_received }) = self.saving.pop_front() else { return };
         self.saved = mark.position.index;
-        let input = if received {
+        let input = if is_received {
             Input::Snapshot(SnapshotEvent::Installed(mark))
         } else if self.full {
             Input::Squeeze { upto: self.saved }
@@ -141,7 +151,8 @@ fn chunk(state: &Bytes, offset: u64, len_max: usize) -> Option<Bytes> {
     Some(state.slice(offset..offset.saturating_add(len_max).min(state.len())))
 }
 
-/// What [`ReplicaOutput::Save`] handed out.
+/// Decodes the bytes of a [`ReplicaOutput::Save`] into the mark and the application's state. `None` if they are
+/// damaged.
 pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
     if saved.try_get_u8().ok()? != SAVED_VERSION {
         return None;

@@ -8,24 +8,31 @@ use triune_sim::checker::wgl::{Limits, check_by_key};
 use triune_transport::NodeId;
 
 use super::setup::one_of;
-use super::{Call, KEYS, Op, World, put};
+use super::{Call, KEYS, PendingRead, World, put};
 use crate::invariants::{Cluster, Subject};
 use crate::{AdminId, AdminOp, ConfigChange, Input, Proposal, ProposalId, QuorumSystem, ReadId, Role};
 
 impl<S: Subject> World<S> {
+    /// Sends one random request to the cluster.
     pub(super) fn on_client(&mut self) {
-        if self.still {
+        if self.are_clients_stopped {
             return;
         }
+
         let ids = self.members.ids();
         let anybody = one_of(&mut self.rng, &ids);
         // Includes deposed leaders that have not noticed yet.
         let leads = |id: &&NodeId| self.members.replica(**id).is_some_and(|r| r.state().role == Role::Leader);
         let leaders: Vec<NodeId> = ids.iter().filter(leads).copied().collect();
-        let node = self.rng.pick(&leaders).copied().filter(|_| self.rng.chance(Ppm(800_000))).unwrap_or(anybody);
-        if !self.takes(node) {
+        // Most requests go to a leader.
+        let node = match self.rng.pick(&leaders).copied() {
+            Some(leader) if self.rng.chance(Ppm(800_000)) => leader,
+            _ => anybody,
+        };
+        if !self.is_responsive(node) {
             return;
         }
+
         let coin = self.rng.coin();
         match self.rng.below(100) {
             0..50 => self.put(node),
@@ -37,7 +44,7 @@ impl<S: Subject> World<S> {
         }
     }
 
-    fn takes(&self, node: NodeId) -> bool {
+    fn is_responsive(&self, node: NodeId) -> bool {
         let member = self.members.at(node);
         member.node.is_up() && !member.paused
     }
@@ -51,7 +58,8 @@ impl<S: Subject> World<S> {
         let count = if self.rng.chance(Ppm(100_000)) { 5 } else { 1 };
         let mut proposals = Vec::new();
         for _ in 0..count {
-            let (id, key) = (self.id(), self.rng.below(KEYS as u64));
+            let id = self.id();
+            let key = self.rng.below(KEYS as u64);
             let op = (key, RegisterOp::Put(id));
             self.history.insert(id, Call { client: id, call: self.now, op, ret: None });
             proposals.push(Proposal { id: ProposalId(id), head: put(key, id), sections: Vec::new() });
@@ -60,19 +68,20 @@ impl<S: Subject> World<S> {
     }
 
     fn read(&mut self, node: NodeId) {
-        if !self.takes(node) {
+        if !self.is_responsive(node) {
             return;
         }
-        let (id, key) = (self.id(), self.rng.below(KEYS as u64));
+        let id = self.id();
+        let key = self.rng.below(KEYS as u64);
         let began_at = self.observer.applied_max();
-        self.reads.insert(ReadId(id), (node, Op { id, key, call: self.now, began_at }));
+        self.reads.insert(ReadId(id), (node, PendingRead { id, key, call: self.now, began_at }));
         self.step(node, Input::Read(vec![ReadId(id)]));
     }
 
     fn checkpoint(&mut self, node: NodeId) {
-        if self.takes(node) {
+        if self.is_responsive(node) {
             self.members.at_mut(node).node.checkpoint();
-            self.arm(node);
+            self.schedule_member(node);
         }
     }
 
@@ -87,19 +96,21 @@ impl<S: Subject> World<S> {
                 ConfigChange::Replace { .. } => "replacements",
                 ConfigChange::Quorums(_) => "quorum systems",
             };
-            self.asked.insert(id, what);
+            self.pending_changes.insert(id, what);
         }
         self.step(node, Input::Admin { id: AdminId(id), op });
     }
 
-    /// Half of the changes follow an operator's sequence (add, promote, remove). The rest are random and mostly
-    /// invalid. None is made while a log is damaged, because it could leave no quorum.
+    /// Requests a membership change. Half of the changes follow an operator's sequence (add, promote, remove). The rest
+    /// are random and mostly invalid. None is made while a log is damaged, because it could leave no quorum.
     fn change(&mut self, node: NodeId) {
         let ids = self.members.ids();
-        if !ids.iter().all(|id| self.is_whole(*id)) {
+        if !ids.iter().all(|id| self.is_log_intact(*id)) {
             return;
         }
-        let (a, b) = (one_of(&mut self.rng, &ids), one_of(&mut self.rng, &ids));
+
+        let a = one_of(&mut self.rng, &ids);
+        let b = one_of(&mut self.rng, &ids);
         let config = self.members.replica(node).map(|replica| replica.configuration().1.clone()).unwrap_or_default();
         let next = if config.learners.contains(&a) {
             ConfigChange::Promote(a)

@@ -1,4 +1,6 @@
 //! Fault injection: crashes, power loss, pauses, broken and clogged links, and clock drift.
+//!
+//! `triune_sim::Chaos` decides which fault comes when. This file applies each one to the members and the network.
 
 use triune_sim::Fault;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -8,7 +10,7 @@ use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Image, Model, Subject};
 use crate::{Config, Configuration, Index};
 
-/// Drawn within ± 1,000 ppm: so that two clocks differ by as much as leases allow for, and no more
+/// Scales the drawn drift of ± 1,000 ppm. Two clocks then differ by almost as much as leases allow
 /// ([`Config::drift_ppm`], 1 %).
 const DRIFT_SCALE: i32 = 4;
 
@@ -18,6 +20,7 @@ impl<S: Subject> World<S> {
         if let Some(trace_sink) = &mut self.trace_sink {
             trace_sink(talk::fault(self.now, &fault));
         }
+
         let mut deliveries = Vec::new();
         match fault {
             Fault::Kill(id) => self.crash(id, true),
@@ -41,7 +44,7 @@ impl<S: Subject> World<S> {
                 let member = self.members.at_mut(id);
                 member.clock.set_drift(self.now, ppm * DRIFT_SCALE);
                 member.timer_at = None;
-                self.arm(id);
+                self.schedule_member(id);
             }
             Fault::FlipBit(id) => self.damage(id),
             _ => {}
@@ -55,13 +58,15 @@ impl<S: Subject> World<S> {
         let Some((_, config)) = self.newest_configuration() else {
             return;
         };
-        let others = |node: NodeId| node != id && self.is_whole(node);
+        let others = |node: NodeId| node != id && self.is_log_intact(node);
         if !config.is_election_quorum(others) || self.is_changing(self.observer.applied_max()) {
             return;
         }
+
         self.crash(id, true);
         let member = self.members.at_mut(id);
-        let (base, last) = (member.node.image.base.index.0, member.node.image.last().index.0);
+        let base = member.node.image.base.index.0;
+        let last = member.node.image.last().index.0;
         if last > base {
             let first = self.rng.range(base + 1, last);
             let upto = self.rng.range(first, last.min(first + 5));
@@ -76,8 +81,8 @@ impl<S: Subject> World<S> {
         self.start(id);
     }
 
-    /// Whether a member's disk holds all it ever confirmed.
-    pub(super) fn is_whole(&self, id: NodeId) -> bool {
+    /// Whether a member's log is neither damaged nor being repaired.
+    pub(super) fn is_log_intact(&self, id: NodeId) -> bool {
         self.members.0.get(&id).is_some_and(|member| {
             let Image { damaged, state, .. } = &member.node.image;
             damaged.is_empty() && state.as_ref().is_none_or(|state| S::repairing(state) == Index::ZERO)
@@ -103,6 +108,7 @@ impl<S: Subject> World<S> {
         if !member.node.is_up() {
             return;
         }
+
         let written = member.node.pending.len() as u64;
         let kept = if keep_written { written } else { self.rng.range(0, written) };
         if kept < written {
@@ -111,14 +117,17 @@ impl<S: Subject> World<S> {
         self.make_durable(id, kept as usize);
         let member = self.members.at_mut(id);
         member.node.crash(0);
-        (member.beat, member.asleep) =
-            (HeartbeatBatcher::new(member.node.cfg.heartbeat, member.node.cfg.election_min), false);
+        member.beat = HeartbeatBatcher::new(member.node.cfg.heartbeat, member.node.cfg.election_min);
+        member.asleep = false;
         member.life += 1;
-        (member.timer_at, member.syncing, member.locals, member.paused) = (None, false, 0, false);
+        member.timer_at = None;
+        member.syncing = false;
+        member.locals = 0;
+        member.paused = false;
         member.deferred.clear();
         member.reads_awaiting_apply.clear();
         self.reads.retain(|_, (node, _)| *node != id);
-        self.placed.retain(|(node, _), _| *node != id);
+        self.accepted_writes.retain(|(node, _), _| *node != id);
         let mut deliveries = Vec::new();
         self.net.crash(self.now, id, &mut deliveries);
         self.schedule(deliveries);
@@ -129,6 +138,7 @@ impl<S: Subject> World<S> {
         if member.node.is_up() {
             return;
         }
+
         self.boots += 1;
         let mut cfg = std::mem::replace(&mut member.node.cfg, Config::new(GroupId(0), NodeId(1), 1));
         self.differ(&mut cfg);
@@ -136,13 +146,15 @@ impl<S: Subject> World<S> {
         member.node.cfg = cfg;
         member.node.restart(member.clock.now_at(self.now), self.boots).expect("what it wrote it can read");
         self.observer.restarted(id, member.node.up());
-        let explained = self.model.restarted(id, member.node.up(), &member.node.image);
-        explained.unwrap_or_else(|words| panic!("refinement: {id}: {words}"));
+        if let Err(reason) = self.model.restarted(id, member.node.up(), &member.node.image) {
+            panic!("refinement: {id}: {reason}");
+        }
+
         self.counters.hit("restarts");
         let mut deliveries = Vec::new();
         self.net.start(self.now, id, &mut deliveries);
         self.schedule(deliveries);
-        self.arm(id);
+        self.schedule_member(id);
     }
 
     /// Delivers the queued inputs in order, interleaved with the overdue timer.

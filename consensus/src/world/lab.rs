@@ -31,7 +31,7 @@ pub enum Shape {
     Chained,
 }
 
-/// What a partition cost.
+/// The unavailability that a partition caused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outage {
     /// From the partition to the first acknowledgement of a write made since.
@@ -47,7 +47,7 @@ const WATCHED: u64 = 20;
 /// How long the hub of a constrained partition is isolated first, so that its log lags.
 const ALONE: Nanos = Nanos::from_secs(5);
 
-/// Cuts a working cluster into `shape` and watches it for 20 of its longest election timeouts.
+/// Partitions a working cluster into `shape`, and observes it for 20 maximum election timeouts.
 ///
 /// # Errors
 /// When no write is acknowledged in that time.
@@ -55,10 +55,13 @@ pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
     let setup = Setup::calm(if shape == Shape::Chained { 3 } else { 5 });
     let mut world = World::<S>::build(seed, Rng::new(seed).fork("world"), &setup, 0);
     let middle = world.cut(shape)?;
-    let (cut_at, elections) = (world.now, world.counters.of("leader changes"));
+    let cut_at = world.now;
+    let elections = world.counters.of("leader changes");
     let first = world.next_id;
     let end = cut_at.after(Nanos(setup.config.election_max.0 * WATCHED));
-    let (mut last, mut first_ack, mut longest_gap) = (cut_at, None, Nanos::ZERO);
+    let mut last = cut_at;
+    let mut first_ack = None;
+    let mut longest_gap = Nanos::ZERO;
     while world.now < end {
         let seen = world.acked_max;
         world.run_until(|world| world.acked_max > seen.max(first) || world.now >= end);
@@ -70,6 +73,7 @@ pub fn outage<S: Subject>(seed: u64, shape: Shape) -> Result<Outage, String> {
         }
         last = world.now;
     }
+
     let elections = world.counters.of("leader changes") - elections;
     let first_ack =
         first_ack.ok_or_else(|| format!("nothing is acknowledged around {middle:?}\n{}", world.states()))?;

@@ -7,14 +7,14 @@
 //!
 //! | file | is |
 //! |--|--|
-//! | `setup` | what a seed draws |
+//! | `setup` | the random settings of a run |
 //! | `mod` | the loop of events |
 //! | `node`, `registers` | one member: replica, gate, disk, state machine |
-//! | `step` | one input given to one replica, and all that comes of it |
-//! | `clients` | what is asked of the cluster, and the check of its history |
+//! | `step` | one step of one replica, and the checks of its outputs |
+//! | `clients` | the workload, and the check of its history |
 //! | `faults` | crashes, pauses, partitions, drift |
-//! | `sleep` | what keeps idle groups asleep and wakes them |
-//! | `settle` | the end: faults off, then progress |
+//! | `sleep` | node heartbeats for sleeping groups |
+//! | `settle` | the end of a run: progress without faults |
 //! | `lab` | recovery time under partial partitions |
 //! | `talk` | a readable trace |
 //!
@@ -47,7 +47,7 @@ pub use lab::{Outage, Shape, outage};
 pub use node::{Node, Notification, Output};
 pub use registers::{KEYS, Registers, put, value_of};
 use setup::Setup;
-pub use talk::Line;
+pub use talk::TraceEvent;
 
 use crate::heartbeat::HeartbeatBatcher;
 use crate::invariants::{Cluster, Image, Observer, Subject};
@@ -77,7 +77,7 @@ const SOMETIMES: [&str; 20] = [
     "quorums left alone",
 ];
 
-/// The same, of protocols whose idle groups sleep.
+/// Further events that must occur in protocols whose idle groups sleep.
 const SOMETIMES_ASLEEP: [&str; 9] = [
     "members restarted among sleepers",
     "leaders that died asleep",
@@ -129,10 +129,15 @@ impl Plan {
 
 /// Everything that must have happened over many seeds of `S`.
 pub fn sometimes<S: Subject>() -> Vec<&'static str> {
-    let asleep = SOMETIMES_ASLEEP.iter().filter(|_| S::SLEEPS);
-    let loose = ["networks without sessions"];
-    let loose = loose.iter().filter(|_| !S::NEEDS_SESSIONS);
-    SOMETIMES.iter().chain(asleep).chain(loose).chain(S::SOMETIMES).copied().collect()
+    let mut events = SOMETIMES.to_vec();
+    if S::SLEEPS {
+        events.extend(SOMETIMES_ASLEEP);
+    }
+    if !S::NEEDS_SESSIONS {
+        events.push("networks without sessions");
+    }
+    events.extend(S::SOMETIMES);
+    events
 }
 
 /// Runs one seed.
@@ -147,7 +152,7 @@ pub fn run<S: Subject>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
 ///
 /// # Errors
 /// As [`run`].
-pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(Line) + 'static) -> Result<SeedRun, String> {
+pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(TraceEvent) + 'static) -> Result<SeedRun, String> {
     let mut world = World::<S>::new(seed, plan);
     world.trace_sink = Some(Box::new(sink));
     world.play(plan)
@@ -160,6 +165,7 @@ enum Frame<M> {
     Beat,
 }
 
+/// An entry of the event queue. The number in a member's own events is its [`Member::life`].
 #[derive(Clone, Debug)]
 enum Event<M> {
     Net(Delivery<Frame<M>>),
@@ -170,20 +176,25 @@ enum Event<M> {
     Client,
 }
 
+/// A [`Node`] with its clock and its scheduled events.
 struct Member<S: Subject> {
     node: Node<S>,
     beat: HeartbeatBatcher,
     asleep: bool,
     clock: Clock,
-    /// Rises with each boot: events of an older one are void.
+    /// Counts the crashes. Events that were scheduled before the last one are ignored.
     life: u64,
+    /// When the earliest scheduled timer fires.
     timer_at: Option<Nanos>,
+    /// Whether a sync is scheduled.
     syncing: bool,
+    /// How many of the node's local inputs are scheduled.
     locals: usize,
     paused: bool,
+    /// The events that arrived while the process was paused.
     deferred: Vec<Event<S::Msg>>,
     /// Confirmed reads that wait for the state machine.
-    reads_awaiting_apply: Vec<(Index, Op)>,
+    reads_awaiting_apply: Vec<(Index, PendingRead)>,
 }
 
 struct Members<S: Subject>(BTreeMap<NodeId, Member<S>>);
@@ -212,9 +223,9 @@ impl<S: Subject> Cluster<S> for Members<S> {
     }
 }
 
-/// A confirmed read.
+/// A client's read.
 #[derive(Clone, Copy, Debug)]
-struct Op {
+struct PendingRead {
     id: u64,
     key: u64,
     call: Nanos,
@@ -223,6 +234,7 @@ struct Op {
 
 type Call = Operation<(u64, RegisterOp<u64>), RegisterRet<u64>>;
 
+/// The whole simulation: members, network, faults, clients and checkers.
 struct World<S: Subject> {
     now: Nanos,
     rng: Rng,
@@ -234,15 +246,17 @@ struct World<S: Subject> {
     chaos: Chaos,
     counters: Counters,
     trace: Trace,
+    /// The clients' calls by id, for the linearizability check.
     history: BTreeMap<u64, Call>,
-    reads: BTreeMap<ReadId, (NodeId, Op)>,
-    placed: BTreeMap<(NodeId, Index), (Position, u64)>,
+    reads: BTreeMap<ReadId, (NodeId, PendingRead)>,
+    /// The position and id of each accepted write that its member has not applied yet.
+    accepted_writes: BTreeMap<(NodeId, Index), (Position, u64)>,
     /// Where each write took effect, if it did.
     taken: BTreeMap<u64, Index>,
     /// The digest of the registers at an index, as first seen there.
     digests: BTreeMap<Index, u64>,
     /// The kinds of the unanswered changes.
-    asked: BTreeMap<u64, &'static str>,
+    pending_changes: BTreeMap<u64, &'static str>,
     next_id: u64,
     /// The highest number of a write that was acknowledged.
     acked_max: u64,
@@ -252,19 +266,20 @@ struct World<S: Subject> {
     sync_mean: Nanos,
     transfers: bool,
     changes: bool,
-    /// Idle groups sleep.
+    /// Whether idle groups sleep.
     sleeps: bool,
+    /// Whether members get different settings at each start.
     differ: bool,
-    /// Messages are encoded and decoded.
-    wired: bool,
-    /// The clients have stopped.
-    still: bool,
+    /// Whether messages are encoded and decoded on their way.
+    uses_codec: bool,
+    /// Whether the clients have stopped.
+    are_clients_stopped: bool,
     out: Output<S::Msg>,
     trace_sink: Option<TraceSink>,
 }
 
 /// Receives the trace.
-type TraceSink = Box<dyn FnMut(Line)>;
+type TraceSink = Box<dyn FnMut(TraceEvent)>;
 
 impl<S: Subject> World<S> {
     fn new(seed: u64, plan: &Plan) -> Self {
@@ -290,10 +305,10 @@ impl<S: Subject> World<S> {
             trace: Trace::with_lines(lines_max),
             history: BTreeMap::new(),
             reads: BTreeMap::new(),
-            placed: BTreeMap::new(),
+            accepted_writes: BTreeMap::new(),
             taken: BTreeMap::new(),
             digests: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            pending_changes: BTreeMap::new(),
             next_id: 0,
             acked_max: 0,
             boots: seed << 16,
@@ -304,8 +319,8 @@ impl<S: Subject> World<S> {
             changes: setup.changes,
             sleeps: S::SLEEPS && setup.config.sleep_after > 0,
             differ: setup.differ,
-            wired: setup.wired,
-            still: false,
+            uses_codec: setup.uses_codec,
+            are_clients_stopped: false,
             out: Output::default(),
             trace_sink: None,
         };
@@ -313,6 +328,7 @@ impl<S: Subject> World<S> {
         if setup.quorums != QuorumSystem::default() {
             world.counters.hit("quorums other than majorities");
         }
+
         let config = Configuration::of(voters.iter().copied()).with_quorums(setup.quorums.clone());
         for id in (1..=size + setup.spares).map(NodeId) {
             let formed = (id.0 <= size).then(|| config.clone());
@@ -356,10 +372,10 @@ impl<S: Subject> World<S> {
         let mut deliveries = Vec::new();
         self.net.start(self.now, id, &mut deliveries);
         self.schedule(deliveries);
-        self.arm(id);
+        self.schedule_member(id);
     }
 
-    /// Members may differ from start to start.
+    /// Varies a member's settings, in runs where members differ.
     fn differ(&mut self, cfg: &mut Config) {
         if self.differ {
             setup::differ(&mut self.rng, cfg);
@@ -449,7 +465,7 @@ impl<S: Subject> World<S> {
         self.step(to, input);
     }
 
-    /// A member's own timer, disk or state machine.
+    /// Handles an event of a member's own timer, disk or state machine.
     fn on_own(&mut self, id: NodeId, event: &Event<S::Msg>) {
         match event {
             Event::Timer(..) => {
@@ -461,7 +477,7 @@ impl<S: Subject> World<S> {
                     self.step(id, Input::Timeout);
                 }
                 self.beat(id);
-                self.arm(id);
+                self.schedule_member(id);
             }
             Event::Sync(..) => self.on_sync(id),
             _ => {

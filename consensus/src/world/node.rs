@@ -1,12 +1,13 @@
-//! One simulated member: a replica behind its gate, its disk (written and durable apart) and a small state machine.
+//! One simulated member: a replica behind its gate, its disk (with pending and durable writes) and a small state
+//! machine.
 //!
-//! It executes every effect but the sends, which it hands out, and the syncs, which its owner decides.
+//! The node executes most effects itself. Its owner delivers the messages, and decides when writes become durable.
 //!
 //! ```text
 //!  input ─ step ─ gate ─┬─ send ──────────────▶ Output::sends
 //!                       ├─ persist ─ pending ─ sync ─ image     (a crash keeps a prefix of pending)
 //!                       ├─ apply, snapshots ─ registers ─ local ─▶ input
-//!                       └─ words to clients ──▶ Output::told
+//!                       └─ replies, role changes ──▶ Output::notifications
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};
@@ -63,16 +64,16 @@ impl<M> Default for Output<M> {
 /// One member.
 #[derive(Clone, Debug)]
 pub struct Node<S: Subject> {
-    /// How its replica behaves; [`Config::boot`] is that of the last start.
+    /// The replica's settings. [`Config::boot`] is that of the last start.
     pub cfg: Config,
-    /// The configuration it was formed with, if it was.
+    /// The configuration that the cluster was formed with, unless this member is a spare.
     pub formed: Option<Configuration>,
-    /// `None` while it is down.
+    /// The replica, or `None` while the member is down.
     pub replica: Option<S>,
     gate: Gate<S::Msg>,
-    /// Durable.
+    /// The durable contents of the disk.
     pub image: Image,
-    /// Written, not durable.
+    /// The writes that are not durable yet, oldest first.
     pub pending: VecDeque<StreamBatch>,
     /// The state machine.
     pub machine: Registers,
@@ -85,7 +86,7 @@ pub struct Node<S: Subject> {
     incoming: Option<(SnapshotMeta, Vec<u8>)>,
     effects: Effects<S::Msg>,
     released: Vec<Effect<S::Msg>>,
-    /// Inputs taken.
+    /// The number of inputs handled.
     pub steps: u64,
 }
 
@@ -127,7 +128,7 @@ impl<S: Subject> Node<S> {
         self.replica.as_ref().expect("the member is up")
     }
 
-    /// Whether it runs.
+    /// Whether the member is running.
     pub const fn is_up(&self) -> bool {
         self.replica.is_some()
     }
@@ -145,7 +146,7 @@ impl<S: Subject> Node<S> {
         self.incoming = None;
     }
 
-    /// Starts it again from its disk.
+    /// Starts the member again from its disk.
     ///
     /// # Errors
     /// As [`crate::Protocol::recover`].
@@ -160,7 +161,7 @@ impl<S: Subject> Node<S> {
         Ok(())
     }
 
-    /// The replica that would start from its disk as it is.
+    /// Recovers a replica from the disk as it is, without starting it.
     ///
     /// # Errors
     /// As [`crate::Protocol::recover`].
@@ -191,6 +192,7 @@ impl<S: Subject> Node<S> {
         self.local.push_back(Input::Squeeze { upto });
     }
 
+    /// Makes the state machine durable, and returns its index.
     fn save(&mut self) -> Index {
         self.durable_machine = self.machine.clone();
         self.image.applied = self.machine.mark.position;

@@ -1,4 +1,7 @@
 //! The replicated state machine of the seeded world: a few registers, and a digest over everything applied.
+//!
+//! A command writes a unique number to one register, so that a read identifies the write that it saw. The digest shows
+//! whether two members have applied the same entries.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -17,7 +20,7 @@ const PADDING_BYTES: usize = 100;
 pub struct Registers {
     /// The last position applied, and the configuration there.
     pub mark: SnapshotMark,
-    /// What each register holds.
+    /// The value of each register.
     pub values: [u64; KEYS],
     /// A hash of all applied entries, in order.
     pub digest: u64,
@@ -60,7 +63,7 @@ impl Registers {
         }
     }
 
-    /// What register `key` holds.
+    /// The value of register `key`.
     pub fn value(&self, key: u64) -> u64 {
         usize::try_from(key).ok().and_then(|key| self.values.get(key)).copied().unwrap_or_default()
     }
@@ -68,7 +71,9 @@ impl Registers {
     /// The snapshot's bytes; padded, so that there are several chunks.
     pub fn encode(&self) -> Bytes {
         let mut buf = BytesMut::new();
-        self.values.iter().for_each(|value| buf.put_u64_le(*value));
+        for value in &self.values {
+            buf.put_u64_le(*value);
+        }
         buf.put_u64_le(self.digest);
         buf.put_bytes(7, PADDING_BYTES);
         buf.freeze()
@@ -80,7 +85,9 @@ impl Registers {
     /// If the snapshot is truncated.
     pub fn decode(mark: SnapshotMark, mut bytes: Bytes) -> Self {
         let mut registers = Self { mark, ..Self::default() };
-        registers.values.iter_mut().for_each(|value| *value = bytes.get_u64_le());
+        for value in &mut registers.values {
+            *value = bytes.get_u64_le();
+        }
         registers.digest = bytes.get_u64_le();
         registers
     }
@@ -103,6 +110,7 @@ pub fn value_of(entry: &Entry) -> Option<u64> {
     command_of(entry).map(|(_, value)| value)
 }
 
+/// The register and the value that an entry writes, if it is a write.
 fn command_of(entry: &Entry) -> Option<(usize, u64)> {
     if entry.kind != EntryKind::Command as u8 || entry.head.len() != COMMAND_BYTES {
         return None;

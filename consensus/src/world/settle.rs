@@ -1,5 +1,7 @@
-//! The end of a seed: the faults end, and the cluster must elect, commit and converge; where idle groups sleep, all must
-//! fall asleep, and wake for a member that dies.
+//! The end of a run, which checks liveness. The faults stop, and the cluster must elect, commit and converge.
+//!
+//! Some runs then stop all members except a quorum, which must still make progress. If idle groups sleep, all members
+//! must fall asleep, and wake when their leader dies.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +30,12 @@ impl<S: Subject> World<S> {
         self.sync_mean = Nanos::from_micros(200);
         let acked = self.counters.of("writes acknowledged");
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.has_settled(acked));
-        if self.has_settled(acked) { Ok(()) } else { Err(format!("liveness: no progress in 60 s\n{}", self.states())) }
+        self.run_until(|world| world.now >= end || world.has_converged(acked));
+        if self.has_converged(acked) {
+            Ok(())
+        } else {
+            Err(format!("liveness: no progress in 60 s\n{}", self.states()))
+        }
     }
 
     /// In some runs, stops all but a random quorum. It must make progress, and update the others when they return.
@@ -42,30 +48,37 @@ impl<S: Subject> World<S> {
         if self.rng.below(SHRUNK_ONE_IN) > 0 || !settled {
             return Ok(());
         }
+
         self.changes = false;
         let mut order: Vec<NodeId> = config.members().into_iter().collect();
         self.rng.shuffle(&mut order);
         let mut down = BTreeSet::new();
         for node in order {
-            if stays_able(&config, |peer| peer != node && !down.contains(&peer)) {
+            if can_elect_and_commit(&config, |peer| peer != node && !down.contains(&peer)) {
                 down.insert(node);
                 let keep_written = self.rng.coin();
                 self.crash(node, keep_written);
             }
         }
+
         if !down.is_empty() {
             self.counters.hit("quorums left alone");
         }
+
         let acked = self.counters.of("writes acknowledged") + WRITES_MIN;
         let end = self.now.after(Nanos::from_secs(60));
         self.run_until(|world| world.now >= end || world.counters.of("writes acknowledged") >= acked);
         if self.counters.of("writes acknowledged") < acked {
             return Err(format!("liveness: a quorum alone makes no progress in 60 s\n{}", self.states()));
         }
-        down.into_iter().for_each(|node| self.start(node));
+
+        for node in down {
+            self.start(node);
+        }
+
         let end = self.now.after(Nanos::from_secs(60));
-        self.run_until(|world| world.now >= end || world.has_settled(acked));
-        if self.has_settled(acked) { Ok(()) } else { Err(format!("liveness: not whole in 60 s\n{}", self.states())) }
+        self.run_until(|world| world.now >= end || world.has_converged(acked));
+        if self.has_converged(acked) { Ok(()) } else { Err(format!("liveness: not whole in 60 s\n{}", self.states())) }
     }
 
     /// Whether any log holds an uncommitted configuration.
@@ -84,7 +97,8 @@ impl<S: Subject> World<S> {
         if !self.sleeps {
             return Ok(());
         }
-        self.still = true;
+
+        self.are_clients_stopped = true;
         let leader = self.await_sleep()?;
         let (_, config) = self.members.at(leader).node.up().configuration();
         let others: Vec<NodeId> = config.members().into_iter().filter(|node| *node != leader).collect();
@@ -93,12 +107,14 @@ impl<S: Subject> World<S> {
             self.crash(other, true);
             self.start(other);
         }
+
         let leader = self.await_sleep()?;
         let replica = self.members.at(leader).node.up();
         let epoch = replica.state().epoch;
-        if !stays_able(replica.configuration().1, |node| node != leader) {
+        if !can_elect_and_commit(replica.configuration().1, |node| node != leader) {
             return Ok(());
         }
+
         self.counters.hit("leaders that died asleep");
         self.crash(leader, true);
         let elected = |world: &Self| world.leader().is_some_and(|member| epoch_of(member) > epoch);
@@ -128,8 +144,9 @@ impl<S: Subject> World<S> {
         self.members.0.values().filter(leads).max_by_key(|member| epoch_of(member))
     }
 
-    /// Writes went through since, and every member of the configuration is near the leader.
-    fn has_settled(&self, acked: u64) -> bool {
+    /// Whether enough writes were acknowledged after the first `acked`, and every member of the configuration is near
+    /// the leader.
+    fn has_converged(&self, acked: u64) -> bool {
         let Some(leader) = self.leader() else {
             return false;
         };
@@ -140,13 +157,15 @@ impl<S: Subject> World<S> {
             state_of.is_some_and(|at| at.leader == Some(leader.node.id()) && at.applied.0 + LAG_MAX >= state.commit.0)
         };
         // Unused snapshots must have been dropped.
-        let tidy = |member: &Member<S>| member.node.outgoing.len() <= usize::from(member.node.id() == leader.node.id());
+        let has_dropped_snapshots =
+            |member: &Member<S>| member.node.outgoing.len() <= usize::from(member.node.id() == leader.node.id());
         self.counters.of("writes acknowledged") >= acked + WRITES_MIN
             && !config.is_joint()
             && config.members().iter().all(near)
-            && self.members.0.values().all(tidy)
+            && self.members.0.values().all(has_dropped_snapshots)
     }
 
+    /// Describes every member and the end of the trace, for an error message.
     pub(super) fn states(&self) -> String {
         let mut text = String::new();
         for (id, member) in &self.members.0 {
@@ -160,7 +179,7 @@ impl<S: Subject> World<S> {
 }
 
 /// Whether the nodes that satisfy `up` can elect and commit.
-fn stays_able(config: &Configuration, up: impl Fn(NodeId) -> bool) -> bool {
+fn can_elect_and_commit(config: &Configuration, up: impl Fn(NodeId) -> bool) -> bool {
     config.is_election_quorum(&up) && config.is_commit_quorum(&up)
 }
 

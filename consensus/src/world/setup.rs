@@ -1,4 +1,7 @@
 //! The random setup of a run: cluster, limits, network and faults.
+//!
+//! Limits are drawn from extreme values as well as the defaults, so that full windows, evicted caches and snapshots
+//! occur in short runs. The order of the draws is part of what a seed means.
 
 use triune_sim::{FaultClass, NetConfig, Rng, Swarm};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -17,14 +20,14 @@ pub(super) struct Setup {
     pub(super) config: Config,
     pub(super) client_mean: Nanos,
     pub(super) sync_mean: Nanos,
-    /// Clients hand the leadership over.
+    /// Whether clients request leadership transfers.
     pub(super) transfers: bool,
-    /// Clients change the membership.
+    /// Whether clients request membership changes.
     pub(super) changes: bool,
-    /// Members are configured differently.
+    /// Whether members get different settings.
     pub(super) differ: bool,
-    /// Messages are encoded and decoded.
-    pub(super) wired: bool,
+    /// Whether messages are encoded and decoded on their way.
+    pub(super) uses_codec: bool,
     pub(super) quorums: QuorumSystem,
 }
 
@@ -39,10 +42,11 @@ impl Setup {
         // Milliseconds, or up to 50 ms on a slow disk.
         let sync_mean = Nanos(rng.range(100_000, 5_000_000) + u64::from(swarm.strength(FaultClass::SlowDisk).0) * 50);
         let client_mean = rng.span(Nanos::from_millis(2), Nanos::from_millis(60));
-        let (changes, differ) = (rng.coin(), rng.below(3) == 0);
+        let changes = rng.coin();
+        let differ = rng.below(3) == 0;
         let queue_frames_max = one_of(rng, &[4_096, 4_096, 8]);
         let net = NetConfig { queue_frames_max, ..swarm.net_config(sessions) };
-        let wired = rng.below(4) == 0;
+        let uses_codec = rng.below(4) == 0;
         // This number is not used. Without the draw, the seeds that tests pin would give other runs.
         rng.below(4);
         let mut config = draw_config(rng, plan);
@@ -59,7 +63,7 @@ impl Setup {
             transfers: true,
             changes,
             differ,
-            wired,
+            uses_codec,
             quorums,
         }
     }
@@ -78,13 +82,13 @@ impl Setup {
             transfers: false,
             changes: false,
             differ: false,
-            wired: false,
+            uses_codec: false,
             quorums: QuorumSystem::default(),
         }
     }
 }
 
-/// Majorities in half of the worlds; else small commits and large elections, weights, or two zones.
+/// Draws majorities for at least half of the runs, and otherwise flexible quorums, weights or two zones.
 fn draw_quorums(rng: &mut Rng, voters: u64) -> QuorumSystem {
     let mut system = QuorumSystem::default();
     let ids = (1..=voters).map(NodeId);

@@ -1,4 +1,7 @@
 //! Node heartbeats and wake-ups for sleeping groups.
+//!
+//! Each simulated member has a [`crate::heartbeat::HeartbeatBatcher`], as a real one does. This file performs the
+//! embedder's duties towards it: it reports frames and changes of sleep, and executes the batcher's effects.
 
 use triune_sim::Delivery;
 use triune_transport::{Channel, GroupId, NodeId};
@@ -22,6 +25,7 @@ impl<S: Subject> World<S> {
             self.counters.hit(woken_by.unwrap_or("woken by a message"));
             return;
         }
+
         let state = replica.state();
         let monitored = match state.leader {
             Some(leader) if leader != id => Monitored::Leader(leader),
@@ -30,15 +34,15 @@ impl<S: Subject> World<S> {
         self.counters.hit(if state.role == Role::Leader { "leaders that slept" } else { "followers that slept" });
         let mut effects = Vec::new();
         member.beat.asleep(member.clock.now_at(self.now), GroupId(0), monitored, &mut effects);
-        self.carry_out(id, effects);
+        self.execute_heartbeat_effects(id, effects);
     }
 
-    /// Any frame shows that its sender is alive.
+    /// Records a frame from `from`, which shows that this node is alive.
     pub(super) fn heard(&mut self, id: NodeId, from: NodeId) {
         let member = self.members.at_mut(id);
         let mut effects = Vec::new();
         member.beat.heard(member.clock.now_at(self.now), from, &mut effects);
-        self.carry_out(id, effects);
+        self.execute_heartbeat_effects(id, effects);
     }
 
     /// Sends a member's node heartbeat if it is due.
@@ -49,10 +53,10 @@ impl<S: Subject> World<S> {
         if member.node.is_up() && member.beat.next_deadline().is_some_and(|at| at <= local) {
             member.beat.tick(local, &mut effects);
         }
-        self.carry_out(id, effects);
+        self.execute_heartbeat_effects(id, effects);
     }
 
-    fn carry_out(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
+    fn execute_heartbeat_effects(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
         let mut deliveries: Vec<Delivery<Frame<S::Msg>>> = Vec::new();
         for effect in effects {
             match effect {

@@ -1,4 +1,7 @@
 //! Steps one replica and passes its writes, notifications and messages to the observer.
+//!
+//! It also schedules what the replica then waits for, and records the results of client calls for the linearizability
+//! check.
 
 use bytes::BytesMut;
 use triune_sim::Refused;
@@ -12,28 +15,35 @@ use crate::{
 };
 
 impl<S: Subject> World<S> {
+    /// Gives one input to a member, checks the result, and sends its messages.
     pub(super) fn step(&mut self, id: NodeId, input: Input<S::Msg>) {
         let Some(member) = self.members.0.get_mut(&id).filter(|member| member.node.is_up()) else {
             return;
         };
+
         self.steps += 1;
-        let (kind, woken_by) = (kind_of(&input), woken_by(&input));
+        let kind = kind_of(&input);
+        let woken_by = woken_by(&input);
         if let Some(trace_sink) = &mut self.trace_sink {
             trace_sink(talk::taken(self.now, id, kind, &input));
         }
-        let was = member.node.up().state();
+
+        let before = member.node.up().state();
         let mut out = std::mem::take(&mut self.out);
         member.node.step(member.clock.now_at(self.now), input, &mut out);
         let replica = member.node.up();
-        let is = replica.state();
-        self.trace.event(self.now, id, kind, &(is.epoch, is.last, is.commit, is.applied));
+        let after = replica.state();
+        self.trace.event(self.now, id, kind, &(after.epoch, after.last, after.commit, after.applied));
         if let Some(trace_sink) = &mut self.trace_sink {
-            talk::trace_outputs(self.now, id, &out).for_each(trace_sink);
+            for event in talk::trace_outputs(self.now, id, &out) {
+                trace_sink(event);
+            }
         }
-        if is.role == Role::Leader && was.role != Role::Leader {
+
+        if after.role == Role::Leader && before.role != Role::Leader {
             self.counters.hit("leader changes");
         }
-        if was.role == Role::Leader && is.role != Role::Leader && is.epoch == was.epoch {
+        if before.role == Role::Leader && after.role != Role::Leader && after.epoch == before.epoch {
             self.counters.hit("leaders that stepped down without quorum");
         }
         for batch in &out.writes {
@@ -42,6 +52,7 @@ impl<S: Subject> World<S> {
                 self.counters.hit("truncations");
             }
         }
+
         // The observer must see an install before the replica does.
         for notification in &out.notifications {
             if let Notification::Installed(mark) = notification {
@@ -49,30 +60,34 @@ impl<S: Subject> World<S> {
             }
         }
         self.observer.stepped(id, &self.members);
-        let explained = self.model.stepped(id, self.members.at(id).node.up(), &out.writes);
-        explained.unwrap_or_else(|words| panic!("refinement: {id}: {words}"));
+        if let Err(reason) = self.model.stepped(id, self.members.at(id).node.up(), &out.writes) {
+            panic!("refinement: {id}: {reason}");
+        }
+
         out.writes.clear();
         for notification in out.notifications.drain(..) {
             self.on_notification(id, notification);
         }
+
         let mut deliveries = Vec::new();
         for (to, channel, msg) in out.sends.drain(..) {
             self.observer.sent(id, to, &msg, &self.members);
             let member = self.members.at_mut(id);
             let local = member.clock.now_at(self.now);
             member.beat.sent(local, to);
-            let msg = if self.wired { encode_and_decode(&msg) } else { msg };
+            let msg = if self.uses_codec { encode_and_decode(&msg) } else { msg };
             // As in the driver, a refused frame is lost and its session continues.
             let sent = self.net.send(self.now, id, to, channel, Frame::Replica(msg), &mut deliveries);
             if let Err(Refused::Full(_)) = sent {
                 self.counters.hit("frames refused by a full queue");
             }
         }
+
         self.schedule(deliveries);
         self.out = out;
         self.serve_applied_reads(id);
         self.track_sleep(id, woken_by);
-        self.arm(id);
+        self.schedule_member(id);
     }
 
     pub(super) fn on_sync(&mut self, id: NodeId) {
@@ -85,7 +100,8 @@ impl<S: Subject> World<S> {
         }
     }
 
-    /// Write by write, so that the observer sees each state that was durable.
+    /// Makes a member's first `count` pending writes durable, one by one, so that the observer sees each state of the
+    /// disk. Returns the last.
     pub(super) fn make_durable(&mut self, id: NodeId, count: usize) -> Option<IoSeq> {
         let mut last = None;
         for _ in 0..count {
@@ -97,12 +113,13 @@ impl<S: Subject> World<S> {
         last
     }
 
-    /// Schedules what a member waits for.
-    pub(super) fn arm(&mut self, id: NodeId) {
+    /// Schedules the events that a member waits for: its timer, its next sync and its local inputs.
+    pub(super) fn schedule_member(&mut self, id: NodeId) {
         let member = self.members.at_mut(id);
         let Some(replica) = member.node.replica.as_ref() else {
             return;
         };
+
         let life = member.life;
         if let Some(deadline) = replica.next_deadline().into_iter().chain(member.beat.next_deadline()).min() {
             let at = member.clock.true_time_of(deadline).max(self.now);
@@ -115,6 +132,7 @@ impl<S: Subject> World<S> {
             member.syncing = true;
             self.queue.push(self.now.after(self.rng.exponential(self.sync_mean)), Event::Sync(id, life));
         }
+
         while member.locals < member.node.local.len() {
             member.locals += 1;
             let delay = self.rng.exponential(Nanos::from_micros(100));
@@ -126,7 +144,7 @@ impl<S: Subject> World<S> {
         match notification {
             Notification::Applied(entry) => self.on_applied(id, &entry),
             Notification::Reply(ProposalId(op), ProposeOutcome::Accepted(position)) => {
-                self.placed.insert((id, position.index), (position, op));
+                self.accepted_writes.insert((id, position.index), (position, op));
             }
             Notification::Reply(ProposalId(op), _) => {
                 self.history.remove(&op);
@@ -143,11 +161,11 @@ impl<S: Subject> World<S> {
                 self.reads.remove(&read).expect("a read is answered once");
             }
             Notification::Admin(AdminId(kind), Ok(())) => {
-                let change = self.asked.remove(&kind);
+                let change = self.pending_changes.remove(&kind);
                 self.counters.hit(change.unwrap_or("transfers"));
             }
             Notification::Admin(AdminId(kind), Err(AdminError::NoQuorum)) => {
-                self.asked.remove(&kind);
+                self.pending_changes.remove(&kind);
                 self.counters.hit("removals refused for want of a quorum");
             }
             // Simulated disks never lose durable writes, so this report is false.
@@ -167,7 +185,7 @@ impl<S: Subject> World<S> {
             let first = *self.taken.entry(value).or_insert(index);
             assert_eq!(first, index, "G2: {value} is delivered twice");
         }
-        if let Some((position, op)) = self.placed.remove(&(id, index))
+        if let Some((position, op)) = self.accepted_writes.remove(&(id, index))
             && position == entry.position
         {
             let ret = RegisterRet::Put { revision: i64::try_from(index.0).ok() };
@@ -179,7 +197,9 @@ impl<S: Subject> World<S> {
 
     fn on_installed(&mut self, id: NodeId, mark: &SnapshotMark) {
         self.observer.installed(id, mark);
-        self.model.installed(id, mark).unwrap_or_else(|words| panic!("refinement: {id}: {words}"));
+        if let Err(reason) = self.model.installed(id, mark) {
+            panic!("refinement: {id}: {reason}");
+        }
         self.counters.hit("snapshot installs");
     }
 

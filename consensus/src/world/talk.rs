@@ -1,4 +1,5 @@
-//! The trace of one seed, as text or JSON.
+//! The readable trace of one run: a [`TraceEvent`] for each input, output and fault, as text or JSON. [`super::watch`]
+//! reports these, and `triune sim` prints them.
 
 use std::fmt;
 
@@ -11,12 +12,12 @@ use crate::{Entry, EntryKind, Input, SnapshotEvent};
 
 /// Something that happened in the world.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct TraceEvent {
     /// When, in the world's true time.
     pub at: Nanos,
     /// The node concerned, or `None` for a global event.
     pub node: Option<NodeId>,
-    /// What kind of thing: `message`, `send`, `write`, `apply`, `role`, `fault`, …
+    /// The kind of event: `message`, `send`, `write`, `apply`, `role`, `fault` and others.
     pub kind: &'static str,
     /// The other node involved.
     pub peer: Option<NodeId>,
@@ -24,8 +25,8 @@ pub struct Line {
     pub detail: String,
 }
 
-impl Line {
-    /// The line as a JSON object.
+impl TraceEvent {
+    /// Formats the event as a JSON object.
     pub fn json(&self) -> String {
         let Self { at, node, kind, peer, detail } = self;
         let mut text = format!(r#"{{"at_ns":{},"kind":"{kind}""#, at.0);
@@ -46,7 +47,7 @@ impl Line {
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for TraceEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { at, node, kind, peer, detail } = self;
         let secs = at.0 / 1_000_000_000;
@@ -61,13 +62,13 @@ impl fmt::Display for Line {
     }
 }
 
-/// A fault strikes.
-pub(super) fn fault(at: Nanos, fault: &Fault) -> Line {
-    Line { at, node: None, kind: "fault", peer: None, detail: format!("{fault:?}") }
+/// Traces a fault.
+pub(super) fn fault(at: Nanos, fault: &Fault) -> TraceEvent {
+    TraceEvent { at, node: None, kind: "fault", peer: None, detail: format!("{fault:?}") }
 }
 
-/// A replica takes an input.
-pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, input: &Input<M>) -> Line {
+/// Traces the input of a step.
+pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, input: &Input<M>) -> TraceEvent {
     let (peer, detail) = match input {
         Input::Message { from, link: _, msg } => (Some(*from), format!("{msg:?}")),
         Input::Link { peer, session, up } => {
@@ -85,12 +86,16 @@ pub(super) fn taken<M: fmt::Debug>(at: Nanos, node: NodeId, kind: &'static str, 
         Input::Wake(wake) => (None, format!("{wake:?}")),
         Input::Timeout | Input::IoFailed => (None, String::new()),
     };
-    Line { at, node: Some(node), kind, peer, detail }
+    TraceEvent { at, node: Some(node), kind, peer, detail }
 }
 
 /// Traces the outputs of a step.
-pub(super) fn trace_outputs<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output<M>) -> impl Iterator<Item = Line> {
-    let own = move |kind, detail| Line { at, node: Some(node), kind, peer: None, detail };
+pub(super) fn trace_outputs<M: fmt::Debug>(
+    at: Nanos,
+    node: NodeId,
+    out: &Output<M>,
+) -> impl Iterator<Item = TraceEvent> {
+    let own = move |kind, detail| TraceEvent { at, node: Some(node), kind, peer: None, detail };
     let writes = out.writes.iter().map(move |batch| own("write", written(batch)));
     let notifications = out.notifications.iter().map(move |notification| match notification {
         Notification::Applied(entry) => own("apply", applied(entry)),
@@ -104,7 +109,7 @@ pub(super) fn trace_outputs<M: fmt::Debug>(at: Nanos, node: NodeId, out: &Output
         Notification::Admin(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Forgot => own("forgot", String::new()),
     });
-    let sends = out.sends.iter().map(move |(to, channel, msg)| Line {
+    let sends = out.sends.iter().map(move |(to, channel, msg)| TraceEvent {
         at,
         node: Some(node),
         kind: "send",

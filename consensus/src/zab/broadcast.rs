@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!   leader                                follower: stage Synced or Broadcast
-//!    own write beside ── PROPOSE ──▶      accepts in the order received
+//!    writes in parallel ── PROPOSE ──▶      accepts in the order received
 //!                     ◀── ACK ──          once durable; cumulative
-//!   a quorum holds it ── COMMIT ──▶       delivers in the order of zxids
+//!   a quorum has it   ── COMMIT ──▶       delivers in the order of zxids
 //! ```
 //! | function | does |
 //! |--|--|
 //! | `on_propose` | l.3.1: gives each transaction its zxid |
-//! | `replicate` | sends every peer what comes next on its line |
+//! | `replicate` | sends every peer its next messages |
 //! | `on_proposal`, `on_commit` | f.3.2, f.3.3 |
 //! | `on_ack`, `advance_commit` | l.3.2 |
 //!
@@ -32,7 +32,7 @@ use crate::{ConfigEntry, Effect, Effects, EntryKind, Proposal, ProposeError, Rol
 
 // The leader.
 impl Zab {
-    /// l.3.1: proposes, in this order.
+    /// Step l.3.1: appends proposals in order. Those beyond the epoch's last zxid are refused, and a new epoch begins.
     pub(super) fn on_propose(&mut self, mut proposals: Vec<Proposal>, out: &mut Effects<ZabMsg>) {
         let refusal = match self.role {
             Role::Leader if self.transfer.is_under_way() => Some(ProposeError::Transferring),
@@ -44,25 +44,27 @@ impl Zab {
             out.recycle_proposals(proposals);
             return;
         }
+
         if self.batch.entries.capacity() == 0 {
             self.batch.entries = out.spare_entries();
         }
         self.batch.entries.reserve(proposals.len());
-        let mut beyond = Vec::new();
+        let mut overflow = Vec::new();
         if let Some(mut lead) = self.lead.take() {
             let room = self.zxids_left(lead.initial);
             if proposals.len() > room {
-                beyond = proposals.split_off(room);
+                overflow = proposals.split_off(room);
             }
             let next = Position { epoch: self.current, index: self.log.last().index.next() };
             let bytes_max = self.cfg.uncommitted_bytes_max;
             lead.uncommitted.admit(&mut proposals, next, bytes_max, |entry| self.append(entry), out);
             self.lead = Some(lead);
         }
+
         out.recycle_proposals(proposals);
         self.advance_commit(out);
-        if !beyond.is_empty() {
-            refuse(&mut beyond, &ProposeError::Transferring, out);
+        if !overflow.is_empty() {
+            refuse(&mut overflow, &ProposeError::Transferring, out);
             if self.role == Role::Leader {
                 self.become_prospective(self.accepted.next(), false, out);
             }
@@ -96,8 +98,10 @@ impl Zab {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         let Leader { peers, snapshots, epoch, phase, .. } = &mut *lead;
-        let (epoch, established) = (*epoch, *phase == Phase::Broadcast);
+        let epoch = *epoch;
+        let established = *phase == Phase::Broadcast;
         for (&node, peer) in peers.iter_mut() {
             self.drive_diff(node, peer, epoch, out);
             if peer.announced && established {
@@ -105,10 +109,10 @@ impl Zab {
             }
             if peer.announced && peer.progress.state == State::Snapshot {
                 // The next entries are released, and a snapshot needs a new synchronization.
-                peer.lose();
+                peer.abandon_sync();
             }
             if peer.progress.state == State::Snapshot {
-                let after = self.after_hard();
+                let after = self.after_hard_state();
                 let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
                 snapshots.drive(&send_context, node, &mut peer.progress, self.log.base().index, &mut self.fetches, out);
             }
@@ -116,19 +120,20 @@ impl Zab {
         self.lead = Some(lead);
     }
 
+    /// Sends a synchronized peer its next entries: proposals to a voter, committed entries to an observer.
     fn broadcast_to(&mut self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let Some(sync) = peer.sync else {
             return;
         };
-        if !self.is_voter_in_question(node) {
+        if !self.is_possible_voter(node) {
             self.inform(node, peer, epoch, sync, out);
             return;
         }
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let commit = if peer.up_to_date { self.commit } else { Index::ZERO };
         let propose = propose(epoch, sync, commit);
-        peer.progress.fill(node, &send_context, &self.log, &mut self.fetches, propose, out);
+        peer.progress.send_appends(node, &send_context, &self.log, &mut self.fetches, propose, out);
         self.send_commit(node, peer, epoch, out);
     }
 
@@ -148,7 +153,7 @@ impl Zab {
             Some(sync) if !peer.announced => {
                 peer.progress.on_fetched(node, &send_context, &self.log, entries, diff(epoch, sync, false), out);
             }
-            Some(sync) if self.is_voter_in_question(node) => {
+            Some(sync) if self.is_possible_voter(node) => {
                 peer.progress.on_fetched(node, &send_context, &self.log, entries, propose(epoch, sync, commit), out);
             }
             Some(sync) => peer.progress.on_fetched(node, &send_context, &self.log, entries, inform(epoch, sync), out),
@@ -177,9 +182,10 @@ impl Zab {
         lead.peers.get_mut(&from).filter(|peer| peer.sync == Some(sync))
     }
 
-    /// l.3.2: a follower holds everything up to `index`.
+    /// Step l.3.2: records that a follower has stored everything up to `index`.
     pub(super) fn on_ack(&mut self, from: NodeId, epoch: Epoch, sync: SyncId, index: Index, out: &mut Effects<ZabMsg>) {
-        let (now, last) = (self.now, self.log.last().index);
+        let now = self.now;
+        let last = self.log.last().index;
         let Some(peer) = self.peer_in_sync(from, epoch, sync) else {
             return;
         };
@@ -194,10 +200,11 @@ impl Zab {
         }
     }
 
-    /// l.2.2, l.3.2: commits what a quorum holds, and what follows from it.
+    /// Steps l.2.2 and l.3.2: establishes the leader once a quorum has its history, and then commits what a quorum has
+    /// stored.
     pub(super) fn advance_commit(&mut self, out: &mut Effects<ZabMsg>) {
         match self.lead.as_ref().map(|lead| lead.phase) {
-            Some(Phase::Synchronization) if self.history_is_taken() => self.become_leader(out),
+            Some(Phase::Synchronization) if self.quorum_has_history() => self.become_leader(out),
             Some(Phase::Broadcast) => {
                 let index = self.committable();
                 if index > self.commit {
@@ -209,45 +216,48 @@ impl Zab {
         }
     }
 
-    /// The index that counts for a voter. The leader's own entries count once they and its epoch are durable.
-    pub(super) fn held(&self, node: NodeId) -> Index {
+    /// The index up to which a voter counts towards a commit. The leader's own entries count once they and its epoch
+    /// are durable.
+    pub(super) fn counted_index(&self, node: NodeId) -> Index {
         let Some(lead) = self.lead.as_ref() else {
             return Index::ZERO;
         };
         if node == self.cfg.node {
             return if self.io.durable() >= lead.own { self.io.durable_last() } else { Index::ZERO };
         }
-        lead.peers.get(&node).map_or(Index::ZERO, Peer::held)
+        lead.peers.get(&node).map_or(Index::ZERO, Peer::counted_index)
     }
 
-    /// l.2.2: whether a quorum of every configuration in question took the initial history.
-    fn history_is_taken(&self) -> bool {
+    /// Step l.2.2: whether a quorum of every possibly active configuration has adopted the initial history.
+    fn quorum_has_history(&self) -> bool {
         let Some(lead) = self.lead.as_ref() else {
             return false;
         };
         let took = |node: NodeId| {
             let peer = lead.peers.get(&node);
             let own = node == self.cfg.node && self.io.durable() >= lead.own;
-            (own || peer.is_some_and(|peer| peer.took_history)) && self.held(node) >= lead.initial
+            (own || peer.is_some_and(|peer| peer.has_history)) && self.counted_index(node) >= lead.initial
         };
-        self.configs_in_question().all(|(_, config)| config.is_commit_quorum(took))
+        self.possible_configs().all(|(_, config)| config.is_commit_quorum(took))
     }
 
     /// The last index that may be committed. A change of the configuration needs quorums of the old *and* the new one,
     /// and later entries are counted by the new one.
     pub(super) fn committable(&self) -> Index {
-        let mut at = self.commit;
+        // Walk over the uncommitted changes. Everything up to `reached` may be committed.
+        let mut reached = self.commit;
         loop {
-            let (index, config) = self.configs.at(at);
-            let held = config.commit_index(|node| self.held(node));
-            let Some((change, next)) = self.configs.iter().find(|(place, _)| place > index && *place > at) else {
-                return held.max(at);
+            let (index, config) = self.configs.at(reached);
+            let by_old = config.commit_index(|node| self.counted_index(node));
+            let Some((change, next)) = self.configs.iter().find(|(at, _)| at > index && *at > reached) else {
+                return by_old.max(reached);
             };
-            let by_old = held >= *change || has_bug!(self.cfg, ZabReconfigByNew);
-            if !by_old || next.commit_index(|node| self.held(node)) < *change {
-                return held.min(change.prev()).max(at);
+
+            let old_has_change = by_old >= *change || has_bug!(self.cfg, ZabReconfigByNew);
+            if !old_has_change || next.commit_index(|node| self.counted_index(node)) < *change {
+                return by_old.min(change.prev()).max(reached);
             }
-            at = *change;
+            reached = *change;
         }
     }
 
@@ -256,7 +266,7 @@ impl Zab {
         self.send_pings(count, out);
     }
 
-    /// Pings all peers, or before election only those that promised.
+    /// Sends ping round `count` to all peers. Before its election, a leader pings only those that have promised.
     pub(super) fn send_pings(&mut self, count: u64, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         let next = now.after(self.cfg.heartbeat);
@@ -281,6 +291,7 @@ impl Zab {
         }
     }
 
+    /// Sends one ping. It waits for the leader's own promise, because it carries the epoch.
     fn ping(&self, node: NodeId, count: u64, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;
@@ -289,16 +300,17 @@ impl Zab {
         let sync = peer.and_then(|peer| peer.sync).unwrap_or_default();
         let matched = peer.map_or(Index::ZERO, |peer| peer.progress.matched);
         let round = RoundId { boot: self.cfg.boot, count };
-        let msg = ZabMsg::Ping { epoch: lead.epoch, standing: lead.standing(), round, sync, matched };
+        let msg = ZabMsg::Ping { epoch: lead.epoch, leader_phase: lead.leader_phase(), round, sync, matched };
         self.send(node, Channel::Heartbeat, msg, lead.promised, out);
     }
 
+    /// Handles a ping reply, which confirms reads, extends the lease and reports the peer's commit index.
     pub(super) fn on_pong(
         &mut self,
         from: NodeId,
         epoch: Epoch,
         round: RoundId,
-        silence: Nanos,
+        vote_delay: Nanos,
         commit: Index,
         out: &mut Effects<ZabMsg>,
     ) {
@@ -310,21 +322,22 @@ impl Zab {
         let Some(Peer { progress, commit: known, .. }) = lead.peers.get_mut(&from) else {
             return;
         };
+
         *known = commit.max(*known);
-        progress.heard_round(round, silence, &lead.rounds, now, &self.cfg);
+        progress.heard_round(round, vote_delay, &lead.rounds, now, &self.cfg);
         // Resend a commit that the transport may have dropped.
         progress.commit_sent = progress.commit_sent.min(commit);
-        if progress.stalled(now, timeout) && progress.state != State::Snapshot {
-            self.lose_peer(from);
+        if progress.is_stalled(now, timeout) && progress.state != State::Snapshot {
+            self.abandon_peer_sync(from);
         }
         self.confirm_reads(out);
         self.hand_over_if_removed(out);
     }
 
-    /// Messages to this peer may be lost. The next ping makes it synchronize again.
-    pub(super) fn lose_peer(&mut self, node: NodeId) {
+    /// Abandons a peer's synchronization, because messages to it may be lost. The next ping makes it start another.
+    pub(super) fn abandon_peer_sync(&mut self, node: NodeId) {
         if let Some(peer) = self.lead.as_mut().and_then(|lead| lead.peers.get_mut(&node)) {
-            peer.lose();
+            peer.abandon_sync();
         }
     }
 }
@@ -340,7 +353,7 @@ fn propose(epoch: Epoch, sync: SyncId, commit: Index) -> impl Fn(&mut Progress, 
 
 // The follower.
 impl Zab {
-    /// f.3.2: accepts, in the order received.
+    /// Step f.3.2: accepts proposals in the order received.
     #[expect(clippy::too_many_arguments, reason = "the fields of one message")]
     pub(super) fn on_proposal(
         &mut self,
@@ -358,12 +371,15 @@ impl Zab {
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
             // NEWLEADER was lost.
             self.resync(out);
-        } else if self.accept(prev, entries, out) && commit > Index::ZERO {
+            return;
+        }
+        let is_accepted = self.accept(prev, entries, out);
+        if is_accepted && commit > Index::ZERO {
             self.learn_commit(commit, out);
         }
     }
 
-    /// f.2.2, f.3.3: everything up to `commit` may be delivered. COMMIT and UPTODATE.
+    /// Steps f.2.2 and f.3.3: handles UPTODATE and COMMIT, after which everything up to `commit` may be delivered.
     pub(super) fn on_commit(
         &mut self,
         from: NodeId,
@@ -384,22 +400,24 @@ impl Zab {
         }
     }
 
-    /// The leader is established, and this is committed.
+    /// Takes a commit index from the leader, which also shows that the leader is established.
     pub(super) fn learn_commit(&mut self, commit: Index, out: &mut Effects<ZabMsg>) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
-            (follow.stage, follow.standing, follow.moved_at) = (Stage::Broadcast, LeaderPhase::Established, now);
+            follow.stage = Stage::Broadcast;
+            follow.leader_phase = LeaderPhase::Established;
+            follow.moved_at = now;
         }
         self.commit_to(commit, out);
         self.on_leader_known(out);
     }
 
-    /// Tells the leader that everything here is durable, as soon as it is.
+    /// Acknowledges the whole history to the leader, once it is durable.
     pub(super) fn acknowledge(&self, out: &mut Effects<ZabMsg>) {
         if let Some(follow) = self.follow.as_ref() {
             let index = self.log.last().index;
             let msg = ZabMsg::Ack { epoch: follow.epoch, sync: follow.sync, index };
-            self.send(follow.leader, Channel::Log, msg, self.after_hard().max(self.io.covers(index)), out);
+            self.send(follow.leader, Channel::Log, msg, self.after_hard_state().max(self.io.covers(index)), out);
         }
     }
 
@@ -409,16 +427,19 @@ impl Zab {
         &mut self,
         from: NodeId,
         epoch: Epoch,
-        standing: LeaderPhase,
+        leader_phase: LeaderPhase,
         round: RoundId,
         sync: SyncId,
         matched: Index,
         out: &mut Effects<ZabMsg>,
     ) {
-        if !self.hear_leader(from, epoch, standing, out) {
+        let is_following = self.hear_leader(from, epoch, leader_phase, out);
+        if !is_following {
             return;
         }
-        if self.held_once() < matched && !self.amnesia && !self.receiver.is_installing() {
+
+        // A history shorter than what was acknowledged means that the disk lost data.
+        if self.last_before_damage() < matched && !self.amnesia && !self.receiver.is_installing() {
             tracing::error!(?matched, last = ?self.log.last(), "this disk lost entries that it had acknowledged");
             self.amnesia = true;
             out.push(Effect::Forgot);
@@ -426,61 +447,73 @@ impl Zab {
         if self.amnesia {
             return;
         }
-        if standing >= LeaderPhase::Elected {
-            self.promise_silence();
+
+        if leader_phase >= LeaderPhase::Elected {
+            self.persist_vote_delay();
         }
-        let silence = if standing >= LeaderPhase::Elected { self.cfg.election_min } else { Nanos::ZERO };
+
+        let vote_delay = if leader_phase >= LeaderPhase::Elected { self.cfg.election_min } else { Nanos::ZERO };
         if epoch == self.accepted {
-            let msg = ZabMsg::Pong { epoch, round, silence, commit: self.commit };
-            self.send(from, Channel::Heartbeat, msg, self.after_hard(), out);
+            let msg = ZabMsg::Pong { epoch, round, vote_delay, commit: self.commit };
+            self.send(from, Channel::Heartbeat, msg, self.after_hard_state(), out);
         }
         self.check_sync(round, sync, out);
-        if standing == LeaderPhase::Established {
+        if leader_phase == LeaderPhase::Established {
             // The current leader knows every earlier configuration.
-            self.withheld = None;
+            self.unapplied_removal = None;
             self.on_leader_known(out);
         }
     }
 
     /// Follows the sender if its epoch allows it. Returns whether it is the followed leader.
-    fn hear_leader(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) -> bool {
+    fn hear_leader(
+        &mut self,
+        from: NodeId,
+        epoch: Epoch,
+        leader_phase: LeaderPhase,
+        out: &mut Effects<ZabMsg>,
+    ) -> bool {
         if epoch < self.accepted {
-            self.answer_older_leader(from, standing, out);
+            self.answer_older_leader(from, leader_phase, out);
             return false;
         }
-        if let Some(follow) = self.follow.as_mut().filter(|follow| follow.leader == from && follow.epoch == epoch) {
-            follow.standing = follow.standing.max(standing);
+        if let Some(follow) = self.follow.as_mut().filter(|follow| follow.is(from, epoch)) {
+            follow.leader_phase = follow.leader_phase.max(leader_phase);
             self.hear(from);
             return true;
         }
-        if standing == LeaderPhase::Prospective || self.receiver.is_installing() {
+        if leader_phase == LeaderPhase::Prospective || self.receiver.is_installing() {
             return false;
         }
+
         // A quorum promised the sender this epoch, so any local campaign is over.
         if self.is_elected() && epoch == self.accepted {
             tracing::error!(peer = %from, ?epoch, "Z1: two leaders in one epoch");
             return false;
         }
-        self.follow_elected(from, epoch, standing, out);
+        self.follow_elected(from, epoch, leader_phase, out);
         true
     }
 
-    fn answer_older_leader(&mut self, from: NodeId, standing: LeaderPhase, out: &mut Effects<ZabMsg>) {
-        let newer = self.follow.as_ref().is_some_and(|f| f.leader != from && f.standing >= LeaderPhase::Elected);
-        if newer || self.is_elected() {
-            self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard(), out);
-        } else if standing >= LeaderPhase::Elected
+    /// Answers a ping from an epoch below the promised one: deposes its sender if a newer leader exists, and otherwise
+    /// asks it to start a newer epoch.
+    fn answer_older_leader(&mut self, from: NodeId, leader_phase: LeaderPhase, out: &mut Effects<ZabMsg>) {
+        let has_newer_leader =
+            self.follow.as_ref().is_some_and(|f| f.leader != from && f.leader_phase >= LeaderPhase::Elected);
+        if has_newer_leader || self.is_elected() {
+            self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard_state(), out);
+        } else if leader_phase >= LeaderPhase::Elected
             && self.lead.is_none()
             && !self.has_other_active_leader(from)
             && !self.amnesia
         {
             // The later epoch failed. This leader must start a new one before we can follow it.
-            self.want_to_follow(from, out);
+            self.ask_to_follow(from, out);
         }
     }
 
     /// Begins to follow an elected leader.
-    fn follow_elected(&mut self, from: NodeId, epoch: Epoch, standing: LeaderPhase, out: &mut Effects<ZabMsg>) {
+    fn follow_elected(&mut self, from: NodeId, epoch: Epoch, leader_phase: LeaderPhase, out: &mut Effects<ZabMsg>) {
         if self.lead.is_some() {
             tracing::debug!(leader = %from, ?epoch, "stepping down: another replica was elected");
         }
@@ -488,26 +521,27 @@ impl Zab {
         self.role = Role::Follower;
         self.look = None;
         self.stop_following(out);
-        self.follow = Some(Following { standing, ..Following::new(from, epoch, self.now) });
+        self.follow = Some(Following { leader_phase, ..Following::new(from, epoch, self.now) });
         self.hear(from);
-        self.want_to_follow(from, out);
+        self.ask_to_follow(from, out);
     }
 
     /// Restarts a synchronization that has stalled or disagrees with the leader's view.
     fn check_sync(&mut self, round: RoundId, sync: SyncId, out: &mut Effects<ZabMsg>) {
-        let (now, timeout) = (self.now, self.sync_timeout());
+        let now = self.now;
+        let timeout = self.sync_timeout();
         let Some(follow) = self.follow.as_ref() else {
             return;
         };
         let waited = now.since(follow.moved_at);
-        let again = match follow.stage {
+        let must_restart = match follow.stage {
             Stage::Asked => waited >= Nanos(self.cfg.heartbeat.0 * 2),
             Stage::Promised => waited >= timeout && !self.receiver.is_installing(),
             // A ping older than NEWLEADER does not know of it.
             Stage::Synced | Stage::Broadcast => round.count > follow.round && follow.sync != sync,
         };
-        let stuck = follow.stage == Stage::Synced && waited >= timeout;
-        if again || stuck {
+        let is_stuck = follow.stage == Stage::Synced && waited >= timeout;
+        if must_restart || is_stuck {
             self.resync(out);
         }
     }
@@ -516,19 +550,23 @@ impl Zab {
 // Both.
 impl Zab {
     /// Appends the new entries that continue this history. Returns whether they were valid.
-    pub(super) fn take_entries(&mut self, mut entries: Vec<Entry>) -> bool {
-        let sound = |entry: &Entry| {
+    pub(super) fn append_received(&mut self, mut entries: Vec<Entry>) -> bool {
+        let is_valid = |entry: &Entry| {
             let config = entry.kind == EntryKind::Config as u8;
             let decodes = || ConfigEntry::decode(entry.head.clone()).is_ok_and(|e| e.config.validate().is_ok());
             entry.position.epoch <= self.accepted && (!config || decodes())
         };
         let known = self.log.known(&entries);
-        if !entries.iter().skip(known).all(sound) {
+        if !entries.iter().skip(known).all(is_valid) {
             tracing::error!("rejected invalid entries from the leader");
             return false;
         }
+
         entries.drain(..known);
-        entries.iter().for_each(|entry| self.append_to_log(entry.clone()));
+        for entry in &entries {
+            self.append_to_log(entry.clone());
+        }
+
         // Reuse the message's vector for the write.
         if self.batch.entries.is_empty() {
             self.batch.entries = entries;
@@ -538,7 +576,7 @@ impl Zab {
         true
     }
 
-    /// Cuts the history from `index` on.
+    /// Truncates the history from `index` on.
     pub(super) fn truncate_from(&mut self, index: Index) {
         assert!(
             index > self.commit || has_bug!(self.cfg, ZabTruncCommitted),
@@ -549,10 +587,11 @@ impl Zab {
         self.io.truncate_from(index);
         self.batch.truncate_from = Some(index);
         if self.configs.truncate_from(index) {
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
         }
     }
 
+    /// Raises the commit index, and activates the configurations that are now committed.
     pub(super) fn commit_to(&mut self, index: Index, out: &mut Effects<ZabMsg>) {
         if index <= self.commit {
             return;
@@ -564,7 +603,7 @@ impl Zab {
         }
         if self.configs.iter().any(|(at, _)| *at > before && *at <= index) {
             // The configuration is now active, so it must survive a restart.
-            self.batch.state = true;
+            self.batch.hard_state_changed = true;
             self.on_configs_committed(out);
         }
     }

@@ -1,29 +1,31 @@
-//! Phase 1, discovery (paper, section 4: steps f.1.1 to l.1.2): the prospective leader makes a quorum promise a new epoch,
-//! learns their histories, and takes the best.
+//! Phase 1, discovery (paper, section 4: steps f.1.1 to l.1.2): the prospective leader makes a quorum promise a new
+//! epoch, learns their histories, and takes the best.
 //!
 //! ```text
-//!   leader                                     follower
-//!                 ◀── CEPOCH(f.p) ──           would follow
-//!   f.p := e' durable, then
-//!                 ── NEWEPOCH(e') ──▶          e' > f.p, and no other leader heard: f.p := e' durable, then
-//!                 ◀── ACK-E(f.a, ends of h) ── follows
-//!   a quorum of every configuration in question promised:
-//!   the best history is its own? ─────▶ synchronization
+//!   prospective leader                         follower
+//!                 ◀── CEPOCH(f.p) ──           agrees to follow
+//!   makes f.p := e' durable
+//!                 ── NEWEPOCH(e') ──▶          if e' > f.p and it hears no other leader: makes f.p := e' durable
+//!                 ◀── ACK-E(f.a, summary) ──
+//!   waits for a quorum of every possibly active configuration
+//!   if another history is better than its own:
 //!                 ── Pull(after) ──▶
-//!                 ◀── History(entries) ──      the follower with the best history, piece by piece
-//!   all of it is here ────────────────▶ synchronization
+//!                 ◀── History(entries) ──      in pieces
+//!   begins synchronization
 //! ```
+//! f.p is the newest promised epoch, and f.a the epoch whose history was adopted.
+//!
 //! | function | state |
 //! |--|--|
 //! | `become_prospective` | Candidate, asks for promises |
 //! | `on_new_epoch` | Follower, promised |
-//! | `choose` | Candidate: asks on, pulls, or begins to synchronise |
-//! | `on_pull`, `on_history` | Follower gives, Candidate takes |
+//! | `choose_history` | Candidate: asks more voters, pulls, or begins synchronization |
+//! | `on_pull`, `on_history` | Follower sends its history, Candidate appends it |
 //!
 //! 1. A replica promises an epoch to one leader, durably before it replies. A leader's own promise counts once durable
 //!    (Z1, Z2).
-//! 2. The best history has the greatest (f.a, last zxid), in this order (l.1.2; Z3). f.a first: a history that ends with a
-//!    later zxid may be the remains of an older leader.
+//! 2. The best history has the greatest (f.a, last zxid), in this order (l.1.2; Z3). f.a first: a history that ends
+//!    with a later zxid may be the remains of an older leader.
 //! 3. A crash while copying a better history is safe. f.a changes only when the copy is complete, so the replica never
 //!    claims more than it has. Truncated entries were not on a quorum, or the best history would contain them.
 //! 4. A damaged history is never chosen, but its replica's promise counts: it blocks older leaders and rivals
@@ -35,7 +37,7 @@
 //!    acknowledged by a quorum of the previous configuration, so it is in the best history (reconfiguration paper,
 //!    section 4).
 //!
-//! Deviations: ACK-E carries the ends of the history and not all of it; the follower remembers whom it promised.
+//! Deviations: ACK-E carries a summary of the history (a [`Claim`]); the follower remembers whom it promised.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +58,8 @@ pub(super) struct Serving {
 
 // The prospective leader.
 impl Zab {
-    /// l.1.1: requests promises for an epoch above all known ones.
+    /// Step l.1.1: requests promises for `epoch`, which is above all known ones. `lifted` is set in a transfer, where
+    /// the followers' vote delay does not apply.
     pub(super) fn become_prospective(&mut self, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         assert!(epoch > self.accepted, "Z2: an epoch is promised once");
         self.clear_leader_state(out);
@@ -66,20 +69,18 @@ impl Zab {
         self.stop_following(out);
         self.accept_epoch(epoch, self.cfg.node);
         // The promise to the last leader has expired or was lifted. A candidate or leader makes no such promise.
-        self.silence = Nanos::ZERO;
+        self.vote_delay = Nanos::ZERO;
         self.timer.restart(self.now, &self.cfg);
         let own = if has_bug!(self.cfg, ZabEpochReused) { IoSeq::NONE } else { self.io.next() };
-        self.lead = Some(Box::new(Leader::new(epoch, own, self.now, self.now.after(self.cfg.heartbeat))));
-        if let Some(lead) = self.lead.as_mut() {
-            lead.lifted = lifted;
-        }
+        let lead = Leader::new(epoch, own, self.now, self.now.after(self.cfg.heartbeat));
+        self.lead = Some(Box::new(Leader { lifted, ..lead }));
         self.ask_for_promises(out);
-        self.choose(out);
+        self.choose_history(out);
     }
 
     /// Sends NEWEPOCH to all voters that did not answer yet.
     pub(super) fn ask_for_promises(&mut self, out: &mut Effects<ZabMsg>) {
-        let mut voters = self.voters_in_question();
+        let mut voters = self.possible_voters();
         let Some(lead) = self.lead.as_ref() else {
             return;
         };
@@ -113,9 +114,10 @@ impl Zab {
         let Some(lead) = self.lead.as_ref() else {
             return;
         };
-        if !self.is_in_question(from) {
+        if !self.is_possible_member(from) {
             return;
         }
+
         if accepted <= lead.epoch {
             // In discovery all voters were asked, and are asked again with each ping.
             if self.is_elected() {
@@ -129,50 +131,54 @@ impl Zab {
         }
     }
 
-    /// `from` has promised a later epoch.
+    /// Steps down if a peer has promised an epoch above this leader's.
     pub(super) fn on_outdated(&mut self, accepted: Epoch, out: &mut Effects<ZabMsg>) {
         if self.lead.as_ref().is_some_and(|lead| accepted > lead.epoch) {
             tracing::debug!(epoch = ?accepted, "stepping down: a peer promised a newer epoch");
-            self.become_follower_of_none(out);
+            self.become_leaderless(out);
         }
     }
 
-    /// Handles f.1.2 at the leader.
+    /// Handles ACK-E (step f.1.2) at the leader.
     pub(super) fn on_ack_epoch(&mut self, from: NodeId, epoch: Epoch, claimed: Claimed, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.epoch == epoch) else {
             return;
         };
+
         if let Some(peer) = lead.peers.get_mut(&from) {
             peer.progress.heard_at = self.now;
         }
+
         let repairing = claimed.repairing > Index::ZERO;
         lead.claims.insert(from, claimed);
         match lead.phase {
-            Phase::Discovery => self.choose(out),
+            Phase::Discovery => self.choose_history(out),
             // The best history is damaged. The next candidate proceeds without it.
             Phase::Pulling(Pulling { source, .. }) if source == from && repairing => {
                 tracing::debug!(peer = %from, "campaign abandoned: the newest history is damaged");
-                self.become_follower_of_none(out);
+                self.become_leaderless(out);
             }
             Phase::Pulling(_) => {}
-            Phase::Synchronization | Phase::Broadcast => self.synchronise_with(from, out),
+            Phase::Synchronization | Phase::Broadcast => self.synchronize_with(from, out),
         }
     }
 
-    /// l.1.2: adopts the best history once all required quorums have promised.
-    pub(super) fn choose(&mut self, out: &mut Effects<ZabMsg>) {
+    /// Step l.1.2: adopts the best history once all required quorums have promised.
+    pub(super) fn choose_history(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref().filter(|lead| lead.phase == Phase::Discovery) else {
             return;
         };
         if self.io.durable() < lead.own {
             return;
         }
+
         let own = self.claim();
         let me = self.cfg.node;
         let promised: BTreeMap<NodeId, &Claim> =
             lead.claims.iter().filter(|(_, c)| c.promised).map(|(node, c)| (*node, &c.claim)).collect();
-        let whole = promised.iter().filter(|(node, _)| self.repairing_of(**node) == Index::ZERO);
-        let best = whole.max_by_key(|(node, claim)| (rank(claim), **node));
+        // The best intact history of a follower, if it is better than this replica's own (invariants 2 and 4).
+        let intact = promised.iter().filter(|(node, _)| self.repairing_of(**node) == Index::ZERO);
+        let best = intact.max_by_key(|(node, claim)| (rank(claim), **node));
         let best = best.filter(|(_, claim)| rank(claim) > rank(&own)).map(|(node, claim)| (*node, *claim));
         let history = best.map_or(&own, |(_, claim)| claim);
         let needed = configs_needed(promised.values().copied().chain([&own]), history);
@@ -180,13 +186,15 @@ impl Zab {
             tracing::debug!("campaign abandoned: this replica is not a voter in a newer configuration");
             // A newly learned configuration removed its vote. It gives up, so that it can follow the new voters'
             // leader.
-            self.become_follower_of_none(out);
+            self.become_leaderless(out);
             return;
         }
-        let has = |node: NodeId| node == me || promised.contains_key(&node);
-        let suffices = |(place, config): &(Index, Configuration)| {
-            let unnotified_target = |node| !has(node) || self.repairing_of(node) >= (*place).max(Index(1));
-            config.is_election_quorum(has) && !config.is_commit_quorum(unnotified_target)
+
+        let has_promised = |node: NodeId| node == me || promised.contains_key(&node);
+        let suffices = |(index, config): &(Index, Configuration)| {
+            // Histories that this replica has not seen must be unable to have committed anything alone (invariant 4).
+            let is_unknown = |node| !has_promised(node) || self.repairing_of(node) >= (*index).max(Index(1));
+            config.is_election_quorum(has_promised) && !config.is_commit_quorum(is_unknown)
         };
         if !needed.iter().all(suffices) {
             let voters: BTreeSet<NodeId> =
@@ -194,6 +202,7 @@ impl Zab {
             self.ask_more(&voters, out);
             return;
         }
+
         match best.map(|(node, claim)| (node, claim.clone())) {
             Some((node, claim)) if !has_bug!(self.cfg, ZabOwnHistory) => self.pull(node, &claim, out),
             _ => self.begin_synchronization(out),
@@ -206,14 +215,15 @@ impl Zab {
         lead.and_then(|lead| lead.claims.get(&node)).map_or(Index::ZERO, |claimed| claimed.repairing)
     }
 
-    /// Asks the voters of a configuration that it learned from the responses.
+    /// Requests promises from the voters of configurations that were learned from the responses.
     fn ask_more(&mut self, voters: &BTreeSet<NodeId>, out: &mut Effects<ZabMsg>) {
-        let known = self.voters_in_question();
+        let known = self.possible_voters();
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
         let new: Vec<NodeId> =
-            voters.iter().copied().filter(|node| !known.contains(node) && lead.asked.insert(*node)).collect();
+            voters.iter().copied().filter(|node| !known.contains(node) && !lead.asked.contains(node)).collect();
+        lead.asked.extend(&new);
         for node in new {
             self.ask_for_promise(node, out);
         }
@@ -230,8 +240,8 @@ impl Zab {
             lead.phase = Phase::Pulling(Pulling { source, last: claim.last, moved_at: self.now });
             lead.since = self.now;
         }
-        self.follow_configuration();
-        self.pull_on(out);
+        self.track_members();
+        self.pull_next(out);
     }
 
     /// A committed position that both histories must contain.
@@ -241,8 +251,9 @@ impl Zab {
     }
 
     /// Requests the next piece, or proceeds once the history is complete.
-    pub(super) fn pull_on(&mut self, out: &mut Effects<ZabMsg>) {
-        let (now, last) = (self.now, self.log.last());
+    pub(super) fn pull_next(&mut self, out: &mut Effects<ZabMsg>) {
+        let now = self.now;
+        let last = self.log.last();
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
@@ -254,10 +265,12 @@ impl Zab {
             return;
         }
         pulling.moved_at = now;
-        let (source, epoch) = (pulling.source, lead.epoch);
-        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last }, self.after_hard(), out);
+        let source = pulling.source;
+        let epoch = lead.epoch;
+        self.send(source, Channel::Vote, ZabMsg::Pull { epoch, after: last }, self.after_hard_state(), out);
     }
 
+    /// Appends a piece of the best history, and requests the next.
     pub(super) fn on_history(
         &mut self,
         from: NodeId,
@@ -273,12 +286,13 @@ impl Zab {
         let Phase::Pulling(pulling) = lead.phase else {
             return;
         };
-        let ends = entries.last().map_or(prev, |entry| entry.position);
-        if pulling.source != from || prev != last || ends > pulling.last || self.receiver.is_installing() {
+        let piece_end = entries.last().map_or(prev, |entry| entry.position);
+        let is_next_piece = pulling.source == from && prev == last && piece_end <= pulling.last;
+        if !is_next_piece || self.receiver.is_installing() {
             return;
         }
-        if self.take_entries(entries) {
-            self.pull_on(out);
+        if self.append_received(entries) {
+            self.pull_next(out);
         }
     }
 }
@@ -300,7 +314,7 @@ fn configs_needed<'a>(claims: impl Iterator<Item = &'a Claim>, history: &Claim) 
 
 // The follower.
 impl Zab {
-    /// f.1.2: promises the epoch, if it is later than any promised before and no other leader is heard.
+    /// Step f.1.2: promises the epoch, if it is above all promised ones and no other leader is heard.
     pub(super) fn on_new_epoch(&mut self, from: NodeId, epoch: Epoch, lifted: bool, out: &mut Effects<ZabMsg>) {
         let accepted = self.accepted;
         let log_refusal = |reason: &str| tracing::debug!(candidate = %from, ?epoch, ?accepted, reason, "vote refused");
@@ -310,7 +324,7 @@ impl Zab {
         }
         if epoch < self.accepted {
             log_refusal("this replica already promised a newer epoch");
-            self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard(), out);
+            self.send(from, Channel::Vote, ZabMsg::Outdated { accepted: self.accepted }, self.after_hard_state(), out);
             return;
         }
         if epoch > self.accepted {
@@ -323,7 +337,9 @@ impl Zab {
             }
             return;
         }
-        match self.follow.as_ref().filter(|follow| follow.leader == from && follow.epoch == epoch) {
+
+        // This epoch was already promised, to the sender or to a rival.
+        match self.follow.as_ref().filter(|follow| follow.is(from, epoch)) {
             // The answer was lost or is late. A repeat that waited for a write could name entries that TRUNC removes
             // meanwhile.
             Some(follow) if follow.stage == Stage::Promised && self.io.durable() == self.after_all() => {
@@ -332,11 +348,12 @@ impl Zab {
             Some(follow) if follow.stage == Stage::Asked => self.become_follower(from, epoch, out),
             Some(_) => {}
             None if self.is_elected() => log_refusal("this replica has won this epoch"),
-            // A rival of the same epoch that lost, or one that promised and then heard nothing.
+            // Either the sender has won against the rival that got this promise, or it got the promise itself and this
+            // replica stopped following it.
             None if lifted || self.promised == Some(from) || has_bug!(self.cfg, ZabPromiseTwice) => {
                 // The message may be a late one of the loser, so the winner's lease must outlast the change of sides.
                 if self.heard.is_some_and(|(leader, _)| leader != from) {
-                    self.no_promise_before = self.silent_until();
+                    self.no_promise_before = self.no_vote_until();
                 }
                 self.become_follower(from, epoch, out);
             }
@@ -344,17 +361,20 @@ impl Zab {
         }
     }
 
-    /// f.p := epoch, durable with this step's write.
+    /// Promises `epoch` to `leader` (f.p := epoch). The promise becomes durable with this step's write.
     pub(super) fn accept_epoch(&mut self, epoch: Epoch, leader: NodeId) {
         assert!(epoch > self.accepted, "Z2: epochs never go back");
-        (self.accepted, self.promised) = (epoch, Some(leader));
-        self.batch.state |= !has_bug!(self.cfg, ZabEpochReused) || leader != self.cfg.node;
+        self.accepted = epoch;
+        self.promised = Some(leader);
+        if !has_bug!(self.cfg, ZabEpochReused) || leader != self.cfg.node {
+            self.batch.hard_state_changed = true;
+        }
         if has_bug!(self.cfg, ZabEpochBeforeHistory) && leader != self.cfg.node {
             self.current = epoch;
         }
     }
 
-    /// Follows the leader whose epoch is promised, and tells it of the history here.
+    /// Follows the leader of the promised epoch, and sends it ACK-E with a new synchronization id.
     pub(super) fn become_follower(&mut self, leader: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         assert_eq!(epoch, self.accepted, "only the epoch promised is followed");
         assert_ne!(leader, self.cfg.node, "a replica does not follow itself");
@@ -366,11 +386,12 @@ impl Zab {
         self.look = None;
         let sync = SyncId(self.next_round());
         self.hear(leader);
-        let standing = self.follow.as_ref().filter(|f| f.leader == leader && f.epoch == epoch).map(|f| f.standing);
-        let standing = standing.unwrap_or(LeaderPhase::Prospective);
+        let leader_phase =
+            self.follow.as_ref().filter(|f| f.leader == leader && f.epoch == epoch).map(|f| f.leader_phase);
+        let leader_phase = leader_phase.unwrap_or(LeaderPhase::Prospective);
         self.stop_following(out);
         self.follow =
-            Some(Following { stage: Stage::Promised, sync, standing, ..Following::new(leader, epoch, self.now) });
+            Some(Following { stage: Stage::Promised, sync, leader_phase, ..Following::new(leader, epoch, self.now) });
         self.ack_epoch(out);
     }
 
@@ -384,7 +405,7 @@ impl Zab {
         self.send(leader, Channel::Vote, msg, self.after_all(), out);
     }
 
-    /// f.a and the ends of h_f.
+    /// Summarizes this replica's history for ACK-E.
     pub(super) fn claim(&self) -> Claim {
         let committed = self.log.position_at(self.commit).expect("the log reaches down to the commit");
         Claim {
@@ -392,31 +413,35 @@ impl Zab {
             last: self.log.last(),
             committed,
             runs: self.log.runs_above(committed.index, CLAIM_RUNS_MAX),
-            configs: self.configs_in_question().cloned().collect(),
+            configs: self.possible_configs().cloned().collect(),
         }
     }
 
     /// Sends the prospective leader the entries after `after`.
     pub(super) fn on_pull(&mut self, from: NodeId, epoch: Epoch, after: Position, out: &mut Effects<ZabMsg>) {
-        let promised =
-            |follow: &&Following| follow.leader == from && follow.epoch == epoch && follow.stage == Stage::Promised;
-        if self.follow.as_ref().filter(promised).is_none() {
+        let has_promised =
+            self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
+        if !has_promised {
             return;
         }
         if after.index < self.log.base().index {
-            self.send_upward(from, out);
+            self.start_upload(from, out);
             return;
         }
-        self.drop_upward(out);
+
+        self.drop_upload(out);
         if !self.log.matches(after) {
             return;
         }
-        let (first, last) = (after.index.next(), self.log.last().index);
+
+        let first = after.index.next();
+        let last = self.log.last().index;
         let mut entries = out.spare_entries();
         if self.log.cached(first, last, self.cfg.append_bytes_max, &mut entries).is_some() {
             self.send(from, Channel::Log, ZabMsg::History { epoch, prev: after, entries }, IoSeq::NONE, out);
             return;
         }
+
         out.recycle(entries);
         if first <= last {
             let req = self.fetches.next();
@@ -426,7 +451,8 @@ impl Zab {
         }
     }
 
-    /// Returns whether the fetched entries were for a prospective leader.
+    /// Sends fetched entries to the prospective leader. Returns false, and leaves `entries` alone, if they were fetched
+    /// for another purpose.
     pub(super) fn on_history_read(
         &mut self,
         req: FetchId,

@@ -9,7 +9,7 @@
 //!   Follower ─────────────────▶ PreCandidate ───────────────────────────────▶ Candidate (discovery)
 //!      ▲  ▲                          │                                             │
 //!      │  └── NEWEPOCH of another, a leader's ping ◀─────────────────────────────────┘
-//!      └───────── Lead (a leader hands over): straight to PreCandidate, past the promises of silence
+//!      └───────── Lead (a leader hands over): straight to PreCandidate, despite the vote delays
 //! ```
 //! | function | from → to |
 //! |--|--|
@@ -17,8 +17,9 @@
 //! | `on_cepoch` | PreCandidate → Candidate |
 //! | `on_ping`, `on_new_epoch` | any → Follower |
 //!
-//! 1. Looking changes no epoch or promise, so a replica without a quorum cannot disrupt the leader.
-//! 2. While a leader was heard within the shortest election timeout no other is answered, unless that leader hands over.
+//! 1. *Looking* (ZooKeeper's word) is a pre-vote. It changes no epoch or promise, so a replica without a quorum
+//!    cannot disrupt the leader.
+//! 2. For the minimum election timeout after hearing a leader, a replica supports no other, except in a transfer.
 //! 3. A looking replica learns newer configurations first. Promises are binding, so it requests them only if they can
 //!    form a quorum in those configurations.
 //! 4. Each timeout is random, and longer for a lower [`crate::Config::priority`]. A low priority or an older history
@@ -31,8 +32,8 @@
 //! ```text
 //!   leader                                    target                      the others
 //!   refuses proposals until the deadline
-//!   the target holds everything ── Lead ──▶   Look(transfer) ──────────▶  CEPOCH, whomever they hear
-//!                                             NEWEPOCH(lifted) ────────▶  ACK-E, whomever they hear
+//!   the target has all entries  ── Lead ──▶   Look(transfer) ──────────▶  CEPOCH, despite the vote delay
+//!                                             NEWEPOCH(lifted) ────────▶  ACK-E, despite the vote delay
 //! ```
 //! 1. After sending `Lead`, the leader serves no lease reads in its epoch. That message lets followers vote early, and
 //!    may arrive after the transfer has timed out.
@@ -52,11 +53,11 @@ use crate::{AdminError, AdminId, Configuration, Effects, Role, RoundId};
 #[derive(Clone, Debug)]
 pub(super) struct Look {
     pub(super) round: RoundId,
-    /// The leader asked this replica to take over.
+    /// Whether the leader asked this replica to take over.
     pub(super) transfer: bool,
     /// The replicas that would follow, including this one, with their promised epochs.
     pub(super) answers: BTreeMap<NodeId, Epoch>,
-    /// The newest active configuration that any of them knows.
+    /// The newest committed configuration that any answer has reported, with its log index.
     pub(super) newest: (Index, Configuration),
 }
 
@@ -64,8 +65,8 @@ impl Zab {
     pub(super) fn on_election_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         debug_assert!(!self.is_elected(), "a leader has another timer");
         // An early timeout must not break the promise to the last leader.
-        if self.now < self.silent_until() {
-            self.timer.set(self.silent_until());
+        if self.now < self.no_vote_until() {
+            self.timer.set(self.no_vote_until());
             return;
         }
         self.log_election_timeout();
@@ -75,7 +76,7 @@ impl Zab {
         } else {
             tracing::debug!(reason = self.log_problem().unwrap_or(explain::NOT_A_VOTER), "not campaigning");
             // A non-voter only forgets its silent leader.
-            self.become_follower_of_none(out);
+            self.become_leaderless(out);
         }
     }
 
@@ -103,7 +104,7 @@ impl Zab {
     }
 
     /// The time until which this replica has promised not to support a new leader.
-    pub(super) fn silent_until(&self) -> Nanos {
+    pub(super) fn no_vote_until(&self) -> Nanos {
         let heard = self.heard.map_or(Nanos::ZERO, |(_, at)| at.after(self.cfg.election_min));
         heard.max(self.no_promise_before)
     }
@@ -114,12 +115,13 @@ impl Zab {
         other || self.is_elected() || self.now < self.no_promise_before
     }
 
-    /// Whether this replica may lead: a voter of the active configuration, or of one that may be in force already.
+    /// Whether this replica may campaign: it has an intact history, and votes in a possibly active configuration.
     pub(super) fn may_lead(&self) -> bool {
-        let voter = self.configs_in_question().any(|(_, config)| config.is_voter(self.cfg.node));
+        let voter = self.possible_configs().any(|(_, config)| config.is_voter(self.cfg.node));
         voter && !self.amnesia && self.repair.is_none() && !self.receiver.is_installing()
     }
 
+    /// Begins a pre-vote round.
     pub(super) fn start_looking(&mut self, transfer: bool, out: &mut Effects<ZabMsg>) {
         assert!(!self.is_elected(), "a leader looks for none");
         self.clear_leader_state(out);
@@ -133,17 +135,19 @@ impl Zab {
         if self.try_to_lead(out) {
             return;
         }
-        for node in self.voters_in_question() {
-            self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard(), out);
+        for node in self.possible_voters() {
+            self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard_state_write(), out);
         }
     }
 
+    /// Answers a pre-vote with CEPOCH, unless this replica supports a leader or campaigns itself.
     pub(super) fn on_look(&mut self, from: NodeId, round: RoundId, transfer: bool, out: &mut Effects<ZabMsg>) {
         if self.is_elected() && !transfer {
             tracing::debug!(candidate = %from, reason = "this replica is the leader", "pre-vote refused");
             self.ping_one(from, out);
             return;
         }
+
         let other_leader_active = self.has_other_active_leader(from) && !transfer;
         let discovering = self.lead.is_some() && !self.is_elected();
         if other_leader_active || discovering || self.amnesia || self.receiver.is_installing() {
@@ -155,17 +159,19 @@ impl Zab {
             tracing::debug!(candidate = %from, reason = reason(), "pre-vote refused");
             return;
         }
+
         tracing::debug!(candidate = %from, "pre-vote granted");
         // Keep the election timer running, because this may be the only replica that reaches a quorum.
-        self.send(from, Channel::Vote, self.cepoch(round), self.after_hard(), out);
+        self.send(from, Channel::Vote, self.cepoch(round), self.after_hard_state(), out);
     }
 
+    /// Builds CEPOCH, which agrees to follow and reports the promised epoch.
     pub(super) fn cepoch(&self, round: RoundId) -> ZabMsg {
         let in_force = Box::new(self.configs.at(self.commit).clone());
         ZabMsg::Cepoch { round, accepted: self.accepted, in_force }
     }
 
-    /// Handles f.1.1 at the requester: a replica would follow.
+    /// Handles CEPOCH (step f.1.1) during a pre-vote round.
     pub(super) fn on_look_answer(
         &mut self,
         from: NodeId,
@@ -174,42 +180,47 @@ impl Zab {
         in_force: (Index, Configuration),
         out: &mut Effects<ZabMsg>,
     ) {
-        let (me, known) = (self.cfg.node, self.voters_in_question());
+        let me = self.cfg.node;
+        let known = self.possible_voters();
         let Some(look) = self.look.as_mut().filter(|look| look.round == round) else {
             return;
         };
-        // The request to take over came late: that replica may owe its silence to a later leader (transfer, rule 3).
+        // The request to take over came late: that replica may owe its vote delay to a later leader (transfer,
+        // invariant 3).
         if look.transfer && accepted > self.accepted {
             return;
         }
+
         look.answers.insert(from, accepted);
         let transfer = look.transfer;
+        // The answer names a newer configuration, whose voters must be asked too (invariant 3).
         if in_force.0 > look.newest.0 {
             let new = in_force.1.voters.iter().filter(|node| **node != me && !known.contains(node));
             let new: Vec<NodeId> = new.filter(|node| !look.answers.contains_key(node)).copied().collect();
             look.newest = in_force;
             for node in new {
-                self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard(), out);
+                self.send(node, Channel::Vote, ZabMsg::Look { round, transfer }, self.io.hard_state_write(), out);
             }
         }
         self.try_to_lead(out);
     }
 
-    /// l.1.1: with a quorum that would follow, chooses an epoch later than all of theirs.
+    /// Step l.1.1: if a quorum would follow, starts discovery with an epoch above all of theirs. Returns whether it
+    /// did.
     fn try_to_lead(&mut self, out: &mut Effects<ZabMsg>) -> bool {
         let Some(look) = self.look.as_ref() else {
             return false;
         };
-        let (place, newest) = &look.newest;
+        let (newest_index, newest) = &look.newest;
         let me = self.cfg.node;
-        let above = self.configs_in_question().any(|(index, config)| index > place && config.is_voter(me));
-        let voter = above || newest.is_voter(me);
-        if !voter || !newest.is_election_quorum(|node| look.answers.contains_key(&node)) {
+        let is_voter_later = self.possible_configs().any(|(index, config)| index > newest_index && config.is_voter(me));
+        let is_voter = is_voter_later || newest.is_voter(me);
+        if !is_voter || !newest.is_election_quorum(|node| look.answers.contains_key(&node)) {
             return false;
         }
-        let newest = look.answers.values().copied().max().unwrap_or_default().max(self.accepted);
+        let epoch_max = look.answers.values().copied().max().unwrap_or_default().max(self.accepted);
         let transfer = look.transfer;
-        self.become_prospective(newest.next(), transfer, out);
+        self.become_prospective(epoch_max.next(), transfer, out);
         true
     }
 }
@@ -221,7 +232,8 @@ impl Zab {
             Role::Leader => self.transfer.target(to.or_else(|| self.best_follower()), self.config()),
             _ => Err(AdminError::NotLeader { leader: self.leader() }),
         };
-        if self.transfer.begin(id, target, &self.cfg, self.now, out) {
+        let has_begun = self.transfer.begin(id, target, &self.cfg, self.now, out);
+        if has_begun {
             self.drive_transfer(out);
         }
     }
@@ -232,27 +244,27 @@ impl Zab {
         let fit = |(node, peer): &(&NodeId, &Peer)| {
             self.config().voters.contains(node) && self.now.since(peer.progress.heard_at) < self.cfg.election_min
         };
-        lead.peers.iter().filter(fit).max_by_key(|(node, peer)| (peer.held(), **node)).map(|(node, _)| *node)
+        lead.peers.iter().filter(fit).max_by_key(|(node, peer)| (peer.counted_index(), **node)).map(|(node, _)| *node)
     }
 
-    /// Tells the target to take over as soon as it holds the whole history.
+    /// Asks the target of a transfer to campaign, as soon as it has the whole history.
     pub(super) fn drive_transfer(&mut self, out: &mut Effects<ZabMsg>) {
         let last = self.log.last().index;
         let (Some(lead), Some(target)) = (self.lead.as_mut(), self.transfer.unnotified_target()) else {
             return;
         };
-        if lead.peers.get(&target).is_some_and(|peer| peer.took_history && peer.held() == last) {
-            self.transfer.tell();
+        if lead.peers.get(&target).is_some_and(|peer| peer.has_history && peer.counted_index() == last) {
+            self.transfer.mark_notified();
             lead.lease_void = true;
             let epoch = lead.epoch;
             self.send(target, Channel::Vote, ZabMsg::Lead { epoch }, IoSeq::NONE, out);
         }
     }
 
-    /// The leader hands over to this replica.
+    /// Campaigns at once, because the followed leader has asked for it.
     pub(super) fn on_lead(&mut self, from: NodeId, epoch: Epoch, out: &mut Effects<ZabMsg>) {
-        let led = self.follow.as_ref().is_some_and(|follow| follow.leader == from && follow.epoch == epoch);
-        if led && epoch == self.accepted && self.may_lead() {
+        let is_followed = self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch));
+        if is_followed && epoch == self.accepted && self.may_lead() {
             self.start_looking(true, out);
         }
     }

@@ -1,15 +1,18 @@
 //! Hashes Zab replicas, messages and hard states for exhaustive search. See [`StateHash`].
+//!
+//! The search explores a state only once, so the hash must cover every field that affects later steps. `parts::hash`
+//! has the rules.
 
 use std::mem::take;
 
+use bytes::Bytes;
+
 use super::discovery::Serving;
 use super::election::Look;
+use super::hard_state::HardState;
 use super::wire::{Claim, ZabMsg};
 use super::{Claimed, Following, Leader, Phase, Pulling, Zab};
 use crate::parts::{Hashed, StateHash};
-
-#[cfg(feature = "check")]
-use {super::hard_state::HardState, bytes::Bytes};
 
 impl Hashed for Zab {
     fn hash_into(&self, hash: &mut StateHash<'_>) {
@@ -26,12 +29,12 @@ impl Hashed for Zab {
             lead,
             heard,
             no_promise_before,
-            silence,
+            vote_delay,
             log,
             configs,
             commit,
             applying,
-            withheld,
+            unapplied_removal,
             io,
             batch,
             fetches: _, // numbers used up
@@ -58,12 +61,12 @@ impl Hashed for Zab {
             hash.age(at);
         });
         hash.until(*no_promise_before);
-        hash.number(silence.0);
+        hash.number(vote_delay.0);
         log.hash_into(hash);
         configs.hash_into(hash);
         hash.index(*commit);
         applying.hash_into(hash);
-        hash.option(*withheld, StateHash::index);
+        hash.option(*unapplied_removal, StateHash::index);
         io.hash_into(hash);
         batch.hash_into(hash);
         reads.hash_into(hash);
@@ -90,12 +93,12 @@ fn hash_look(hash: &mut StateHash<'_>, look: &Look) {
 }
 
 fn hash_following(hash: &mut StateHash<'_>, follow: &Following) {
-    let Following { leader, epoch, stage, sync, standing, moved_at, round } = follow;
+    let Following { leader, epoch, stage, sync, leader_phase, moved_at, round } = follow;
     hash.node(*leader);
     hash.epoch(*epoch);
     hash.number(*stage as u64);
     hash.round(sync.0);
-    hash.number(*standing as u64);
+    hash.number(*leader_phase as u64);
     hash.age(*moved_at);
     hash.number(*round);
 }
@@ -184,15 +187,14 @@ impl Hashed for ZabMsg {
 }
 
 /// Hashes an encoded hard state.
-#[cfg(feature = "check")]
 pub(crate) fn hash_hard_state(bytes: &Bytes, hash: &mut StateHash<'_>) {
     match HardState::decode(bytes.clone()) {
-        Ok(HardState { accepted, promised, current, committed, silence, repair, configs }) => {
+        Ok(HardState { accepted, promised, current, committed, vote_delay, repair, configs }) => {
             hash.epoch(accepted);
             hash.option(promised, StateHash::node);
             hash.epoch(current);
             hash.index(committed);
-            hash.number(silence.0);
+            hash.number(vote_delay.0);
             hash.index(repair);
             hash.configs(&configs);
         }

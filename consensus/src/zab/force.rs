@@ -1,31 +1,41 @@
-//! The Zab hard state for forcing a single-member cluster. See `parts::force`.
+//! Disaster recovery for Zab: turns a stopped replica into a single-member cluster after its quorum is lost.
+//! `parts::force` builds the write, and this file supplies the hard state.
 //!
-//! The new configuration is the first transaction of an epoch later than every one promised here, and its node the
-//! leader of that epoch: f.p, the history with that transaction, and f.a become durable in one write, so that f.a never
-//! names a history that is not whole (Z4). What the log held is the initial history of that epoch, all of it committed. A
-//! start then elects the node in the epoch after.
+//! The new configuration is the first transaction of an epoch above all that were promised here, and the node is the
+//! leader of that epoch. The accepted epoch (f.p), the transaction and the current epoch (f.a) become durable in one
+//! write, so f.a never refers to an incomplete history (Z4). The old log becomes the committed initial history of that
+//! epoch. At the next start, the node elects itself in the following epoch.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
 
 use super::hard_state::HardState;
-pub use crate::parts::Forced;
-use crate::parts::{Known, force};
+use crate::parts::{Forced, PriorState, force};
 use crate::{RecoverError, Recovered};
 
-/// Makes `node` the only voter of `group`, from what the stopped replica's disk holds. `context` goes into the entry.
+/// Makes `node` the only voter of `group`, given the contents of a stopped replica's disk. `context` goes into the new
+/// configuration entry.
+///
+/// Use it only when the old quorum is permanently lost. The caller makes the returned write durable.
 ///
 /// # Errors
 /// As [`crate::Protocol::recover`]. A damaged or inconsistent log is rejected.
 pub fn force_sole_voter(group: GroupId, from: Recovered, node: NodeId, context: Bytes) -> Result<Forced, RecoverError> {
-    let known = |bytes| {
+    let decode_state = |bytes| {
         let HardState { accepted, committed, repair, configs, .. } = HardState::decode(bytes)?;
-        Ok(Known { epoch: accepted, committed, held: repair, configs })
+        Ok(PriorState { epoch: accepted, committed, repair_target: repair, configs })
     };
-    force(group, from, node, context, known, |at, configs| {
-        let (accepted, promised, current) = (at.epoch, Some(node), at.epoch);
+    force(group, from, node, context, decode_state, |at, configs| {
         // Promises to the old cluster's leader no longer apply.
-        HardState { accepted, promised, current, committed: at.index, configs, ..HardState::default() }.encode()
+        HardState {
+            accepted: at.epoch,
+            promised: Some(node),
+            current: at.epoch,
+            committed: at.index,
+            configs,
+            ..HardState::default()
+        }
+        .encode()
     })
 }
 
@@ -57,7 +67,7 @@ mod tests {
             promised: Some(NodeId(2)),
             current: Epoch(4),
             committed: Index(6),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs,
         };
@@ -85,7 +95,7 @@ mod tests {
         assert_eq!(entry, ConfigEntry { config: Configuration::of([NEW]), context: Bytes::from_static(b"why") });
         let state = HardState::decode(batch.state.unwrap()).unwrap();
         assert_eq!((state.accepted, state.promised, state.current), (Epoch(7), Some(NEW), Epoch(7)));
-        assert_eq!((state.committed, state.silence), (Index(10), Nanos::ZERO), "old lease promises are dropped");
+        assert_eq!((state.committed, state.vote_delay), (Index(10), Nanos::ZERO), "old lease promises are dropped");
     }
 
     #[test]

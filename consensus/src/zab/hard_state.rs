@@ -1,7 +1,7 @@
 //! Zab's durable state: f.p and f.a (paper, section 4), and the configurations above the log's base.
 //!
-//! Its fields in the layout of `parts::hard_state`: accepted epoch, promised to (0: nobody), current epoch, committed,
-//! and silence (nanoseconds).
+//! Its fields in the layout of `parts::hard_state`: accepted epoch, promised to (0 for none), current epoch, committed,
+//! and vote delay (nanoseconds).
 //!
 //! Deviation: the replica also remembers *whom* it promised the accepted epoch, so that an answer that was lost can be
 //! given again to the same leader and to no other.
@@ -28,7 +28,7 @@ pub(super) struct HardState {
     /// A lower bound on the commit index.
     pub(super) committed: Index,
     /// How long to withhold votes after a restart, to protect a leader's lease.
-    pub(super) silence: Nanos,
+    pub(super) vote_delay: Nanos,
     /// The repair target: the last index before the damage, or 0 if the log is intact.
     pub(super) repair: Index,
     pub(super) configs: Vec<(Index, Configuration)>,
@@ -37,7 +37,7 @@ pub(super) struct HardState {
 impl HardState {
     pub(super) fn encode(&self) -> Bytes {
         let promised = self.promised.map_or(0, |node| node.0);
-        let fields = [self.accepted.0, promised, self.current.0, self.committed.0, self.silence.0];
+        let fields = [self.accepted.0, promised, self.current.0, self.committed.0, self.vote_delay.0];
         FORMAT.encode(&fields, self.repair, &self.configs)
     }
 
@@ -53,10 +53,10 @@ impl HardState {
             return Err(WireError::Malformed { field: "current epoch" });
         }
         let committed = Index(cursor.u64()?);
-        let silence = Nanos(cursor.u64()?);
+        let vote_delay = Nanos(cursor.u64()?);
         let repair = FORMAT.repair(cursor, layout)?;
         let configs = cursor.configs()?;
-        Ok(Self { accepted, promised, current, committed, silence, repair, configs })
+        Ok(Self { accepted, promised, current, committed, vote_delay, repair, configs })
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
             promised: Some(NodeId(3)),
             current: Epoch(5),
             committed: Index(40),
-            silence: Nanos::from_secs(1),
+            vote_delay: Nanos::from_secs(1),
             repair: Index::ZERO,
             configs: vec![
                 (Index(0), Configuration::of([NodeId(1)])),

@@ -1,5 +1,5 @@
-//! Zab (Junqueira, Reed, Serafini: Zab: High-performance broadcast for primary-backup systems, DSN 2011; technical report
-//! YL-2010-007) as a pure state machine: one replica of one group.
+//! Zab (Junqueira, Reed, Serafini: Zab: High-performance broadcast for primary-backup systems, DSN 2011; technical
+//! report YL-2010-007) as a pure state machine: one replica of one group.
 //!
 //! | file | decides | paper |
 //! |--|--|--|
@@ -13,9 +13,13 @@
 //! | `reads` | which reads are linearizable | – |
 //! | `roles`, `peer` | the state of a follower and a leader; what a leader knows of a peer | |
 //! | `zxid`, `hard_state`, `wire` | transaction ids, durable state and messages | section 4 |
-//! | `force` | how a survivor of a lost quorum goes on alone | – |
-//! | `status` | what a replica reports | |
-//! | `fingerprint` | what decides the next step, for exhaustive search | |
+//! | `force` | a new cluster of one when the quorum is lost | – |
+//! | `status`, `check` | reports to the embedder; to the checkers | |
+//! | `fingerprint` | state hashing for exhaustive search | |
+//!
+//! The paper calls the log a *history*. f.p is the newest epoch that a replica has promised (the field `accepted`), and
+//! f.a the epoch whose history it has adopted (`current`). e' is the new leader's epoch. Labels such as l.1.2 and f.2.1
+//! are the paper's steps of the leader and the follower.
 //!
 //! ```text
 //!   role          stage or phase        f.p                 f.a          history
@@ -33,7 +37,7 @@
 //! its next messages, applies, and writes the batch as *one* record.
 //!
 //! 1. At most one `Persist` per step; writes are numbered without gap.
-//! 2. `base ≤ applied ≤ handed ≤ commit ≤ last`.
+//! 2. `base ≤ applied ≤ emitted ≤ commit ≤ last`.
 //! 3. f.a ≤ f.p, and neither decreases (Z2). A message that refers to either waits until it is durable.
 //!
 //! Deviations from the paper: histories are sent as differences. Each synchronization has an id, so a lost frame only
@@ -41,8 +45,11 @@
 //! acknowledged entries stops responding.
 
 mod broadcast;
+#[cfg(feature = "check")]
+mod check;
 mod discovery;
 mod election;
+#[cfg(feature = "check")]
 mod fingerprint;
 mod force;
 mod hard_state;
@@ -58,27 +65,30 @@ mod wire;
 mod zxid;
 
 use triune_storage::{Epoch, Index, IoSeq};
-use triune_transport::{Channel, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, Nanos, NodeId};
 
+#[cfg(feature = "check")]
+pub use self::check::ZabState;
+#[cfg(feature = "check")]
+pub(crate) use self::check::{hard_state_of, repair_target_of};
 use self::discovery::Serving;
 use self::election::Look;
 #[cfg(feature = "check")]
 pub(crate) use self::fingerprint::hash_hard_state;
-pub use self::force::{Forced, force_sole_voter};
+pub use self::force::force_sole_voter;
 use self::hard_state::HardState;
 #[cfg(feature = "check")]
 pub(crate) use self::hard_state::PROTOCOL_TAG;
 use self::peer::Peer;
 use self::roles::{Claimed, Following, Leader, Phase, Pulling, Stage};
 use self::snapshot::SnapshotUpload;
-pub use self::status::{PeerDetail, ZabDetail, ZabState};
-#[cfg(feature = "check")]
-pub use self::status::{hard_state_of, repair_target_of};
+pub use self::status::{PeerDetail, ZabDetail};
 pub use self::wire::{Claim, LeaderPhase, SyncId, ZabMsg};
 pub use self::zxid::Zxid;
 use crate::parts::{
     Applying, Batch, ConfigStack, ElectionTimer, Fetches, Io, Log, Reads, Receiver, Repair, SendContext, ServesReads,
-    StateHash, Transfer, explain, recover_applied, recover_configs, recover_log, refuse_stopped, release, report_role,
+    Transfer, answer_step_down, explain, recover_applied, recover_configs, recover_log, refuse_stopped, release,
+    report_role,
 };
 use crate::{
     AdminError, AdminId, AdminOp, Config, Configuration, Effect, Effects, Input, Protocol, RecoverError, Recovered,
@@ -93,37 +103,40 @@ pub struct Zab {
     timer: ElectionTimer,
     /// f.p, the newest epoch promised. Invariant: never decreases, also across a restart.
     accepted: Epoch,
-    /// The leader that received this promise.
+    /// The leader to which `accepted` was promised.
     promised: Option<NodeId>,
     /// f.a, the epoch of the newest leader whose history was taken. Invariant: never decreases, ≤ `accepted`.
     current: Epoch,
     role: Role,
-    /// Invariant: set only on a PreCandidate.
+    /// The pre-vote round in progress. Invariant: set only on a PreCandidate.
     look: Option<Look>,
-    /// Invariant: set only on a Follower.
+    /// The followed leader and the stage reached with it. Invariant: set only on a Follower.
     follow: Option<Following>,
-    /// Invariant: set only on a Candidate or Leader.
+    /// The state of a prospective or established leader. Invariant: set only on a Candidate or Leader.
     lead: Option<Box<Leader>>,
     /// The last leader contact. The promise not to vote outlasts that leader's epoch.
     heard: Option<(NodeId, Nanos)>,
     /// After a restart the last leader is unknown, so no candidate gets a vote before this time.
     no_promise_before: Nanos,
     /// How long this replica withholds its vote after hearing a leader. Durable before a leader relies on it.
-    silence: Nanos,
+    vote_delay: Nanos,
     log: Log,
     configs: ConfigStack,
     commit: Index,
     applying: Applying,
-    /// Its own committed removal, which is not applied until another replica knows it (`reconfig`, 7).
-    withheld: Option<Index>,
+    /// The index of this replica's committed removal, which is not applied until the new voters know it (`reconfig`,
+    /// invariant 7).
+    unapplied_removal: Option<Index>,
     io: Io,
+    /// What the current step must make durable.
     batch: Batch,
     fetches: Fetches,
     reads: Reads,
     transfer: Transfer,
     receiver: Receiver,
+    /// The pending disk read for a prospective leader that pulls this history.
     serving: Option<Serving>,
-    /// Invariant: set only on a Follower, towards the leader it promised.
+    /// A snapshot on its way to the prospective leader. Invariant: set only on a Follower.
     upload: Option<Box<SnapshotUpload>>,
     /// Set while the history is damaged and counts for no quorum. Only on a follower that is not synchronized.
     repair: Option<Repair>,
@@ -131,6 +144,7 @@ pub struct Zab {
     stopped: bool,
     /// The disk lost acknowledged entries, so the replica no longer votes or acknowledges.
     amnesia: bool,
+    /// The last [`Effect::Role`], so that only changes are reported.
     reported_role: RoleChange,
 }
 
@@ -146,16 +160,19 @@ impl Protocol for Zab {
             formed.validate()?;
             formed.refuse_witnesses()?;
         }
+
         let state = from.state.clone().map(HardState::decode).transpose()?.unwrap_or_default();
         let (mut log, lost) = recover_log(&from)?;
         let applied = recover_applied(&from, &log)?;
         let (mut configs, mut batch) = recover_configs(&from, &mut log, state.configs)?;
         if let Some((first, last)) = lost {
-            // If this replica alone was a quorum anywhere in the lost part, no other replica need know what it committed
-            // there. That includes the change that ended its majority, so the others would wait for its history forever.
+            // If this replica alone was a quorum anywhere in the lost part, no other replica need know what it
+            // committed there. That includes the change that ended its majority, so the others would wait for its
+            // history forever.
             let committed = state.committed.max(applied);
             let kept = configs.at(first.prev().clamp(applied, committed)).0;
-            let (me, in_force) = (cfg.node, kept..=committed.max(kept));
+            let me = cfg.node;
+            let in_force = kept..=committed.max(kept);
             let alone = |config: &Configuration| config.is_voter(me) && config.is_commit_quorum(|node| node == me);
             if configs.iter().any(|(at, config)| in_force.contains(at) && alone(config)) {
                 return Err(RecoverError::Faulty { first, last });
@@ -163,18 +180,22 @@ impl Protocol for Zab {
             // Configurations from the damage on are restored by the repair.
             configs.truncate_damaged(first)?;
         }
+
         let repair = Repair::found(lost, state.repair, log.last().index);
         // Clear a repair target that has been reached. After a truncation it would wrongly indicate damage.
-        batch.state |= repair.is_none() && state.repair > Index::ZERO;
+        if repair.is_none() && state.repair > Index::ZERO {
+            batch.hard_state_changed = true;
+        }
         if configs.latest().0 > log.last().index {
             return Err(RecoverError::Inconsistent("a configuration refers to an index beyond the end of the log"));
         }
         if log.last().epoch > state.accepted && batch.reset.is_none() {
             return Err(RecoverError::Inconsistent("a log entry has a higher epoch than the promised one"));
         }
+
         configs.release(log.base().index);
         let commit = state.committed.min(log.last().index).max(applied);
-        let no_promise_before = if state.silence == Nanos::ZERO { Nanos::ZERO } else { now.after(state.silence) };
+        let no_promise_before = if state.vote_delay == Nanos::ZERO { Nanos::ZERO } else { now.after(state.vote_delay) };
         let mut timer = ElectionTimer::new(&cfg);
         timer.restart(now, &cfg);
         let mut zab = Self {
@@ -189,13 +210,13 @@ impl Protocol for Zab {
             lead: None,
             heard: None,
             no_promise_before,
-            silence: state.silence,
+            vote_delay: state.vote_delay,
             io: Io::new(from.last_seq, log.last().index),
             log,
             configs,
             commit,
             applying: Applying::new(applied),
-            withheld: None,
+            unapplied_removal: None,
             batch,
             fetches: Fetches::default(),
             reads: Reads::new(cfg.boot),
@@ -209,8 +230,8 @@ impl Protocol for Zab {
             reported_role: RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO },
             cfg,
         };
-        zab.withhold_removal();
-        let alone = zab.configs_in_question().all(|(_, config)| config.is_election_quorum(|node| node == zab.cfg.node));
+        zab.delay_own_removal();
+        let alone = zab.possible_configs().all(|(_, config)| config.is_election_quorum(|node| node == zab.cfg.node));
         // A sole voter waits only for its own promise to expire.
         let at = if alone { now } else { zab.timer.at() };
         zab.timer.set(at.max(no_promise_before));
@@ -223,6 +244,7 @@ impl Protocol for Zab {
             refuse_stopped(input, out);
             return;
         }
+
         match input {
             Input::Message { from, link: _, msg } => self.on_message(from, msg, out),
             Input::Timeout => self.on_timeout(out),
@@ -235,11 +257,12 @@ impl Protocol for Zab {
             Input::Squeeze { upto } => self.on_squeeze(upto, out),
             Input::Entries { req, entries } => self.on_entries(req, entries, out),
             Input::Snapshot(event) => self.on_snapshot_event(event, out),
-            Input::Link { peer, session, up } => self.on_link(peer, session, up, out),
-            // It never sleeps.
+            Input::Link { peer, session: _, up } => self.on_link(peer, up, out),
+            // Zab replicas never sleep.
             Input::Wake(_) => {}
             Input::IoFailed => self.on_io_failed(out),
         }
+
         if !self.stopped {
             self.finish(out);
         }
@@ -255,7 +278,7 @@ impl Protocol for Zab {
             None => self.timer.at(),
         };
         let reads = self.reads.deadline(self.cfg.election_max);
-        [Some(role), self.transfer.deadline(), reads, self.question_deadline()].into_iter().flatten().min()
+        [Some(role), self.transfer.deadline(), reads, self.read_index_deadline()].into_iter().flatten().min()
     }
 
     fn lease(&self) -> Option<Nanos> {
@@ -268,7 +291,7 @@ impl Protocol for Zab {
 
     fn view(&self) -> View<ZabDetail> {
         View {
-            role: self.shown_role(),
+            role: self.visible_role(),
             leader: self.leader(),
             epoch: self.accepted,
             last: self.log.last(),
@@ -280,12 +303,6 @@ impl Protocol for Zab {
             detail: self.detail(),
         }
     }
-
-    fn fingerprint(&self) -> u128 {
-        let mut hash = StateHash::new(None);
-        hash.replica(self);
-        hash.finish()
-    }
 }
 
 impl Zab {
@@ -293,6 +310,7 @@ impl Zab {
         if from == self.cfg.node {
             return;
         }
+
         match msg {
             ZabMsg::Look { round, transfer } => self.on_look(from, round, transfer, out),
             ZabMsg::Cepoch { round, accepted, in_force } => self.on_cepoch(from, round, accepted, *in_force, out),
@@ -315,10 +333,12 @@ impl Zab {
             }
             ZabMsg::Inform { epoch, sync, prev, entries } => self.on_inform(from, epoch, sync, prev, entries, out),
             ZabMsg::Ack { epoch, sync, index } => self.on_ack(from, epoch, sync, index, out),
-            ZabMsg::Ping { epoch, standing, round, sync, matched } => {
-                self.on_ping(from, epoch, standing, round, sync, matched, out);
+            ZabMsg::Ping { epoch, leader_phase, round, sync, matched } => {
+                self.on_ping(from, epoch, leader_phase, round, sync, matched, out);
             }
-            ZabMsg::Pong { epoch, round, silence, commit } => self.on_pong(from, epoch, round, silence, commit, out),
+            ZabMsg::Pong { epoch, round, vote_delay, commit } => {
+                self.on_pong(from, epoch, round, vote_delay, commit, out)
+            }
             ZabMsg::Sync { ctx } => self.on_sync(from, ctx, out),
             ZabMsg::SyncReply { ctx, index } => self.on_read_index_reply(from, ctx, index, out),
             ZabMsg::Lead { epoch } => self.on_lead(from, epoch, out),
@@ -340,11 +360,13 @@ impl Zab {
         self.expire_reads(out);
     }
 
-    /// Steps down if no quorum answered within the minimum election timeout, or the best history does not arrive.
+    /// Sends the next ping and repeats unanswered requests. Steps down if no quorum answered within the minimum
+    /// election timeout, or the best history does not arrive.
     fn on_heartbeat_timeout(&mut self, out: &mut Effects<ZabMsg>) {
         let Some(lead) = self.lead.as_ref() else {
             return;
         };
+
         let recent = |peer: &Peer| self.now.since(peer.progress.heard_at.max(lead.since)) < self.cfg.election_min;
         let heard = |node: NodeId| node == self.cfg.node || lead.peers.get(&node).is_some_and(recent);
         match lead.phase {
@@ -357,24 +379,24 @@ impl Zab {
             {
                 self.broadcast_ping(out);
                 if self.now.since(moved_at) >= Nanos(self.cfg.heartbeat.0 * 2) {
-                    self.pull_on(out);
+                    self.pull_next(out);
                 }
             }
             Phase::Synchronization | Phase::Broadcast if self.config().is_commit_quorum(heard) => {
-                self.tidy_snapshots(out);
+                self.drop_unused_snapshots(out);
                 self.broadcast_ping(out);
                 self.hand_over_if_removed(out);
             }
             Phase::Pulling(Pulling { source, .. }) if !heard(source) => {
                 tracing::debug!(peer = %source, "campaign abandoned: the peer with the newest history does not answer");
-                self.become_follower_of_none(out);
+                self.become_leaderless(out);
             }
             _ => {
                 tracing::debug!(
                     silent = ?explain::voters(self.config(), |node| !heard(node)),
                     "stepping down: no quorum answered within the election timeout"
                 );
-                self.become_follower_of_none(out);
+                self.become_leaderless(out);
             }
         }
     }
@@ -383,8 +405,9 @@ impl Zab {
         match op {
             AdminOp::Transfer { to } => self.on_transfer(id, to, out),
             AdminOp::StepDown => {
-                if crate::parts::answer_step_down(id, self.role, self.leader(), out) {
-                    self.become_follower_of_none(out);
+                let must_step_down = answer_step_down(id, self.role, self.leader(), out);
+                if must_step_down {
+                    self.become_leaderless(out);
                 }
             }
             AdminOp::Change { change, context } => self.on_change(id, &change, context, out),
@@ -393,13 +416,14 @@ impl Zab {
 
     fn on_persisted(&mut self, seq: IoSeq, out: &mut Effects<ZabMsg>) {
         if self.io.persisted(seq) {
-            self.choose(out);
+            self.choose_history(out);
             self.advance_commit(out);
         }
     }
 
-    /// A link has changed, so frames in flight may be lost.
-    fn on_link(&mut self, peer: NodeId, _: LinkSession, up: bool, out: &mut Effects<ZabMsg>) {
+    /// Handles the start or end of a link session. Zab relies on ordered links without gaps, so both ends synchronize
+    /// again.
+    fn on_link(&mut self, peer: NodeId, up: bool, out: &mut Effects<ZabMsg>) {
         if self.follow.as_ref().is_some_and(|follow| follow.leader == peer) && !self.receiver.is_installing() {
             if up {
                 self.resync(out);
@@ -407,10 +431,11 @@ impl Zab {
                 follow.stage = Stage::Asked;
             }
         }
-        // Its acknowledgements may be lost, and those of the old session count no more.
-        self.lose_peer(peer);
+        // The peer's acknowledgements may be lost, and those of the old session no longer count.
+        self.abandon_peer_sync(peer);
     }
 
+    /// Stops the replica permanently after a failed write, and answers all waiting requests.
     fn on_io_failed(&mut self, out: &mut Effects<ZabMsg>) {
         self.stopped = true;
         self.batch = Batch::default();
@@ -423,13 +448,14 @@ impl Zab {
         self.report_role(out);
     }
 
-    /// The state machine holds everything ≤ `upto` durably. Keeps what lagging followers are likely to need.
+    /// Releases the log after the state machine has durably applied everything ≤ `upto`. Keeps the entries that lagging
+    /// followers are likely to need.
     fn on_compact(&mut self, upto: Index, out: &mut Effects<ZabMsg>) {
         let upto = upto.min(self.applying.applied()).min(self.io.durable_last());
         let peers = self.lead.iter().flat_map(|lead| lead.peers.values());
-        let held = peers.filter_map(|peer| peer.progress.held_index(self.now, &self.cfg));
+        let retained = peers.filter_map(|peer| peer.progress.retained_index(self.now, &self.cfg));
         let upload = self.upload.iter().filter_map(|upload| Some(upload.sending_position()?.index));
-        let target = self.log.release_target(&self.cfg, upto, held.chain(upload));
+        let target = self.log.release_target(&self.cfg, upto, retained.chain(upload));
         release(&mut self.log, &mut self.configs, target, out);
     }
 
@@ -444,17 +470,18 @@ impl Zab {
         release(&mut self.log, &mut self.configs, target, out);
     }
 
-    /// The end of every step: replicate, apply, write.
+    /// Ends every step: sends entries, applies committed ones, writes the batch and trims the cache.
     fn finish(&mut self, out: &mut Effects<ZabMsg>) {
         self.replicate(out);
-        self.drive_upward(out);
+        self.drive_upload(out);
         self.drive_install(out);
         if !self.receiver.is_installing() {
-            let upto = self.withheld.map_or(self.commit, |removal| self.commit.min(removal.prev()));
+            let upto = self.unapplied_removal.map_or(self.commit, |removal| self.commit.min(removal.prev()));
             self.applying.emit(&self.log, &self.io, upto, &mut self.fetches, false, out);
         }
         self.drive_repair();
         self.flush(out);
+        // Only durable entries can be read back. A leader also keeps uncommitted ones, which it still has to send.
         let durable = self.io.durable_last();
         let evictable = if self.lead.is_some() { self.commit.min(durable) } else { durable };
         let matched = self.lead.iter().flat_map(|lead| lead.peers.values()).map(|peer| peer.progress.matched);
@@ -462,24 +489,30 @@ impl Zab {
         self.report_role(out);
     }
 
+    /// Writes the step's batch as one record.
     fn flush(&mut self, out: &mut Effects<ZabMsg>) {
-        let last = self.log.last().index;
-        let (accepted, promised, current) = (self.accepted, self.promised, self.current);
-        let (committed, silence, configs) = (self.commit, self.silence, &self.configs);
-        let repair = self.repair.as_ref().map_or(Index::ZERO, Repair::upto);
         let state = || {
-            HardState { accepted, promised, current, committed, silence, repair, configs: configs.to_vec() }.encode()
+            let state = HardState {
+                accepted: self.accepted,
+                promised: self.promised,
+                current: self.current,
+                committed: self.commit,
+                vote_delay: self.vote_delay,
+                repair: self.repair.as_ref().map_or(Index::ZERO, Repair::upto),
+                configs: self.configs.to_vec(),
+            };
+            state.encode()
         };
-        self.io.flush(&mut self.batch, self.cfg.group, accepted, last, state, out);
+        self.io.flush(&mut self.batch, self.cfg.group, self.accepted, self.log.last().index, state, out);
     }
 
     fn report_role(&mut self, out: &mut Effects<ZabMsg>) {
-        let change = RoleChange { role: self.shown_role(), leader: self.leader(), epoch: self.accepted };
+        let change = RoleChange { role: self.visible_role(), leader: self.leader(), epoch: self.accepted };
         report_role(&self.cfg, &mut self.reported_role, change, out);
     }
 
     /// Becomes a follower without a leader, until one is heard or the timer expires.
-    fn become_follower_of_none(&mut self, out: &mut Effects<ZabMsg>) {
+    fn become_leaderless(&mut self, out: &mut Effects<ZabMsg>) {
         self.clear_leader_state(out);
         self.role = Role::Follower;
         self.look = None;
@@ -489,8 +522,9 @@ impl Zab {
 
     /// Clears the state kept for the followed leader.
     fn stop_following(&mut self, out: &mut Effects<ZabMsg>) {
-        (self.follow, self.serving) = (None, None);
-        self.drop_upward(out);
+        self.follow = None;
+        self.serving = None;
+        self.drop_upload(out);
     }
 
     /// Clears the leader state when stepping down.
@@ -518,11 +552,12 @@ impl Zab {
         self.timer.restart(self.now, &self.cfg);
     }
 
-    /// Makes the promise not to vote durable.
-    fn promise_silence(&mut self) {
-        if self.silence < self.cfg.election_min {
-            self.silence = self.cfg.election_min;
-            self.batch.state = true;
+    /// Durably records how long this replica withholds its vote, so that a restart with other settings keeps the
+    /// promise.
+    fn persist_vote_delay(&mut self) {
+        if self.vote_delay < self.cfg.election_min {
+            self.vote_delay = self.cfg.election_min;
+            self.batch.hard_state_changed = true;
         }
     }
 
@@ -531,7 +566,10 @@ impl Zab {
         if self.role == Role::Leader {
             return Some(self.cfg.node);
         }
-        self.follow.as_ref().filter(|follow| follow.standing == LeaderPhase::Established).map(|follow| follow.leader)
+        self.follow
+            .as_ref()
+            .filter(|follow| follow.leader_phase == LeaderPhase::Established)
+            .map(|follow| follow.leader)
     }
 
     /// Whether a quorum promised this replica its epoch.
@@ -545,15 +583,15 @@ impl Zab {
     }
 
     fn send_context(&self, epoch: Epoch) -> SendContext<'_> {
-        SendContext { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard() }
+        SendContext { cfg: &self.cfg, now: self.now, epoch, after: self.after_hard_state() }
     }
 
     /// The write after which the hard state is durable.
-    fn after_hard(&self) -> IoSeq {
-        self.io.after_hard(&self.batch)
+    fn after_hard_state(&self) -> IoSeq {
+        self.io.after_hard_state(&self.batch)
     }
 
-    /// The write after which everything here is durable, this step's included.
+    /// The newest write, including this step's.
     fn after_all(&self) -> IoSeq {
         if self.batch.is_empty() { self.io.last() } else { self.io.next() }
     }
@@ -564,6 +602,7 @@ impl Zab {
         self.reads.id(count)
     }
 
+    /// Records that the synchronization has made progress, which postpones its timeout.
     fn note_moved(&mut self) {
         let now = self.now;
         if let Some(follow) = self.follow.as_mut() {
@@ -571,7 +610,8 @@ impl Zab {
         }
     }
 
-    fn shown_role(&self) -> Role {
+    /// The role to report. Internally a learner is a follower.
+    fn visible_role(&self) -> Role {
         if self.role == Role::Follower && self.config().learners.contains(&self.cfg.node) {
             Role::Learner
         } else {

@@ -1,5 +1,5 @@
-//! Observers (ZooKeeper; not in the paper): learners of the configuration, which receive what is committed and count for
-//! no quorum.
+//! Observers, as in ZooKeeper (not in the paper). They are the configuration's learners: they receive committed entries
+//! and count for no quorum.
 //!
 //! ```text
 //!   leader                                             observer
@@ -21,7 +21,7 @@ use crate::parts::{Progress, SendContext};
 
 // The leader.
 impl Zab {
-    /// INFORM: what is committed and the window allows.
+    /// Sends an observer the committed entries that its window allows, as INFORM.
     pub(super) fn inform(
         &mut self,
         node: NodeId,
@@ -30,10 +30,10 @@ impl Zab {
         sync: SyncId,
         out: &mut Effects<ZabMsg>,
     ) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let inform = inform(epoch, sync);
-        peer.progress.fill_upto(self.commit, node, &send_context, &self.log, &mut self.fetches, inform, out);
+        peer.progress.send_appends_upto(self.commit, node, &send_context, &self.log, &mut self.fetches, inform, out);
     }
 }
 
@@ -57,8 +57,12 @@ impl Zab {
         out: &mut Effects<ZabMsg>,
     ) {
         let last = entries.last().map_or(Index::ZERO, |entry| entry.position.index);
-        let ready = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
-        if self.is_in_sync(from, epoch, sync) && ready && self.accept(prev, entries, out) {
+        let is_synced = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
+        if !self.is_in_sync(from, epoch, sync) || !is_synced {
+            return;
+        }
+        let is_accepted = self.accept(prev, entries, out);
+        if is_accepted {
             self.learn_commit(last, out);
         }
     }

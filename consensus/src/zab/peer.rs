@@ -1,19 +1,25 @@
-//! What a leader knows of one peer: its synchronization, and what of the log it holds.
+//! What a Zab leader knows of one peer: the stage of its synchronization, and how much of the history it has stored.
 //!
-//! ```text
-//!   none ──ACK-E──▶ DIFF or SNAP ──NEWLEADER said──▶ announced ──ACK-LD──▶ took the history ──UPTODATE said──▶ up to date
-//!    ▲                                                                                                            │
-//!    └──────────────── a new link session, nothing acknowledged for long: `lose` ◀────────────────────────────────┘
-//! ```
-//! 1. A peer counts towards a quorum only after ACK-LD. Before that its f.a is older, so a later discovery could miss
-//!    its entries.
+//! | after | the leader | field |
+//! |--|--|--|
+//! | ACK-E arrives | sends a DIFF or a snapshot | `sync` |
+//! | the DIFF is sent | sends NEWLEADER | `announced` |
+//! | ACK-LD arrives | counts the peer towards quorums | `has_history` |
+//! | the leader is established | sends UPTODATE, then commits | `up_to_date` |
+//!
+//! A new link session or a long time without acknowledgements ends the synchronization ([`Peer::abandon_sync`]).
+//!
+//! 1. A peer counts towards a quorum only after ACK-LD. Before that its current epoch (f.a) is older, so a later
+//!    discovery could miss its entries.
 //! 2. Its acknowledgements remain valid for the whole epoch, unless it reports a damaged history.
 
 use triune_storage::Index;
 use triune_transport::Nanos;
 
 use super::wire::SyncId;
-use crate::parts::{Progress, StateHash};
+use crate::parts::Progress;
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
 
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -27,7 +33,7 @@ pub(super) struct Peer {
     /// NEWLEADER was sent.
     pub(super) announced: bool,
     /// ACK-LD was heard, in this epoch.
-    pub(super) took_history: bool,
+    pub(super) has_history: bool,
     /// The peer's reported commit index. Durable if it covers a configuration.
     pub(super) commit: Index,
     /// UPTODATE was sent, in this synchronization.
@@ -43,52 +49,59 @@ impl Peer {
             begun: SyncId::default(),
             goal: Index::ZERO,
             announced: false,
-            took_history: false,
+            has_history: false,
             commit: Index::ZERO,
             up_to_date: false,
         }
     }
 
-    /// Whether a synchronization of this name can begin.
+    /// Whether `sync` names a synchronization that has not begun yet.
     pub(super) fn may_begin(&self, sync: SyncId) -> bool {
         self.begun != sync
     }
 
-    /// A synchronization begins.
+    /// Begins a synchronization whose DIFF ends at `goal`.
     pub(super) const fn begin(&mut self, sync: SyncId, goal: Index) {
-        (self.sync, self.begun) = (Some(sync), sync);
+        self.sync = Some(sync);
+        self.begun = sync;
         self.goal = goal;
-        (self.announced, self.up_to_date) = (false, false);
+        self.announced = false;
+        self.up_to_date = false;
     }
 
     /// Abandons the synchronization, because messages may be lost. The peer must begin another.
-    pub(super) fn lose(&mut self) {
+    pub(super) fn abandon_sync(&mut self) {
         self.sync = None;
-        (self.announced, self.up_to_date) = (false, false);
-        // A snapshot outlives its synchronization. Otherwise one that takes longer than a link lasts would never arrive.
+        self.announced = false;
+        self.up_to_date = false;
+        // A snapshot outlives its synchronization. Otherwise one that takes longer than a link lasts would never
+        // arrive.
         if self.progress.sending.is_none() {
             self.progress.probe(self.progress.matched.next());
         }
     }
 
-    /// Resets what the peer is known to hold in this epoch.
+    /// Forgets the peer's acknowledgements, after it has reported a damaged history.
     pub(super) const fn forget(&mut self) {
-        (self.progress.matched, self.commit, self.took_history) = (Index::ZERO, Index::ZERO, false);
+        self.progress.matched = Index::ZERO;
+        self.commit = Index::ZERO;
+        self.has_history = false;
     }
 
-    /// What it holds for a quorum.
-    pub(super) const fn held(&self) -> Index {
-        if self.took_history { self.progress.matched } else { Index::ZERO }
+    /// The index up to which the peer counts towards a commit (invariant 1).
+    pub(super) const fn counted_index(&self) -> Index {
+        if self.has_history { self.progress.matched } else { Index::ZERO }
     }
 
+    #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
-        let Self { progress, sync, begun, goal, announced, took_history, commit, up_to_date } = self;
+        let Self { progress, sync, begun, goal, announced, has_history, commit, up_to_date } = self;
         progress.hash_into(hash);
         hash.option(*sync, |hash, sync| hash.round(sync.0));
         hash.round(begun.0);
         hash.index(*goal);
         hash.flag(*announced);
-        hash.flag(*took_history);
+        hash.flag(*has_history);
         hash.index(*commit);
         hash.flag(*up_to_date);
     }

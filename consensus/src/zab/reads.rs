@@ -17,7 +17,7 @@ use crate::parts::{ReadMsg, ReadRole, Reads, SendContext, ServesReads, has_bug, 
 use crate::{Effects, ReadId, ReadMode, Role, RoundId};
 
 impl ReadMsg for ZabMsg {
-    fn question(ctx: RoundId) -> Self {
+    fn request(ctx: RoundId) -> Self {
         Self::Sync { ctx }
     }
 
@@ -28,7 +28,7 @@ impl ReadMsg for ZabMsg {
 
 impl ServesReads for Zab {
     fn reads_mut(&mut self) -> (&mut Reads, SendContext<'_>) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         (&mut self.reads, SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after })
     }
 
@@ -36,7 +36,7 @@ impl ServesReads for Zab {
         match (self.role, self.leader()) {
             (Role::Leader, _) => ReadRole::Leader { commit: self.commit, at_once: self.may_read_at_once() },
             (Role::Follower, Some(leader)) => ReadRole::Follower(leader),
-            _ => ReadRole::Nobody,
+            _ => ReadRole::NoLeader,
         }
     }
 
@@ -50,7 +50,7 @@ impl ServesReads for Zab {
         let answered = |node: NodeId| {
             node == self.cfg.node || lead.peers.get(&node).is_some_and(|peer| peer.progress.round >= round)
         };
-        self.configs_in_question().all(|(_, config)| config.is_read_quorum(answered))
+        self.possible_configs().all(|(_, config)| config.is_read_quorum(answered))
     }
 
     fn reuses_rounds(&self) -> bool {
@@ -60,38 +60,39 @@ impl ServesReads for Zab {
 
 impl Zab {
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Effects<ZabMsg>) {
-        self.reads.take(ids, self.now, out);
+        self.reads.push_local(ids, self.now, out);
         self.drive_reads(out);
     }
 
     /// Whether no round is needed: the only voter, or a leader within its lease.
     fn may_read_at_once(&self) -> bool {
-        let alone = self.configs_in_question().all(|(_, config)| config.is_read_quorum(|node| node == self.cfg.node));
+        let alone = self.possible_configs().all(|(_, config)| config.is_read_quorum(|node| node == self.cfg.node));
         let leased = self.cfg.read == ReadMode::Lease && self.lease_end().is_some_and(|until| self.now < until);
         alone || leased
     }
 
-    /// Until when, by this leader's clock, no other leader can have been elected.
+    /// The end of this leader's lease, by its own clock. No other leader can be elected before then.
     pub(super) fn lease_end(&self) -> Option<Nanos> {
         let leads = self.role == Role::Leader;
         let lead = self.lead.as_ref().filter(|lead| leads && !lead.lease_void)?;
-        let until = |node: NodeId| lead.peers.get(&node).map(|peer| peer.progress.silent_until);
+        let until = |node: NodeId| lead.peers.get(&node).map(|peer| peer.progress.no_vote_until);
         // A change that is in progress may elect by either configuration.
-        let leases = self.configs_in_question().map(|(_, config)| lease_until(config, &self.cfg, self.now, until));
+        let leases = self.possible_configs().map(|(_, config)| lease_until(config, &self.cfg, self.now, until));
         leases.min().flatten()
     }
 
+    /// Queues a follower's request for a read index.
     pub(super) fn on_sync(&mut self, from: NodeId, ctx: RoundId, out: &mut Effects<ZabMsg>) {
         if self.role == Role::Leader {
-            self.reads.take_question(from, ctx, self.now);
+            self.reads.push_remote(from, ctx, self.now);
             self.drive_reads(out);
         }
     }
 
     /// When a follower retransmits its read-index request.
-    pub(super) fn question_deadline(&self) -> Option<Nanos> {
+    pub(super) fn read_index_deadline(&self) -> Option<Nanos> {
         match self.read_role() {
-            ReadRole::Follower(_) => self.reads.question_deadline(&self.cfg),
+            ReadRole::Follower(_) => self.reads.read_index_deadline(&self.cfg),
             _ => None,
         }
     }

@@ -40,23 +40,25 @@ impl Zab {
     }
 
     /// The configurations that may be active: the last committed one and all later ones.
-    pub(super) fn configs_in_question(&self) -> impl Iterator<Item = &(Index, Configuration)> {
+    pub(super) fn possible_configs(&self) -> impl Iterator<Item = &(Index, Configuration)> {
         let in_force = self.configs.at(self.commit).0;
         self.configs.iter().filter(move |(index, _)| *index >= in_force)
     }
 
-    /// The other voters of those configurations.
-    pub(super) fn voters_in_question(&self) -> BTreeSet<NodeId> {
-        let voters = self.configs_in_question().flat_map(|(_, config)| &config.voters);
+    /// The voters of all possibly active configurations, except this replica.
+    pub(super) fn possible_voters(&self) -> BTreeSet<NodeId> {
+        let voters = self.possible_configs().flat_map(|(_, config)| &config.voters);
         voters.copied().filter(|node| *node != self.cfg.node).collect()
     }
 
-    pub(super) fn is_voter_in_question(&self, node: NodeId) -> bool {
-        self.configs_in_question().any(|(_, config)| config.is_voter(node))
+    /// Whether `node` votes in a possibly active configuration.
+    pub(super) fn is_possible_voter(&self, node: NodeId) -> bool {
+        self.possible_configs().any(|(_, config)| config.is_voter(node))
     }
 
-    pub(super) fn is_in_question(&self, node: NodeId) -> bool {
-        self.configs_in_question().any(|(_, config)| config.contains(node))
+    /// Whether `node` is a voter or learner of a possibly active configuration.
+    pub(super) fn is_possible_member(&self, node: NodeId) -> bool {
+        self.possible_configs().any(|(_, config)| config.contains(node))
     }
 
     pub(super) fn on_change(&mut self, id: AdminId, change: &ConfigChange, context: Bytes, out: &mut Effects<ZabMsg>) {
@@ -87,30 +89,36 @@ impl Zab {
         if self.zxids_left(lead.initial) == 0 {
             return Err(AdminError::NotReady);
         }
-        let (now, commit, cfg) = (self.now, self.commit, &self.cfg);
+
+        let now = self.now;
+        let commit = self.commit;
+        let cfg = &self.cfg;
         // Before the first proposal, a peer can acknowledge only the history.
-        let answers = |peer: &Peer| peer.took_history && now.since(peer.progress.heard_at) < cfg.election_min;
+        let answers = |peer: &Peer| peer.has_history && now.since(peer.progress.heard_at) < cfg.election_min;
         let alive = |node: NodeId| node == cfg.node || lead.peers.get(&node).is_some_and(answers);
         let near = |peer: &Peer| answers(peer) && peer.progress.matched.0 + cfg.promote_lag_max >= commit.0;
         let caught_up = |node: NodeId| lead.peers.get(&node).is_some_and(near);
         let next = changed(self.config(), change, caught_up, alive)?;
+        // The change's own transaction is the joint step (invariant 2).
         let next = if next.is_joint() { next.left() } else { next };
         next.refuse_witnesses()?;
         Ok(next)
     }
 
-    /// A configuration entered the history at `index`.
+    /// Records the configuration appended at `index`.
     pub(super) fn note_config(&mut self, index: Index, head: Bytes) {
         let decoded = ConfigEntry::decode(head).expect("configurations are checked before they are appended");
         self.configs.push(index, decoded.config);
-        self.batch.state = true;
-        self.follow_configuration();
+        self.batch.hard_state_changed = true;
+        self.track_members();
     }
 
     /// Makes a leader track all members of the active and pending configurations.
-    pub(super) fn follow_configuration(&mut self) {
-        let members: BTreeSet<NodeId> = self.configs_in_question().flat_map(|(_, config)| config.members()).collect();
-        let (me, now, last) = (self.cfg.node, self.now, self.log.last().index);
+    pub(super) fn track_members(&mut self) {
+        let members: BTreeSet<NodeId> = self.possible_configs().flat_map(|(_, config)| config.members()).collect();
+        let me = self.cfg.node;
+        let now = self.now;
+        let last = self.log.last().index;
         if let Some(lead) = self.lead.as_mut() {
             lead.peers.retain(|node, _| members.contains(node));
             for node in members.into_iter().filter(|node| *node != me) {
@@ -124,10 +132,10 @@ impl Zab {
     pub(super) fn on_configs_committed(&mut self, out: &mut Effects<ZabMsg>) {
         tracing::debug!(config = ?self.config(), "configuration in force");
         if self.lead.is_some() {
-            self.withhold_removal();
+            self.delay_own_removal();
         }
         self.notify_removed(out);
-        self.follow_configuration();
+        self.track_members();
         if self.role != Role::Leader {
             return;
         }
@@ -145,20 +153,20 @@ impl Zab {
             return;
         };
         let epoch = lead.epoch;
-        for (&node, peer) in lead.peers.iter_mut().filter(|(node, _)| !self.is_in_question(**node)) {
+        for (&node, peer) in lead.peers.iter_mut().filter(|(node, _)| !self.is_possible_member(**node)) {
             self.send_commit(node, peer, epoch, out);
         }
         self.lead = Some(lead);
     }
 
     /// Delays applying a configuration that removes this replica.
-    pub(super) fn withhold_removal(&mut self) {
+    pub(super) fn delay_own_removal(&mut self) {
         let (index, config) = self.configs.at(self.commit);
         let removed = !config.contains(self.cfg.node) && *index > self.applying.applied();
-        self.withheld = removed.then_some(*index);
+        self.unapplied_removal = removed.then_some(*index);
     }
 
-    /// Whether the new voters know the configuration.
+    /// Whether an election quorum of the active configuration has reported its commit.
     fn is_removal_known(&self) -> bool {
         let (index, config) = self.configs.at(self.commit);
         let knows = |node: NodeId| {
@@ -168,21 +176,21 @@ impl Zab {
         config.is_election_quorum(knows)
     }
 
-    /// A removed leader announces the commit. Once a quorum confirms it in ping replies, it names a successor and steps
-    /// down.
+    /// Ends a removed leader's epoch (invariant 7). It announces the commit of its removal, and once a quorum has
+    /// confirmed that in ping replies, it asks a successor to campaign and steps down.
     pub(super) fn hand_over_if_removed(&mut self, out: &mut Effects<ZabMsg>) {
-        if self.role != Role::Leader || self.is_voter_in_question(self.cfg.node) {
+        if self.role != Role::Leader || self.is_possible_voter(self.cfg.node) {
             return;
         }
         self.replicate(out);
         if !self.is_removal_known() {
             return;
         }
-        self.withheld = None;
+        self.unapplied_removal = None;
         if let Some(node) = self.best_follower() {
             self.send(node, Channel::Vote, ZabMsg::Lead { epoch: self.accepted }, IoSeq::NONE, out);
         }
         tracing::debug!("stepping down: this replica is no longer a voter");
-        self.become_follower_of_none(out);
+        self.become_leaderless(out);
     }
 }

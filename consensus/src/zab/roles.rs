@@ -1,4 +1,7 @@
-//! The state that a replica keeps while it follows or leads one epoch.
+//! The state that a Zab replica keeps while it follows ([`Following`]) or leads ([`Leader`]) one epoch.
+//!
+//! Both move through the paper's three phases: discovery, synchronization and broadcast. The files with those names
+//! have the transitions. Neither state is durable, and both are dropped when the role ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +26,7 @@ pub(super) enum Stage {
     Broadcast,
 }
 
+/// A follower's state towards its leader.
 #[derive(Clone, Debug)]
 pub(super) struct Following {
     pub(super) leader: NodeId,
@@ -31,7 +35,7 @@ pub(super) struct Following {
     /// Identifies the current synchronization and the broadcast after it.
     pub(super) sync: SyncId,
     /// The leader's last reported phase.
-    pub(super) standing: LeaderPhase,
+    pub(super) leader_phase: LeaderPhase,
     /// When the synchronization last made progress.
     pub(super) moved_at: Nanos,
     /// Pings up to this round were sent before NEWLEADER.
@@ -40,16 +44,33 @@ pub(super) struct Following {
 
 impl Following {
     pub(super) fn new(leader: NodeId, epoch: Epoch, now: Nanos) -> Self {
-        let (sync, standing) = (SyncId::default(), LeaderPhase::default());
-        Self { leader, epoch, stage: Stage::Asked, sync, standing, moved_at: now, round: 0 }
+        Self {
+            leader,
+            epoch,
+            stage: Stage::Asked,
+            sync: SyncId::default(),
+            leader_phase: LeaderPhase::default(),
+            moved_at: now,
+            round: 0,
+        }
+    }
+
+    /// Whether this is the state towards `leader` in `epoch`.
+    pub(super) fn is(&self, leader: NodeId, epoch: Epoch) -> bool {
+        self.leader == leader && self.epoch == epoch
     }
 }
 
+/// A leader's progress through its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
+    /// The prospective leader collects promises.
     Discovery,
+    /// A quorum has promised, and the leader copies the best history.
     Pulling(Pulling),
+    /// The followers adopt the leader's history.
     Synchronization,
+    /// A quorum has adopted the history, and the leader accepts proposals.
     Broadcast,
 }
 
@@ -60,15 +81,15 @@ pub(super) struct Leader {
     pub(super) phase: Phase,
     /// The previous leader is transferring, so promises to it do not block this one.
     pub(super) lifted: bool,
-    /// The write that makes its own promise durable.
+    /// The write that makes the leader's own promise durable.
     pub(super) promised: IoSeq,
-    /// The write of its own promise, and later of its own epoch. Its own vote counts once this is durable.
+    /// The write of the leader's own promise, and later of its current epoch. It counts itself once this is durable.
     pub(super) own: IoSeq,
     /// When the phase began. Peers get a full timeout from then to respond.
     pub(super) since: Nanos,
     /// The followers' history reports that are not processed yet.
     pub(super) claims: BTreeMap<NodeId, Claimed>,
-    /// Voters that it learned from the responses.
+    /// The voters that were learned from the responses, and asked too.
     pub(super) asked: BTreeSet<NodeId>,
     /// The end of the initial history.
     pub(super) initial: Index,
@@ -106,7 +127,7 @@ impl Leader {
         }
     }
 
-    pub(super) const fn standing(&self) -> LeaderPhase {
+    pub(super) const fn leader_phase(&self) -> LeaderPhase {
         match self.phase {
             Phase::Discovery => LeaderPhase::Prospective,
             Phase::Pulling(_) | Phase::Synchronization => LeaderPhase::Elected,
@@ -119,7 +140,7 @@ impl Leader {
 #[derive(Clone, Debug)]
 pub(super) struct Claimed {
     pub(super) sync: SyncId,
-    /// It promised this leader the epoch.
+    /// Whether the follower promised the epoch to this leader, and not to a rival.
     pub(super) promised: bool,
     /// The follower's repair target, or zero if its history is intact.
     pub(super) repairing: Index,
@@ -130,7 +151,7 @@ pub(super) struct Claimed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pulling {
     pub(super) source: NodeId,
-    /// Where it ends.
+    /// The end of the history that is being copied.
     pub(super) last: Position,
     /// When the last piece came, or was asked for.
     pub(super) moved_at: Nanos,

@@ -17,7 +17,9 @@ use triune_storage::{Epoch, Position};
 use triune_transport::NodeId;
 
 use super::{Batch, Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
-use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots, StateHash};
+#[cfg(feature = "check")]
+use crate::parts::StateHash;
+use crate::parts::{Applying, ConfigStack, Fetched, Progress, SendContext, SnapshotMsg, Snapshots};
 use crate::{Effect, Effects, Entry, FetchId, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for ZabMsg {
@@ -47,6 +49,7 @@ impl SnapshotUpload {
         self.progress.sending_position()
     }
 
+    #[cfg(feature = "check")]
     pub(super) fn hash_into(&self, hash: &mut StateHash<'_>) {
         let Self { to, progress, snapshots } = self;
         hash.node(*to);
@@ -57,24 +60,24 @@ impl SnapshotUpload {
 
 // The sender: a leader, or a follower that updates its prospective leader.
 impl Zab {
-    /// The prospective leader lacks what this follower released.
-    pub(super) fn send_upward(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
+    /// Starts to send a snapshot to the prospective leader, which needs entries that this follower has released.
+    pub(super) fn start_upload(&mut self, to: NodeId, out: &mut Effects<ZabMsg>) {
         if self.upload.as_ref().is_none_or(|upload| upload.to != to) {
-            self.drop_upward(out);
+            self.drop_upload(out);
             let mut progress = Progress::new(self.log.last().index, self.now);
             progress.snapshot();
             self.upload = Some(Box::new(SnapshotUpload { to, progress, snapshots: Snapshots::default() }));
         }
     }
 
-    pub(super) fn drop_upward(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn drop_upload(&mut self, out: &mut Effects<ZabMsg>) {
         if let Some(upload) = self.upload.take() {
             upload.snapshots.drop_all(out);
         }
     }
 
-    pub(super) fn drive_upward(&mut self, out: &mut Effects<ZabMsg>) {
-        let after = self.after_hard();
+    pub(super) fn drive_upload(&mut self, out: &mut Effects<ZabMsg>) {
+        let after = self.after_hard_state();
         if let Some(SnapshotUpload { to, progress, snapshots }) = self.upload.as_deref_mut() {
             let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
             snapshots.drive(&send_context, *to, progress, self.log.base().index, &mut self.fetches, out);
@@ -91,7 +94,7 @@ impl Zab {
     ) {
         if let Some(mut upload) = self.upload.take() {
             if upload.to == from && epoch == self.accepted {
-                Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut upload.progress, (position, upto), out);
+                Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut upload.progress, position, upto, out);
             }
             self.upload = Some(upload);
         }
@@ -102,13 +105,13 @@ impl Zab {
             && let Some(peer) = lead.peers.get_mut(&from)
         {
             peer.progress.heard_at = self.now;
-            Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut peer.progress, (position, upto), out);
+            Snapshots::on_chunk_reply(&self.send_context(epoch), from, &mut peer.progress, position, upto, out);
         }
         self.lead = Some(lead);
     }
 
     fn on_taken(&mut self, meta: Option<SnapshotMeta>, out: &mut Effects<ZabMsg>) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
         let sender = self.lead.as_deref_mut().map(|lead| &mut lead.snapshots);
         match (sender.or(self.upload.as_deref_mut().map(|upload| &mut upload.snapshots)), meta) {
@@ -119,21 +122,21 @@ impl Zab {
     }
 
     fn on_chunk_read(&mut self, req: FetchId, offset: u64, data: Option<Bytes>, out: &mut Effects<ZabMsg>) {
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after };
         if let Some(Leader { snapshots, peers, .. }) = self.lead.as_deref_mut() {
             let peers = peers.iter_mut().map(|(node, peer)| (*node, &mut peer.progress));
-            snapshots.on_chunk_read(&send_context, peers, (req, offset, data), out);
+            snapshots.on_chunk_read(&send_context, peers, req, offset, data, out);
         } else if let Some(SnapshotUpload { to, progress, snapshots }) = self.upload.as_deref_mut() {
-            snapshots.on_chunk_read(&send_context, std::iter::once((*to, progress)), (req, offset, data), out);
+            snapshots.on_chunk_read(&send_context, std::iter::once((*to, progress)), req, offset, data, out);
         }
     }
 
     /// Drops the snapshots that no peer needs.
-    pub(super) fn tidy_snapshots(&mut self, out: &mut Effects<ZabMsg>) {
+    pub(super) fn drop_unused_snapshots(&mut self, out: &mut Effects<ZabMsg>) {
         let base = self.log.base().index;
         if let Some(lead) = self.lead.as_mut() {
-            lead.snapshots.tidy(lead.peers.values().map(|peer| &peer.progress), base, out);
+            lead.snapshots.drop_unused(lead.peers.values().map(|peer| &peer.progress), base, out);
         }
     }
 }
@@ -142,14 +145,12 @@ impl Zab {
 impl Zab {
     /// Whether `from` may send a snapshot now.
     fn takes_snapshot_of(&self, from: NodeId, epoch: Epoch) -> bool {
-        let behind = self
-            .follow
-            .as_ref()
-            .is_some_and(|follow| follow.leader == from && follow.epoch == epoch && follow.stage == Stage::Promised);
+        let behind =
+            self.follow.as_ref().is_some_and(|follow| follow.is(from, epoch) && follow.stage == Stage::Promised);
         epoch == self.accepted && (behind || self.pulls_from() == Some(from))
     }
 
-    /// The peer from which it pulls a better history.
+    /// The peer from which this prospective leader copies a better history.
     fn pulls_from(&self) -> Option<NodeId> {
         match self.lead.as_ref().map(|lead| lead.phase) {
             Some(Phase::Pulling(Pulling { source, .. })) => Some(source),
@@ -163,7 +164,8 @@ impl Zab {
         }
         self.note_moved();
         let send_context = self.send_context(epoch);
-        if self.receiver.answer(&send_context, from, &meta, out) || self.receiver.is_installing() {
+        let is_repeated = self.receiver.answer(&send_context, from, &meta, out);
+        if is_repeated || self.receiver.is_installing() {
             return;
         }
         if self.decline(&meta.mark, out) {
@@ -177,15 +179,18 @@ impl Zab {
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the mark may be
     /// acknowledged, so they must never be truncated.
     fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) -> bool {
+        // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
         if mark.position.index > self.commit && self.log.matches(mark.position) {
             self.commit_to(mark.position.index, out);
         }
-        let held = mark.position.index <= self.commit;
-        if held {
+        let is_covered = mark.position.index <= self.commit;
+        if is_covered {
+            // Continue without the snapshot. The first call acts only on a follower, the second only on a leader that
+            // pulls.
             self.resync(out);
-            self.pull_on(out);
+            self.pull_next(out);
         }
-        held
+        is_covered
     }
 
     pub(super) fn on_chunk(
@@ -208,6 +213,7 @@ impl Zab {
         let Some(meta) = self.receiver.complete().filter(|_| self.applying.is_idle()) else {
             return;
         };
+        // The log may have caught up while the chunks arrived.
         let mark = meta.mark.clone();
         if self.decline(&mark, out) {
             self.receiver.drop_partial(out);
@@ -230,10 +236,10 @@ impl Zab {
             self.note_moved();
             self.acknowledge(out);
         }
-        self.pull_on(out);
+        self.pull_next(out);
     }
 
-    /// The state machine is now at `mark`, and the history starts after it.
+    /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
     fn rebase(&mut self, mark: &SnapshotMark) {
         let position = mark.position;
         self.log.reset(position);
@@ -242,38 +248,32 @@ impl Zab {
         self.configs = ConfigStack::new(mark.config_index, mark.config.clone());
         self.commit = position.index;
         self.applying = Applying::new(position.index);
-        self.withheld = None;
+        self.unapplied_removal = None;
         assert!(self.batch.entries.is_empty(), "a step resets the history before it appends");
-        self.batch = Batch { reset: Some(position), state: true, ..Batch::default() };
+        self.batch = Batch { reset: Some(position), hard_state_changed: true, ..Batch::default() };
     }
 
     pub(super) fn on_snapshot_event(&mut self, event: SnapshotEvent, out: &mut Effects<ZabMsg>) {
-        let leader = self.follow.as_ref().map(|follow| follow.leader).or_else(|| self.pulls_from());
-        let mut receiver = std::mem::take(&mut self.receiver);
-        let send_context = self.send_context(self.accepted);
-        match &event {
-            SnapshotEvent::Written { position, upto } => {
-                receiver.on_written(&send_context, leader, (*position, *upto), out)
-            }
-            SnapshotEvent::Failed { position } => receiver.on_failed(&send_context, leader, *position, out),
-            _ => {}
-        }
-        self.receiver = receiver;
+        let sender = self.follow.as_ref().map(|follow| follow.leader).or_else(|| self.pulls_from());
+        let send_context =
+            SendContext { cfg: &self.cfg, now: self.now, epoch: self.accepted, after: self.after_hard_state() };
         match event {
             SnapshotEvent::Taken(meta) => self.on_taken(meta, out),
             SnapshotEvent::Chunk { req, offset, data } => self.on_chunk_read(req, offset, data, out),
+            SnapshotEvent::Written { position, upto } => {
+                self.receiver.on_written(&send_context, sender, position, upto, out)
+            }
             SnapshotEvent::Installed(mark) => self.on_installed(&mark, out),
-            SnapshotEvent::Written { .. } | SnapshotEvent::Failed { .. } => {}
+            SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, sender, position, out),
         }
     }
 }
 
 // Both.
 impl Zab {
-    /// Entries came from our disk: for the state machine, for a peer, or for a prospective leader.
+    /// Routes fetched entries to the state machine, a prospective leader or a follower.
     pub(super) fn on_entries(&mut self, req: FetchId, entries: Option<Vec<Entry>>, out: &mut Effects<ZabMsg>) {
-        let place = (&self.log, &self.io, self.commit);
-        let mut entries = match self.applying.on_entries(req, entries, place, false, out) {
+        let mut entries = match self.applying.on_entries(req, entries, &self.log, &self.io, self.commit, false, out) {
             Fetched::Taken => return,
             Fetched::Gone => {
                 self.on_io_failed(out);
@@ -287,6 +287,7 @@ impl Zab {
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         if let Some((&node, peer)) = lead.peers.iter_mut().find(|(_, peer)| peer.progress.fetch == Some(req)) {
             self.send_fetched(node, peer, lead.epoch, entries, out);
         }

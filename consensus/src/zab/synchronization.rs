@@ -3,16 +3,15 @@
 //!
 //! ```text
 //!   leader                                              follower: stage Promised
-//!   a.  the follower's history goes on beyond what they share
-//!                 ── Trunc(to) ──▶                      cuts
-//!   b.  it lacks what the leader still has
+//!   a.  if the follower's history continues beyond the common prefix
+//!                 ── Trunc(to) ──▶                      truncates
+//!   b.  if it lacks entries that the leader still has
 //!                 ── Diff(entries) … ──▶                appends
-//!   c.  it lacks what the leader released
-//!                 ── Offer, Chunk … ──▶                 installs (SNAP), then b.
-//!                 ── NEWLEADER(e', last) ──▶            f.a := e' in one write with, or behind, its history
-//!                                                       stage Synced
-//!                 ◀── ACK-LD ──                         once that is durable
-//!   a quorum did so, the leader among them: it broadcasts
+//!   c.  if it lacks entries that the leader has released
+//!                 ── Offer, Chunk … ──▶                 installs the snapshot (SNAP), then b.
+//!                 ── NEWLEADER(e', last) ──▶            adopts the epoch (f.a := e'); stage Synced
+//!                 ◀── ACK-LD ──                         once the history and f.a are durable
+//!   after ACK-LD from a quorum, the leader is established
 //!                 ── UPTODATE (COMMIT-LD) ──▶           delivers; stage Broadcast
 //! ```
 //! | function | from → to |
@@ -22,13 +21,14 @@
 //! | `on_trunc`, `on_diff`, `on_installed` | stage Promised |
 //! | `on_new_leader` | stage Promised → Synced |
 //! | `on_commit` | stage Synced → Broadcast |
-//! | `resync` | any stage → Asked: the line lost something |
+//! | `resync` | any stage → Asked, after a message was lost |
 //!
-//! 1. Order: history durable, then f.a, then ACK-LD (Z4; ZOOKEEPER-4643, 4646, 4785). Writes are numbered in the order of
-//!    the steps and f.a is in none before NEWLEADER's, whose number the answer waits for.
+//! 1. The history becomes durable no later than f.a, and ACK-LD waits for both (Z4; ZOOKEEPER-4643, 4646, 4785). The
+//!    first write that contains the new f.a is that of NEWLEADER's step.
 //! 2. TRUNC never cuts what is committed (Z8), and the DIFF begins where the follower's history ends.
-//! 3. NEWLEADER, and every proposal made since the synchronization began, follow the DIFF on its line, in order (Z7).
-//! 4. The leader commits its initial history when a quorum of every configuration concerned sent ACK-LD, itself included.
+//! 3. NEWLEADER, and every proposal made since the synchronization began, follow the DIFF on its channel (Z7).
+//! 4. The leader commits its initial history when a quorum of every configuration concerned sent ACK-LD, itself
+//!    included.
 //! 5. A follower accepts only entries that continue its history, and restarts at a gap. Messages of an older
 //!    synchronization are recognised by their id.
 //!
@@ -39,13 +39,15 @@
 //! promises epochs.
 //!
 //! ```text
-//!   replica with a hole                            others
-//!   does not stand
-//!                 ── ACK-E(repairs) ──▶            a prospective leader counts the promise, and not the history
-//!                                                  an elected one forgets what was acknowledged in its epoch
-//!                 ◀── TRUNC, DIFF or SNAP ──       the first write cuts what the hole left, and bears the mark
-//!                 ◀── NEWLEADER(e') ──             whole: f.a := e', and the mark goes, in one write
-//!                 ── ACK-LD ──▶                    counts from here on
+//!   replica with a damaged history                 leader
+//!   does not campaign
+//!                 ── ACK-E(repair target) ──▶      if prospective, counts the promise but not the history
+//!                                                  if elected, forgets this replica's acknowledgements
+//!                 ◀── TRUNC, DIFF or SNAP ──
+//!   its first write truncates the damage and stores the repair target
+//!                 ◀── NEWLEADER(e') ──
+//!   one write sets f.a := e' and clears the target
+//!                 ── ACK-LD ──▶                    counts the replica from now on
 //! ```
 //! 1. The repair ends when it has the history of an epoch that it promised (Z4). That history contains all earlier
 //!    commits, because the leader was elected without the damaged history by a set that intersects every commit quorum
@@ -67,7 +69,8 @@ use crate::{Effects, Role, RoundId};
 
 // The leader.
 impl Zab {
-    /// l.2.1: the history is the initial history of the epoch now.
+    /// Step l.2.1: makes this replica's history the initial history of its epoch, and starts to send it to the
+    /// followers.
     pub(super) fn begin_synchronization(&mut self, out: &mut Effects<ZabMsg>) {
         let initial = self.log.last();
         let own = self.io.next();
@@ -78,29 +81,34 @@ impl Zab {
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
+
         lead.phase = Phase::Synchronization;
-        (lead.initial, lead.own, lead.since) = (initial.index, own, self.now);
+        lead.initial = initial.index;
+        lead.own = own;
+        lead.since = self.now;
         self.current = self.accepted;
-        self.batch.state = true;
-        self.follow_configuration();
+        self.batch.hard_state_changed = true;
+        self.track_members();
         let waiting: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
         for node in waiting {
-            self.synchronise_with(node, out);
+            self.synchronize_with(node, out);
         }
         self.broadcast_ping(out);
         self.advance_commit(out);
     }
 
     /// l.2.1, l.3.3: synchronizes a follower, starting from its reported history.
-    pub(super) fn synchronise_with(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
-        let participates = self.is_voter_in_question(node);
-        let goal = if participates { self.log.last().index } else { self.commit };
-        let established = self.role == Role::Leader;
+    pub(super) fn synchronize_with(&mut self, node: NodeId, out: &mut Effects<ZabMsg>) {
+        let is_voter = self.is_possible_voter(node);
+        // An observer gets only committed entries, and only from an established leader.
+        let goal = if is_voter { self.log.last().index } else { self.commit };
+        let is_established = self.role == Role::Leader;
         let Some(mut lead) = self.lead.take() else {
             return;
         };
+
         if let Some(peer) = lead.peers.get_mut(&node)
-            && (participates || established)
+            && (is_voter || is_established)
             && let Some(Claimed { sync, repairing, claim, .. }) = lead.claims.remove(&node)
             && peer.may_begin(sync)
         {
@@ -119,27 +127,31 @@ impl Zab {
                     let msg = ZabMsg::Trunc { epoch: lead.epoch, sync, to };
                     self.send(node, Channel::Log, msg, IoSeq::NONE, out);
                 }
+                // The common prefix is known from ACK-E, so the DIFF can be pipelined without a probe.
                 peer.progress.probe(to.index.next());
                 peer.progress.confirm(to.index, self.now);
-                peer.took_history |= has_bug!(self.cfg, ZabNoLeaderQuorum);
+                if has_bug!(self.cfg, ZabNoLeaderQuorum) {
+                    peer.has_history = true;
+                }
             }
         }
         self.lead = Some(lead);
     }
 
-    /// The DIFF up to its goal, then NEWLEADER.
+    /// Sends the next part of a peer's DIFF, and NEWLEADER after its end.
     pub(super) fn drive_diff(&mut self, node: NodeId, peer: &mut Peer, epoch: Epoch, out: &mut Effects<ZabMsg>) {
         let Some(sync) = peer.sync.filter(|_| !peer.announced) else {
             return;
         };
+
         let hole = has_bug!(self.cfg, ZabHoleInDiff);
-        let after = self.after_hard();
+        let after = self.after_hard_state();
         let send_context = SendContext { cfg: &self.cfg, now: self.now, epoch, after };
         let diff = diff(epoch, sync, hole);
-        peer.progress.fill_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
-        let whole = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
+        peer.progress.send_appends_upto(peer.goal, node, &send_context, &self.log, &mut self.fetches, diff, out);
+        let is_diff_sent = peer.progress.state == State::Replicate && peer.progress.next > peer.goal;
         // A snapshot, or what an observer kept of an aborted change, may end beyond the goal.
-        if whole && let Some(last) = self.log.position_at(peer.progress.next.prev()) {
+        if is_diff_sent && let Some(last) = self.log.position_at(peer.progress.next.prev()) {
             let round = self.reads.last_round();
             let msg = ZabMsg::NewLeader { epoch, sync, last, round };
             self.send(node, Channel::Log, msg, IoSeq::NONE, out);
@@ -150,7 +162,7 @@ impl Zab {
         }
     }
 
-    /// Handles f.2.1 at the leader.
+    /// Handles ACK-LD (step f.2.1) at the leader.
     pub(super) fn on_ack_leader(
         &mut self,
         from: NodeId,
@@ -159,14 +171,16 @@ impl Zab {
         last: Index,
         out: &mut Effects<ZabMsg>,
     ) {
-        let (now, ends, commit) = (self.now, self.log.last().index, self.commit);
+        let now = self.now;
+        let own_last = self.log.last().index;
+        let commit = self.commit;
         let established = self.role == Role::Leader;
-        let Some(peer) = self.peer_in_sync(from, epoch, sync).filter(|_| last <= ends) else {
+        let Some(peer) = self.peer_in_sync(from, epoch, sync).filter(|_| last <= own_last) else {
             return;
         };
         peer.progress.heard_at = now;
         peer.progress.confirm(last, now);
-        peer.took_history = true;
+        peer.has_history = true;
         if established {
             self.send_up_to_date(from, sync, commit, out);
         }
@@ -174,18 +188,22 @@ impl Zab {
         self.drive_transfer(out);
     }
 
-    /// l.2.2, l.3.4: COMMIT-LD, with the newest commit that the follower can know.
+    /// Steps l.2.2 and l.3.4: sends UPTODATE (COMMIT-LD), with the commit index capped at the entries already sent.
     pub(super) fn send_up_to_date(&mut self, node: NodeId, sync: SyncId, commit: Index, out: &mut Effects<ZabMsg>) {
-        let Some((epoch, peer)) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&node).map(|peer| (l.epoch, peer)))
-        else {
+        let Some(lead) = &mut self.lead else {
+            return;
+        };
+        let epoch = lead.epoch;
+        let Some(peer) = lead.peers.get_mut(&node) else {
             return;
         };
         let commit = commit.min(peer.progress.next.prev());
-        (peer.up_to_date, peer.progress.commit_sent) = (true, commit);
+        peer.up_to_date = true;
+        peer.progress.commit_sent = commit;
         self.send(node, Channel::Log, ZabMsg::UpToDate { epoch, sync, commit }, IoSeq::NONE, out);
     }
 
-    /// l.2.2: a quorum accepted the initial history, so it is final and broadcast begins.
+    /// Step l.2.2: begins the broadcast phase, after a quorum has adopted the initial history.
     pub(super) fn become_leader(&mut self, out: &mut Effects<ZabMsg>) {
         assert_eq!(self.role, Role::Candidate, "only a prospective leader becomes leader");
         assert_eq!(self.current, self.accepted, "Z4: a leader took its own history first");
@@ -195,30 +213,32 @@ impl Zab {
         let Some(lead) = self.lead.as_mut() else {
             return;
         };
+
         lead.phase = Phase::Broadcast;
         lead.lifted = false;
-        self.follow_configuration();
+        self.track_members();
         let peers: Vec<(NodeId, SyncId)> = self.peers_that_took_history();
         for (node, sync) in peers {
             self.send_up_to_date(node, sync, index, out);
         }
+
         let observers: Vec<NodeId> = self.lead.iter().flat_map(|lead| lead.claims.keys().copied()).collect();
         for node in observers {
-            self.synchronise_with(node, out);
+            self.synchronize_with(node, out);
         }
         self.settle_transfer(out);
-        self.reads.adopt();
+        self.reads.requeue();
         self.broadcast_ping(out);
     }
 
     fn peers_that_took_history(&self) -> Vec<(NodeId, SyncId)> {
         let peers = self.lead.iter().flat_map(|lead| &lead.peers);
-        let took = |(node, peer): (&NodeId, &Peer)| peer.sync.filter(|_| peer.took_history).map(|sync| (*node, sync));
+        let took = |(node, peer): (&NodeId, &Peer)| peer.sync.filter(|_| peer.has_history).map(|sync| (*node, sync));
         peers.filter_map(took).collect()
     }
 }
 
-/// Builds one message of the DIFF.
+/// Builds one message of the DIFF. `hole` plants a bug that leaves out an entry.
 pub(super) fn diff(epoch: Epoch, sync: SyncId, hole: bool) -> impl Fn(&mut Progress, Position, Vec<Entry>) -> ZabMsg {
     move |_, prev, mut entries| {
         if hole && entries.len() > 1 {
@@ -232,8 +252,9 @@ pub(super) fn diff(epoch: Epoch, sync: SyncId, hole: bool) -> impl Fn(&mut Progr
 impl Zab {
     /// Whether a message belongs to the current synchronization or its broadcast.
     pub(super) fn is_in_sync(&self, from: NodeId, epoch: Epoch, sync: SyncId) -> bool {
-        let ours = |f: &&Following| f.leader == from && f.epoch == epoch && f.sync == sync && f.stage != Stage::Asked;
-        self.follow.as_ref().filter(ours).is_some() && !self.receiver.is_installing()
+        let is_current =
+            |follow: &Following| follow.is(from, epoch) && follow.sync == sync && follow.stage != Stage::Asked;
+        self.follow.as_ref().is_some_and(is_current) && !self.receiver.is_installing()
     }
 
     fn is_receiving_history(&self, from: NodeId, epoch: Epoch, sync: SyncId) -> bool {
@@ -276,13 +297,15 @@ impl Zab {
         }
     }
 
-    /// Appends entries and acknowledges them once durable. A gap restarts the synchronization.
+    /// Appends entries and acknowledges them once durable. Returns false, and restarts the synchronization, if they
+    /// leave a gap or are invalid.
     pub(super) fn accept(&mut self, prev: Position, entries: Vec<Entry>, out: &mut Effects<ZabMsg>) -> bool {
-        let held = self.log.known(&entries);
-        let before = held.checked_sub(1).and_then(|at| entries.get(at)).map_or(prev, |entry| entry.position);
-        let all_held = held == entries.len() && self.log.matches(before);
-        let fits = all_held || before == self.log.last();
-        if !fits || !self.take_entries(entries) {
+        // Known entries are skipped. The rest must continue the history exactly, because only TRUNC may truncate it.
+        let known = self.log.known(&entries);
+        let before_new = known.checked_sub(1).and_then(|at| entries.get(at)).map_or(prev, |entry| entry.position);
+        let are_all_known = known == entries.len() && self.log.matches(before_new);
+        let fits = are_all_known || before_new == self.log.last();
+        if !fits || !self.append_received(entries) {
             self.resync(out);
             return false;
         }
@@ -290,7 +313,7 @@ impl Zab {
         true
     }
 
-    /// f.2.1: the history here is the leader's; its epoch goes into the same write as the rest of it, or into a later one.
+    /// Step f.2.1: adopts the leader's epoch if the history ends at `last`, and acknowledges once both are durable.
     pub(super) fn on_new_leader(
         &mut self,
         from: NodeId,
@@ -307,14 +330,16 @@ impl Zab {
             self.resync(out);
             return;
         }
+
         assert_eq!(self.accepted, epoch, "f.2.1: only the leader whose epoch is promised is taken");
-        self.drop_upward(out);
+        self.drop_upload(out);
         self.current = epoch;
-        self.batch.state = true;
+        self.batch.hard_state_changed = true;
         self.note_moved();
         if let Some(follow) = self.follow.as_mut() {
-            (follow.stage, follow.round) = (Stage::Synced, round);
-            follow.standing = follow.standing.max(LeaderPhase::Elected);
+            follow.stage = Stage::Synced;
+            follow.round = round;
+            follow.leader_phase = follow.leader_phase.max(LeaderPhase::Elected);
         }
         let after = if has_bug!(self.cfg, ZabAckBeforeHistory) { IoSeq::NONE } else { self.after_all() };
         self.send(from, Channel::Log, ZabMsg::AckLeader { epoch, sync, last: last.index }, after, out);
@@ -326,14 +351,15 @@ impl Zab {
         let Some(follow) = self.follow.as_mut() else {
             return;
         };
-        (follow.stage, follow.moved_at) = (Stage::Asked, now);
+        follow.stage = Stage::Asked;
+        follow.moved_at = now;
         let leader = follow.leader;
-        self.want_to_follow(leader, out);
+        self.ask_to_follow(leader, out);
     }
 
-    /// Sends f.1.1 to an active leader.
-    pub(super) fn want_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
-        self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard(), out);
+    /// Sends CEPOCH (step f.1.1) to an active leader.
+    pub(super) fn ask_to_follow(&self, leader: NodeId, out: &mut Effects<ZabMsg>) {
+        self.send(leader, Channel::Vote, self.cepoch(RoundId::default()), self.after_hard_state(), out);
     }
 
     /// How long a synchronization may stall before the follower restarts it.
@@ -345,24 +371,24 @@ impl Zab {
 // Repair.
 impl Zab {
     /// The end of the history, including entries under repair.
-    pub(super) fn held_once(&self) -> Index {
+    pub(super) fn last_before_damage(&self) -> Index {
         self.repair.as_ref().map_or(self.log.last().index, Repair::upto)
     }
 
     /// Before the step's write, ends a completed repair and truncates the damaged part.
     pub(super) fn drive_repair(&mut self) {
-        let taken = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
+        let is_synced = self.follow.as_ref().is_some_and(|follow| follow.stage >= Stage::Synced);
         let last = self.log.last().index;
         let Some(repair) = self.repair.as_mut() else {
             return;
         };
-        let whole = taken || last >= repair.upto();
-        if !whole && self.batch.is_empty() {
+        let is_complete = is_synced || last >= repair.upto();
+        if !is_complete && self.batch.is_empty() {
             return;
         }
-        repair.cut(&mut self.batch);
-        self.batch.state = true;
-        if whole {
+        repair.truncate_damage(&mut self.batch);
+        self.batch.hard_state_changed = true;
+        if is_complete {
             tracing::info!(node = %self.cfg.node, group = %self.cfg.group, ?last, "log repair complete");
             self.repair = None;
         }

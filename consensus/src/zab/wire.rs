@@ -1,16 +1,16 @@
-//! Zab's messages and their bytes.
+//! Zab's messages and their encoding: a kind byte, then the fields in little-endian order.
 //!
 //! | message | channel | source | deviation |
 //! |--|--|--|--|
 //! | `Look` | vote | the leader oracle, left open in the paper | a pre-vote; changes nothing |
 //! | `Cepoch` | vote | f.1.1, l.3.3 | answers a `Look`, or a leader's `Ping` |
 //! | `NewEpoch` | vote | l.1.1 | `lifted`: promises to the previous leader do not apply |
-//! | `AckEpoch` | vote | f.1.2 | carries the ends of the history; what the leader lacks it pulls |
-//! | `Outdated` | vote | – | tells a leader of an older epoch that it is one |
-//! | `Pull`, `History` | vote, log | l.1.2 | the best history, piece by piece, only where the leader's is another |
-//! | `Trunc`, `Diff` | log | ZooKeeper | what makes the follower's history the leader's, instead of all of it |
+//! | `AckEpoch` | vote | f.1.2 | carries a summary of the history; the leader pulls what it lacks |
+//! | `Outdated` | vote | – | deposes the leader of an older epoch |
+//! | `Pull`, `History` | vote, log | l.1.2 | the best history, in pieces, if the leader's own is not the best |
+//! | `Trunc`, `Diff` | log | ZooKeeper | the difference between the histories, instead of the whole history |
 //! | `Offer`, `Chunk` | bulk | ZooKeeper's SNAP | in chunks, resumable |
-//! | `NewLeader` | log | l.2.1 | behind the DIFF, on the same line |
+//! | `NewLeader` | log | l.2.1 | follows the DIFF on the same channel |
 //! | `AckLeader` | log | f.2.1 | |
 //! | `UpToDate` | log | l.2.2, COMMIT-LD | carries the newest commit (Z7) |
 //! | `Propose`, `Ack`, `Commit` | log | l.3.1, f.3.2, l.3.2 | many transactions at once; `Ack` and `Commit` are cumulative |
@@ -42,15 +42,15 @@ pub(super) const CLAIM_RUNS_MAX: usize = 64;
 /// A follower's summary of its history (f.1.2: f.a and h_f).
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Claim {
-    /// f.a: the epoch of the newest leader whose history it took.
+    /// The epoch whose history the follower has adopted (f.a).
     pub current: Epoch,
-    /// The end of its history.
+    /// The end of the follower's history.
     pub last: Position,
-    /// Known committed; every leader's history holds it.
+    /// The follower's last committed position. Every leader's history contains it.
     pub committed: Position,
-    /// The epochs of its history above `committed`, ascending; only the newest if there are many.
+    /// The epochs of the history above `committed`, ascending. Only the newest if there are many.
     pub runs: Vec<Run>,
-    /// The configuration in force as far as it knows, and those above, with their indexes. Never empty.
+    /// The follower's active configuration and all later ones, with their indexes. Never empty.
     pub configs: Vec<(Index, Configuration)>,
 }
 
@@ -58,12 +58,12 @@ pub struct Claim {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum LeaderPhase {
-    /// It asks for promises of its epoch.
+    /// The leader asks for promises of its epoch.
     #[default]
     Prospective = 0,
-    /// A quorum promised: no other leads this epoch.
+    /// A quorum has promised, so no other replica can lead this epoch.
     Elected = 1,
-    /// A quorum took its history: it broadcasts.
+    /// A quorum has adopted the leader's history, so it can broadcast.
     Established = 2,
 }
 
@@ -75,12 +75,12 @@ pub enum ZabMsg {
     /// Asks whether the receiver would follow the sender, like a pre-vote.
     Look {
         round: RoundId,
-        /// The leader asked it to take over.
+        /// Whether the leader asked the sender to take over.
         transfer: bool,
     },
     /// Agrees to follow (CEPOCH).
     Cepoch {
-        /// The round it answers; zero: it answers a `Ping`.
+        /// Copied from the `Look`. Zero if this is sent to an active leader.
         round: RoundId,
         /// The newest epoch the follower promised.
         accepted: Epoch,
@@ -107,7 +107,7 @@ pub enum ZabMsg {
         /// Describes the follower's history.
         claim: Box<Claim>,
     },
-    /// A later epoch was promised, or is led.
+    /// Tells a leader that the sender has promised a later epoch.
     Outdated {
         /// The later epoch.
         accepted: Epoch,
@@ -188,14 +188,14 @@ pub enum ZabMsg {
         /// Contiguous after `prev`.
         entries: Vec<Entry>,
     },
-    /// Everything up to here is durable.
+    /// Acknowledges that everything up to `index` is durable (ACK).
     Ack {
         /// The leader's epoch.
         epoch: Epoch,
         sync: SyncId,
         index: Index,
     },
-    /// Everything up to here is committed.
+    /// Announces that everything up to `commit` is committed (COMMIT).
     Commit {
         /// The leader's epoch.
         epoch: Epoch,
@@ -207,9 +207,9 @@ pub enum ZabMsg {
         /// The leader's epoch.
         epoch: Epoch,
         /// The phase that the sender has reached.
-        standing: LeaderPhase,
+        leader_phase: LeaderPhase,
         round: RoundId,
-        /// The synchronization of this follower as the leader knows it; zero: none, begin one.
+        /// This follower's synchronization as the leader knows it. Zero if it must begin one.
         sync: SyncId,
         /// The follower's acknowledged index. A shorter log means that its disk lost data.
         matched: Index,
@@ -218,18 +218,18 @@ pub enum ZabMsg {
     Pong {
         /// The leader's epoch.
         epoch: Epoch,
-        /// The round it answers.
+        /// Copied from the ping.
         round: RoundId,
         /// How long after this round the follower refuses other candidates.
-        silence: Nanos,
-        /// What the follower knows committed.
+        vote_delay: Nanos,
+        /// The follower's commit index.
         commit: Index,
     },
     /// A follower requests a read index.
     Sync { ctx: RoundId },
     /// The confirmed read index. A rejected request gets no reply.
     SyncReply { ctx: RoundId, index: Index },
-    /// Take over now.
+    /// Asks the receiver to campaign immediately.
     Lead {
         /// The leader's epoch.
         epoch: Epoch,
@@ -314,7 +314,12 @@ const OFFER: u8 = 22;
 const CHUNK: u8 = 23;
 const CHUNK_REPLY: u8 = 24;
 
-/// Epoch, first and last index.
+/// A flag of `AckEpoch`: the epoch was promised to the receiver.
+const FLAG_PROMISED: u8 = 1;
+/// A flag of `AckEpoch`: a repair target follows.
+const FLAG_REPAIRING: u8 = 2;
+
+/// The encoded size of a run: epoch, first and last index.
 const RUN_BYTES: usize = 3 * 8;
 
 impl Wire for ZabMsg {
@@ -339,7 +344,9 @@ impl Wire for ZabMsg {
                 put_head(buf, ACK_EPOCH, *epoch);
                 put_round(buf, sync.0);
                 let damaged = *repairing > Index::ZERO;
-                buf.put_u8(u8::from(*promised) | if damaged { 2 } else { 0 });
+                let promised_flag = if *promised { FLAG_PROMISED } else { 0 };
+                let repairing_flag = if damaged { FLAG_REPAIRING } else { 0 };
+                buf.put_u8(promised_flag | repairing_flag);
                 if damaged {
                     buf.put_u64_le(repairing.0);
                 }
@@ -383,15 +390,15 @@ impl Wire for ZabMsg {
             }
             Self::Ack { epoch, sync, index } => put_indexed(buf, ACK, *epoch, *sync, *index),
             Self::Commit { epoch, sync, commit: index } => put_indexed(buf, COMMIT, *epoch, *sync, *index),
-            Self::Ping { epoch, standing, round, sync, matched } => {
+            Self::Ping { epoch, leader_phase, round, sync, matched } => {
                 put_indexed(buf, PING, *epoch, *sync, *matched);
                 put_round(buf, *round);
-                buf.put_u8(*standing as u8);
+                buf.put_u8(*leader_phase as u8);
             }
-            Self::Pong { epoch, round, silence, commit } => {
+            Self::Pong { epoch, round, vote_delay, commit } => {
                 put_head(buf, PONG, *epoch);
                 put_round(buf, *round);
-                buf.put_u64_le(silence.0);
+                buf.put_u64_le(vote_delay.0);
                 buf.put_u64_le(commit.0);
             }
             Self::Sync { ctx } => {
@@ -433,13 +440,12 @@ impl Wire for ZabMsg {
     }
 
     fn encoded_len(&self) -> usize {
-        SMALL_BYTES_MAX
-            + entries_len(self.entries())
-            + match self {
-                Self::Chunk { data, .. } => data.len(),
-                Self::AckEpoch { claim, .. } => claim.runs.len() * RUN_BYTES,
-                _ => 0,
-            }
+        let variable_len = match self {
+            Self::Chunk { data, .. } => data.len(),
+            Self::AckEpoch { claim, .. } => claim.runs.len() * RUN_BYTES,
+            _ => 0,
+        };
+        SMALL_BYTES_MAX + entries_len(self.entries()) + variable_len
     }
 
     fn into_entries(self) -> Option<Vec<Entry>> {
@@ -468,7 +474,7 @@ impl Wire for ZabMsg {
     }
 }
 
-/// The messages that open with an epoch, and belong to no synchronization.
+/// Decodes the messages that start with an epoch and belong to no synchronization.
 fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry>) -> Result<ZabMsg, WireError> {
     let epoch = cursor.epoch()?;
     Ok(match kind {
@@ -478,12 +484,13 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
         }
         NEW_EPOCH => ZabMsg::NewEpoch { epoch, lifted: cursor.bool("lifted")? },
         ACK_EPOCH => {
-            let (sync, reported_role) = (SyncId(cursor.round()?), cursor.u8()?);
-            if reported_role > 3 {
+            let sync = SyncId(cursor.round()?);
+            let flags = cursor.u8()?;
+            if flags & !(FLAG_PROMISED | FLAG_REPAIRING) != 0 {
                 return Err(WireError::Malformed { field: "promised" });
             }
-            let promised = reported_role & 1 != 0;
-            let repairing = if reported_role & 2 == 0 { Index::ZERO } else { cursor.index()? };
+            let promised = flags & FLAG_PROMISED != 0;
+            let repairing = if flags & FLAG_REPAIRING == 0 { Index::ZERO } else { cursor.index()? };
             ZabMsg::AckEpoch { epoch, sync, promised, repairing, claim: Box::new(take_claim(cursor)?) }
         }
         OUTDATED => ZabMsg::Outdated { accepted: epoch },
@@ -493,13 +500,15 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
             ZabMsg::History { epoch, prev, entries: cursor.entries(prev, spare)? }
         }
         PONG => {
-            let (round, silence) = (cursor.round()?, Nanos(cursor.u64()?));
-            ZabMsg::Pong { epoch, round, silence, commit: cursor.index()? }
+            let round = cursor.round()?;
+            let vote_delay = Nanos(cursor.u64()?);
+            ZabMsg::Pong { epoch, round, vote_delay, commit: cursor.index()? }
         }
         LEAD => ZabMsg::Lead { epoch },
         OFFER => ZabMsg::Offer { epoch, meta: Box::new(cursor.meta()?) },
         CHUNK => {
-            let (position, offset) = (cursor.position()?, cursor.u64()?);
+            let position = cursor.position()?;
+            let offset = cursor.u64()?;
             ZabMsg::Chunk { epoch, position, offset, data: cursor.bytes()? }
         }
         CHUNK_REPLY => ZabMsg::ChunkReply { epoch, position: cursor.position()?, upto: cursor.u64()? },
@@ -507,9 +516,10 @@ fn decode_epoch(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry
     })
 }
 
-/// The messages that belong to a synchronization.
+/// Decodes the messages that start with an epoch and a synchronization id.
 fn decode_synced(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entry>) -> Result<ZabMsg, WireError> {
-    let (epoch, sync) = (cursor.epoch()?, SyncId(cursor.round()?));
+    let epoch = cursor.epoch()?;
+    let sync = SyncId(cursor.round()?);
     Ok(match kind {
         TRUNC => ZabMsg::Trunc { epoch, sync, to: cursor.position()? },
         DIFF => {
@@ -520,7 +530,8 @@ fn decode_synced(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entr
         ACK_LEADER => ZabMsg::AckLeader { epoch, sync, last: cursor.index()? },
         UP_TO_DATE => ZabMsg::UpToDate { epoch, sync, commit: cursor.index()? },
         PROPOSE => {
-            let (commit, prev) = (cursor.index()?, cursor.position()?);
+            let commit = cursor.index()?;
+            let prev = cursor.position()?;
             ZabMsg::Propose { epoch, sync, prev, commit, entries: cursor.entries(prev, spare)? }
         }
         INFORM => {
@@ -530,8 +541,9 @@ fn decode_synced(kind: u8, cursor: &mut Cursor, spare: impl FnOnce() -> Vec<Entr
         ACK => ZabMsg::Ack { epoch, sync, index: cursor.index()? },
         COMMIT => ZabMsg::Commit { epoch, sync, commit: cursor.index()? },
         PING => {
-            let (matched, round) = (cursor.index()?, cursor.round()?);
-            ZabMsg::Ping { epoch, standing: take_leader_phase(cursor)?, round, sync, matched }
+            let matched = cursor.index()?;
+            let round = cursor.round()?;
+            ZabMsg::Ping { epoch, leader_phase: take_leader_phase(cursor)?, round, sync, matched }
         }
         kind => return Err(WireError::UnknownKind { kind }),
     })
@@ -571,11 +583,14 @@ fn put_claim(buf: &mut BytesMut, claim: &Claim) {
 }
 
 fn take_claim(cursor: &mut Cursor) -> Result<Claim, WireError> {
-    let (current, last, committed) = (cursor.epoch()?, cursor.position()?, cursor.position()?);
+    let current = cursor.epoch()?;
+    let last = cursor.position()?;
+    let committed = cursor.position()?;
     let count = usize::from(cursor.u16()?);
     if count > CLAIM_RUNS_MAX {
         return Err(WireError::Malformed { field: "runs" });
     }
+
     let mut runs: Vec<Run> = Vec::with_capacity(count);
     for _ in 0..count {
         let run = Run { epoch: cursor.epoch()?, first: cursor.index()?, last: cursor.index()? };
@@ -585,6 +600,7 @@ fn take_claim(cursor: &mut Cursor) -> Result<Claim, WireError> {
         }
         runs.push(run);
     }
+
     let configs = cursor.configs()?;
     if configs.is_empty() {
         return Err(WireError::Malformed { field: "configurations" });

@@ -20,9 +20,9 @@ use crate::parts::Log;
 /// A transaction identifier. Ordered by epoch, then by counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Zxid {
-    /// The epoch of the leader that proposed it.
+    /// The epoch of the leader that proposed the transaction.
     pub epoch: Epoch,
-    /// Its place within the epoch, from 1; 0: before the first.
+    /// The transaction's number within the epoch, from 1. 0 stands for the start of the epoch.
     pub counter: u64,
 }
 
@@ -47,8 +47,8 @@ impl fmt::Debug for Zxid {
 
 /// The last position that `log` shares with another history, given that history's runs above a known common position.
 ///
-/// Two histories that hold a transaction hold everything before it (a leader's history is accepted before anything it
-/// proposes), so the greatest common place bounds all common ones.
+/// Two histories that share a transaction share everything before it (a leader's history is accepted before anything it
+/// proposes), so the greatest common position bounds all common ones.
 pub(super) fn last_common(log: &Log, known: Position, runs: &[Run]) -> Position {
     let common = |run: &Run| {
         let Position { index, epoch } = log.last_at_most(run.last, run.epoch);

@@ -5,6 +5,7 @@
 use crate::pump;
 
 use bytes::Bytes;
+use triune_consensus::invariants::Subject as _;
 use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg, force_sole_voter};
 use triune_consensus::world::{self, Notification, Shape, value_of};
 use triune_consensus::{

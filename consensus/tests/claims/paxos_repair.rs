@@ -4,6 +4,7 @@
 
 use crate::pump;
 
+use triune_consensus::invariants::Subject as _;
 use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg};
 use triune_consensus::world::Notification;
 use triune_consensus::{

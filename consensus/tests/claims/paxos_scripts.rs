@@ -57,7 +57,7 @@ impl ScriptFormat for Paxos {
             PaxosMsg::Heartbeat { ballot, decided, matched: _, round } => {
                 format!("Heartbeat ballot={} decided={} round={}", number(*ballot), decided.0, round.count)
             }
-            PaxosMsg::HeartbeatReply { ballot, round, silence: _ } => {
+            PaxosMsg::HeartbeatReply { ballot, round, vote_delay: _ } => {
                 format!("HeartbeatReply ballot={} round={}", number(*ballot), round.count)
             }
             PaxosMsg::ReadIndex { ctx } => format!("ReadIndex question={}", ctx.count),

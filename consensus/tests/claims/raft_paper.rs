@@ -9,10 +9,10 @@ use crate::common;
 use crate::pump;
 
 use bytes::Bytes;
-use triune_consensus::raft::{AppendOutcome, Raft, RaftMsg, RoundId};
+use triune_consensus::raft::{AppendOutcome, Raft, RaftMsg};
 use triune_consensus::{
     AdminError, AdminOp, ConfigChange, Entry, EntryKind, Epoch, Index, Input, Position, Protocol, ReadMode, Role,
-    SnapshotMark, SnapshotMeta,
+    RoundId, SnapshotMark, SnapshotMeta,
 };
 use triune_transport::{LinkSession, Nanos, NodeId};
 
@@ -177,7 +177,12 @@ fn a_newer_term_does_not_lift_the_promise_a_lease_rests_on() {
     hand(&mut pump, 1, 3, heartbeat(5));
     sync(&mut pump, 3);
     // The answer to a message of this replica's own, older leadership.
-    hand(&mut pump, 4, 3, RaftMsg::HeartbeatReply { term: Epoch(6), round: RoundId::default(), silence: Nanos::ZERO });
+    hand(
+        &mut pump,
+        4,
+        3,
+        RaftMsg::HeartbeatReply { term: Epoch(6), round: RoundId::default(), vote_delay: Nanos::ZERO },
+    );
     hand(&mut pump, 4, 3, vote(6, (4, 9)));
     hand(&mut pump, 5, 3, RaftMsg::PreVote { term: Epoch(7), last: Position::new(4, 9) });
     sync(&mut pump, 3);
@@ -228,7 +233,12 @@ fn a_message_of_an_older_term_changes_nothing() {
 fn a_leader_that_sees_a_newer_term_steps_down() {
     let mut pump = Pump::new(3);
     let leader = pump.elect_this(1);
-    hand(&mut pump, 2, 1, RaftMsg::HeartbeatReply { term: Epoch(9), round: RoundId::default(), silence: Nanos::ZERO });
+    hand(
+        &mut pump,
+        2,
+        1,
+        RaftMsg::HeartbeatReply { term: Epoch(9), round: RoundId::default(), vote_delay: Nanos::ZERO },
+    );
     assert_eq!(
         (pump.role(leader), pump.view(leader).epoch, pump.view(leader).leader),
         (Role::Follower, Epoch(9), None)
@@ -825,7 +835,12 @@ fn a_new_leader_serves_no_read_before_its_first_commit() {
             RaftMsg::Heartbeat { round, .. } => Some(round),
             _ => None,
         });
-        hand(&mut pump, 2, 1, RaftMsg::HeartbeatReply { term: Epoch(1), round: round.unwrap(), silence: Nanos::ZERO });
+        hand(
+            &mut pump,
+            2,
+            1,
+            RaftMsg::HeartbeatReply { term: Epoch(1), round: round.unwrap(), vote_delay: Nanos::ZERO },
+        );
         let read = pump.read(NodeId(1));
         assert_eq!(read_outcome(&pump, read), None, "{mode:?}");
         sync(&mut pump, 1);

@@ -6,6 +6,7 @@ use crate::common;
 use crate::pump;
 
 use common::Notification;
+use triune_consensus::invariants::Subject as _;
 use triune_consensus::raft::{Raft, RaftMsg};
 use triune_consensus::{Config, ConfigChange, Epoch, Index, Input, Position, Protocol, RecoverError, Role};
 use triune_transport::{LinkSession, Nanos, NodeId};

@@ -36,7 +36,7 @@ impl ScriptFormat for Raft {
             RaftMsg::Heartbeat { term, commit, matched: _, round } => {
                 format!("Heartbeat term={} commit={} round={}", term.0, commit.0, round.count)
             }
-            RaftMsg::HeartbeatReply { term, round, silence: _ } => {
+            RaftMsg::HeartbeatReply { term, round, vote_delay: _ } => {
                 format!("HeartbeatReply term={} round={}", term.0, round.count)
             }
             RaftMsg::ReadIndex { ctx } => format!("ReadIndex question={}", ctx.count),

@@ -7,6 +7,7 @@ use crate::common;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use triune_consensus::heartbeat::{HeartbeatBatcher, HeartbeatEffect, Monitored};
+use triune_consensus::invariants::Subject as _;
 use triune_consensus::raft::RaftMsg;
 use triune_consensus::{
     AdminId, AdminOp, Config, ConfigChange, Input, Proposal, ProposalId, Protocol, ReadId, ReadMode, Role, Wake,

@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use triune_consensus::raft::{Raft, RaftDetail, RaftMsg, RoundId};
+use triune_consensus::raft::{Raft, RaftDetail, RaftMsg};
 use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, Token};
 use triune_consensus::{
     Config, Configuration, Entry, EntryKind, Epoch, FRAME_HEADER_BYTES, FRAME_VERSION, Index, Machine as _,
-    MachineEffect, MachineInput, Position, Recovered, SnapshotMark, SnapshotMeta, Wire as _,
+    MachineEffect, MachineInput, Position, Recovered, RoundId, SnapshotMark, SnapshotMeta, Wire as _,
 };
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 

@@ -7,6 +7,7 @@ use crate::common;
 use crate::pump;
 
 use common::Notification;
+use triune_consensus::invariants::Subject as _;
 use triune_consensus::zab::{Zab, ZabMsg};
 use triune_consensus::{Config, ConfigChange, Epoch, Index, Input, Protocol, QuorumSystem, RecoverError, Role};
 use triune_transport::{Nanos, NodeId};

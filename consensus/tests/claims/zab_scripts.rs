@@ -39,9 +39,9 @@ impl ScriptFormat for Zab {
             ZabMsg::Inform { epoch, entries, .. } => format!("INFORM epoch={} {}", epoch.0, list(entries)),
             ZabMsg::Ack { epoch, index, .. } => format!("ACK epoch={} index={}", epoch.0, index.0),
             ZabMsg::Commit { epoch, commit, .. } => format!("COMMIT epoch={} index={}", epoch.0, commit.0),
-            ZabMsg::Ping { epoch, standing, sync, .. } => {
+            ZabMsg::Ping { epoch, leader_phase, sync, .. } => {
                 let synced = if *sync == SyncId::default() { " begin" } else { "" };
-                format!("Ping epoch={} {standing:?}{synced}", epoch.0)
+                format!("Ping epoch={} {leader_phase:?}{synced}", epoch.0)
             }
             ZabMsg::Pong { epoch, commit, .. } => format!("Pong epoch={} commit={}", epoch.0, commit.0),
             ZabMsg::Sync { .. } => "SYNC".to_owned(),

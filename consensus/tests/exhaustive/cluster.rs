@@ -655,7 +655,7 @@ impl<S: Explored> explore::World for Cluster<S> {
     }
 
     fn check(&self) -> Result<(), String> {
-        self.observer.hold(&self.frame.nodes, &self.members);
+        self.observer.check_state(&self.frame.nodes, &self.members);
         Ok(())
     }
 

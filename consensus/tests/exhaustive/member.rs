@@ -146,7 +146,7 @@ impl<S: Explored> Member<S> {
     fn held(&self, net: &Net<S::Msg>) -> Vec<(IoSeq, &Effect<S::Msg>)> {
         let me = self.id;
         let mut held: Vec<(IoSeq, &Effect<S::Msg>)> = Vec::new();
-        for line in self.gate.held() {
+        for line in self.gate.queues() {
             let mut front = IoSeq::NONE;
             for (after, effect) in line {
                 front = front.max(after);

@@ -17,7 +17,7 @@ impl Explored for Zab {
             ZabMsg::Look { .. } => Weight::Rehearsal,
             // With round zero, it asks to follow a leader instead of answering a `Look`.
             ZabMsg::Cepoch { round, .. } if *round != RoundId::default() => Weight::Rehearsal,
-            ZabMsg::Ping { sync, standing: LeaderPhase::Elected, .. } if *sync == SyncId::default() => Weight::Word,
+            ZabMsg::Ping { sync, leader_phase: LeaderPhase::Elected, .. } if *sync == SyncId::default() => Weight::Word,
             ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Weight::Beat,
             _ => Weight::Word,
         }

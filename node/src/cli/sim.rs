@@ -15,7 +15,7 @@ use triune_consensus::Mutant;
 use triune_consensus::invariants::Subject;
 use triune_consensus::paxos::Paxos;
 use triune_consensus::raft::Raft;
-use triune_consensus::world::{self, Line, Plan};
+use triune_consensus::world::{self, Plan, TraceEvent};
 use triune_consensus::zab::Zab;
 use triune_sim::{FaultClass, Plan as Seeds, SeedRun, Summary};
 
@@ -76,7 +76,7 @@ fn run_protocol<S: Subject>(options: &Options) -> ExitCode {
 fn trace_one<S: Subject>(options: &Options) -> Summary {
     let (plan, json) = (options.plan(), options.json);
     options.seeds_plan().run(|seed| {
-        world::watch::<S>(seed, &plan, move |line: Line| {
+        world::watch::<S>(seed, &plan, move |line: TraceEvent| {
             print(&if json { line.json() } else { line.to_string() });
         })
     })

@@ -2,8 +2,8 @@
 //!
 //! | | ballot below the promise | equal or above |
 //! |--|--|--|
-//! | 1a | silence | promise it (1b) |
-//! | 2a | silence | promise and accept it (2b) |
+//! | 1a | no reply | promise it (1b) |
+//! | 2a | no reply | promise and accept it (2b) |
 //!
 //! Invariant (P1): `accepted.ballot ≤ promised`, and neither decreases.
 
@@ -30,7 +30,7 @@ impl<V: Clone + Eq> Acceptor<V> {
         self.accepted.as_ref()
     }
 
-    /// Phase 1b: whether it promises, and if so, whether that changes what must be durable.
+    /// Phase 1b. Returns `None` if the ballot is refused. Otherwise returns whether the durable state has changed.
     pub(super) fn promise(&mut self, ballot: Ballot) -> Option<bool> {
         if ballot < self.promised {
             return None;
@@ -41,7 +41,7 @@ impl<V: Clone + Eq> Acceptor<V> {
         Some(changed)
     }
 
-    /// Phase 2b: whether it accepts, and if so, whether that changes what must be durable.
+    /// Phase 2b. Returns `None` if the vote is refused. Otherwise returns whether the durable state has changed.
     pub(super) fn accept(&mut self, vote: &Vote<V>) -> Option<bool> {
         let mut changed = self.promise(vote.ballot)?;
         if self.accepted.as_ref() != Some(vote) {

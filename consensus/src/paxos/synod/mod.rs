@@ -1,5 +1,5 @@
-//! Single-decree Paxos, the Synod (Lamport, *The Part-Time Parliament* 2; *Paxos Made Simple* 2): some processes agree on
-//! one value, once.
+//! Single-decree Paxos, the Synod (Lamport, *The Part-Time Parliament* 2; *Paxos Made Simple* 2): some processes agree
+//! on one value, once.
 //!
 //! | role | file | paper |
 //! |--|--|--|
@@ -66,7 +66,7 @@ use self::proposer::Proposer;
 /// A unique ballot, ordered by number and then by proposer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Ballot {
-    /// From 1. Zero is below every proposer's ballot.
+    /// The ballot number, from 1. Zero is below every proposer's ballot.
     pub n: u64,
     /// Breaks ties between equal numbers.
     pub proposer: NodeId,
@@ -84,11 +84,11 @@ pub struct Vote<V> {
 /// The state that must survive a restart.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Durable<V> {
-    /// The highest ballot it drew (*Paxos Made Simple* 2.5).
+    /// The highest ballot that this process has used as a proposer (*Paxos Made Simple* 2.5).
     pub drawn: Ballot,
-    /// The highest ballot it promised.
+    /// The highest promised ballot.
     pub promised: Ballot,
-    /// Its vote in the highest ballot it accepted.
+    /// The vote in the highest accepted ballot.
     pub accepted: Option<Vote<V>>,
 }
 
@@ -155,12 +155,12 @@ pub enum SynodEffect<V> {
 pub struct Synod<V> {
     me: NodeId,
     members: BTreeSet<NodeId>,
-    /// The highest ballot drawn here. Invariant: durable before it is used.
+    /// The highest ballot of this proposer. Invariant: durable before it is used.
     drawn: Ballot,
     acceptor: Acceptor<V>,
     proposer: Option<Proposer<V>>,
     learner: Learner<V>,
-    /// The newest write asked for.
+    /// The newest write that was requested.
     written: IoSeq,
 }
 
@@ -170,10 +170,10 @@ impl<V: Clone + Ord> Synod<V> {
         Self::recover(me, members, Durable::default())
     }
 
-    /// A process that starts again from its disk.
+    /// Restarts a process from its durable state.
     ///
     /// # Panics
-    /// When it is not one of the members.
+    /// If `me` is not one of `members`.
     pub fn recover(me: NodeId, members: impl IntoIterator<Item = NodeId>, disk: Durable<V>) -> Self {
         let members: BTreeSet<_> = members.into_iter().collect();
         assert!(members.contains(&me), "a process is one of the members");
@@ -195,7 +195,7 @@ impl<V: Clone + Ord> Synod<V> {
             SynodInput::Propose(value) => self.propose(value, &mut out),
             SynodInput::Message { from, msg } if self.members.contains(&from) => self.on_message(from, msg, &mut out),
             SynodInput::Message { .. } => {}
-            // The embedder holds the effects that wait for a write.
+            // The embedder delays the effects that wait for a write.
             SynodInput::Persisted(seq) => assert!(seq <= self.written, "completion of a write that was not requested"),
         }
         out
@@ -263,7 +263,8 @@ impl<V: Clone + Ord> Synod<V> {
 
     fn persist(&mut self, out: &mut Vec<SynodEffect<V>>) -> IoSeq {
         self.written = self.written.next();
-        let (promised, accepted) = (self.acceptor.promised(), self.acceptor.accepted().cloned());
+        let promised = self.acceptor.promised();
+        let accepted = self.acceptor.accepted().cloned();
         out.push(SynodEffect::Persist { seq: self.written, state: Durable { drawn: self.drawn, promised, accepted } });
         self.written
     }

@@ -97,10 +97,10 @@ fn small() -> impl Strategy<Value = ZabMsg> {
                 9 => ZabMsg::Ack { epoch, sync, index },
                 10 => ZabMsg::Commit { epoch, sync, commit: index },
                 11 => {
-                    let standing = if flag { LeaderPhase::Established } else { LeaderPhase::Elected };
-                    ZabMsg::Ping { epoch, standing, round, sync, matched: index }
+                    let leader_phase = if flag { LeaderPhase::Established } else { LeaderPhase::Elected };
+                    ZabMsg::Ping { epoch, leader_phase, round, sync, matched: index }
                 }
-                12 => ZabMsg::Pong { epoch, round, silence: Nanos(n), commit: index },
+                12 => ZabMsg::Pong { epoch, round, vote_delay: Nanos(n), commit: index },
                 13 => ZabMsg::SyncReply { ctx: round, index },
                 14 => ZabMsg::Lead { epoch },
                 15 => ZabMsg::Chunk { epoch, position: last, offset: n, data },

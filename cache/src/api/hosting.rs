@@ -1,4 +1,5 @@
-//! Translates between a [`Server`](crate::server::Server) and the member that it runs on.
+//! Translates between a [`Server`](crate::server::Server) and the member that it runs on: the member's outputs become
+//! the server's inputs, and the server's durable requests become calls to the member.
 //!
 //! It has no thread and no clock, so the service and the simulator share it.
 
@@ -54,7 +55,8 @@ pub struct DurableCall {
 }
 
 impl DurableCall {
-    /// Also returns the first call to make. `now_ms` is the log's time, or a guess unless it `is_known`.
+    /// Starts a request, and returns the first call to make. `now_ms` is the log's time, or a guess unless it
+    /// `is_known`.
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
         let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
@@ -113,12 +115,14 @@ fn member(record: &MemberRecord) -> Member {
         let (host, port) = record.addrs.as_ref()?.get(number)?.rsplit_once(':')?;
         Some((host.trim_matches(['[', ']']).to_owned(), port.parse().ok()?))
     };
-    let (cluster_addr, standalone_addr) = (address(CLUSTER_ADDRESS), address(STANDALONE_ADDRESS));
+    let cluster_addr = address(CLUSTER_ADDRESS);
+    let standalone_addr = address(STANDALONE_ADDRESS);
     Member { node: NodeId(record.disk), cluster_addr, standalone_addr }
 }
 
+/// The Redis error for a refusal, or `None` if a write may have taken effect.
+///
 /// Clients decide by the first word whether to retry. Each is the one that Redis uses in the same situation.
-/// Returns `None` if a write may have taken effect.
 pub(crate) fn error_text(refusal: &Refusal, writes: bool) -> Option<String> {
     use Refusal::{Busy, Corrupt, NeverProposed, NoLeader, NoSpace, NotLeader, Stopped, TimedOut, Unknown};
     Some(match refusal {

@@ -1,8 +1,8 @@
 //! Who a connection acts as, and whether it may run a command.
 //!
-//! 1. Rights are checked at the member that holds the connection, before anything else looks at a command. The owner
+//! 1. Rights are checked at the member that has the connection, before anything else looks at a command. The owner
 //!    and the log trust that member.
-//! 2. A held or blocked command is checked again before each attempt, unless a part of it has run.
+//! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps its user. Only a change of the table makes it look again.
 
 use std::sync::Arc;
@@ -26,16 +26,20 @@ impl Connection {
         self.login.as_ref().is_some_and(|login| login.check(command, args).is_ok())
     }
 
+    /// The user, if the client has shown a password or a certificate.
     pub(super) fn proven_user(&self) -> Option<Arc<User>> {
         self.login.as_ref().filter(|login| login.proven).map(|login| Arc::clone(&login.user))
     }
 
+    /// Whether the user has the rights to all of the connection's subscriptions.
     pub(super) fn may_keep_subscriptions(&self) -> bool {
         let Self { login: Some(login), subscriptions, .. } = self else { return self.subscriptions.is_empty() };
+        if login.unrestricted {
+            return true;
+        }
         let allows = |name: &[u8], is_pattern| login.user.rules.get().allows_subscription(name, is_pattern);
-        login.unrestricted
-            || subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
-                && subscriptions.patterns.iter().all(|name| allows(name, true))
+        subscriptions.channels.iter().chain(&subscriptions.shards).all(|name| allows(name, false))
+            && subscriptions.patterns.iter().all(|name| allows(name, true))
     }
 
     fn may_run_first_command(&self) -> bool {
@@ -66,19 +70,21 @@ impl Clients {
         })
     }
 
-    /// A failed attempt leaves the connection with the user that it had.
+    /// Logs the connection in as `name`. A failed attempt leaves it with the user that it had.
     pub(super) fn log_in(&mut self, conn: &mut Connection, name: &[u8], password: &[u8]) -> Result<(), Stop> {
         let user = self.users.get(name).filter(|user| user.enabled).cloned();
         let needs_password = user.as_ref().is_none_or(|user| self.users.needs_password(user));
         let mut verified = None;
         // An unknown name takes the same path, so that the delay does not reveal which users exist.
         if needs_password {
-            let (name, remote) = (String::from_utf8_lossy(name).into_owned(), conn.client.remote.clone());
+            let name = String::from_utf8_lossy(name).into_owned();
+            let remote = conn.client.remote.clone();
             let request = UserRequest::LogIn { name, password: Password(password.to_vec()), remote };
             if let UserResult::Verified(generation) = self.ask_users(conn, request)? {
                 verified = Some(generation);
             }
         }
+        // The user may have been replaced while the password was checked.
         let Some(user) = user.filter(|user| !needs_password || verified == Some(user.generation)) else {
             self.log_failed_login(conn, name);
             return Err("WRONGPASS invalid username-password pair or user is disabled.".into());
@@ -108,6 +114,7 @@ impl Clients {
         self.with_caller(call, |clients, conn| {
             match result {
                 UserResult::Unknown => return clients.close_in_doubt(conn),
+                // Without a result, the handler computes its update again.
                 UserResult::Conflict => {}
                 result => conn.pending.from_users = Some(result),
             }
@@ -116,6 +123,7 @@ impl Clients {
         });
     }
 
+    /// Takes a new user table, and checks the login of every connection against it.
     pub(crate) fn set_users(&mut self, users: Users) {
         self.users = users.with_default();
         self.router.awaits_users = self.users.is_outdated;
@@ -131,7 +139,9 @@ impl Clients {
             return;
         }
         self.next_sweep = self.router.time.now.after(Nanos::from_secs(1));
-        let (now, mut overdue) = (self.router.time.now, Vec::new());
+
+        let now = self.router.time.now;
+        let mut overdue = Vec::new();
         let timeout = Nanos::from_secs(self.router.settings.tuning.idle_timeout_s);
         for conn in self.connections.values_mut().flatten() {
             if !conn.is_idle() || self.activity.monitors.contains(&conn.id) {
@@ -145,7 +155,9 @@ impl Clients {
                 overdue.push(conn.id);
             }
         }
-        overdue.into_iter().for_each(|id| self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort)));
+        for id in overdue {
+            self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort));
+        }
     }
 
     pub(super) fn log_denial(&mut self, conn: &Connection, command: &Command, denial: Denial<'_>) {
@@ -167,6 +179,7 @@ impl Clients {
         self.acl_log.add(refusal, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
     }
 
+    /// Applies a new user table to a connection: renews its login, and ends what it may no longer do.
     fn renew_login(&mut self, conn: &mut Connection) {
         // When authentication is turned on, an anonymous client stays connected and can log in.
         let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
@@ -178,11 +191,15 @@ impl Clients {
         if let Some(multi) = &mut conn.multi {
             multi.rights_changed = true;
         }
+
         // A client that removes its own user still gets the reply.
-        if has_ended && !matches!(conn.progress, Progress::AwaitsUsers(_)) || !conn.may_keep_subscriptions() {
+        let awaits_own_change = matches!(conn.progress, Progress::AwaitsUsers(_));
+        if (has_ended && !awaits_own_change) || !conn.may_keep_subscriptions() {
             return self.close(conn, Flow::Finish);
         }
-        if conn.progress.is_ready() || !conn.pending.is_blocking() || conn.may_run_first_command() {
+
+        let is_blocked = !conn.progress.is_ready() && conn.pending.is_blocking();
+        if !is_blocked || conn.may_run_first_command() {
             return;
         }
         // The next attempt is refused. One that is in flight may still succeed, and its element must not be lost.
@@ -211,4 +228,5 @@ pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[
         || !command.flags.contains(Flags::NO_AUTH) && !conn.may_run(command, args)
 }
 
+/// How long a connection may stay without a login.
 const LOGIN_WAIT: Nanos = Nanos::from_secs(30);

@@ -31,11 +31,15 @@ impl Clients {
         }
         self.require_leader(conn)?;
         self.require_room_in_link(conn, &batch)?;
+
         self.tracking.begin_call(&batch);
         let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
         let call =
             self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, action == Action::Write, Some(&batch))));
-        self.counters.forwarded += u64::from(self.router.shards[conn.pending.group].owner.is_none());
+        if self.router.shards[conn.pending.group].owner.is_none() {
+            self.counters.forwarded += 1;
+        }
+
         let job = Job {
             call,
             action: action.into(),
@@ -65,9 +69,12 @@ impl Clients {
         if let Some(batch) = batch {
             self.tracking.begin_call(batch);
         }
-        let (group, router) = (conn.pending.group, &mut self.router);
+
+        let group = conn.pending.group;
+        let router = &mut self.router;
         match request {
-            DurableRequest::Write(batch) | DurableRequest::Read(batch) if mem::take(&mut conn.pending.may_share) => {
+            DurableRequest::Write(batch) | DurableRequest::Read(batch) if conn.pending.may_share => {
+                conn.pending.may_share = false;
                 let (kind, commands) = Kind::of(group, writes, batch);
                 self.sharing.push(router, kind, Part { call, commands, count: conn.pending.pipeline.len() });
             }
@@ -81,7 +88,9 @@ impl Clients {
         Err(Stop::Wait)
     }
 
-    /// Asks one group after the other. A command can do so once for each class.
+    /// Asks one group after the other, and returns all replies. A command can do so once for each class.
+    ///
+    /// After each wait the handler runs again from the start, and finds the earlier replies in [`PendingCommand`].
     pub(super) fn ask_each(
         &mut self,
         conn: &mut Connection,
@@ -110,14 +119,19 @@ impl Clients {
         }
     }
 
-    /// Holds the command until a leader is reachable, and refuses it once it is overdue.
+    /// Makes the command wait until a leader is reachable, and refuses it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         let has_leader =
             self.router.reachable_leader(conn.pending.group).is_some() && !self.router.awaits_first_owner();
+        // A group that has turned the command away would do so again, until this member learns more about slots.
         let reachable = has_leader && conn.pending.misrouted_at != Some(self.router.slot_updates);
-        if conn.pending.overdue || conn.pending.optional && !reachable {
-            self.counters.unavailable += u64::from(!conn.pending.optional);
-            // Unless slots move, only a held key makes a group turn a command away.
+
+        let gives_up = conn.pending.overdue || (conn.pending.optional && !reachable);
+        if gives_up {
+            if !conn.pending.optional {
+                self.counters.unavailable += 1;
+            }
+            // Unless slots move, only a locked key makes a group turn a command away.
             if has_leader && conn.pending.misrouted_at.is_some() && self.router.layout.moving.is_none() {
                 return Err(HELD.into());
             }
@@ -130,7 +144,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Holds a large batch while the link to the owner is behind.
+    /// Makes a large batch wait while the link to the owner is behind.
     pub(super) fn require_room_in_link(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
         if batch.commands.len() > BATCH_BYTES_MAX && self.router.is_uplink_full(conn.pending.group) {
             self.start_call(conn, Progress::AwaitsLink);
@@ -139,7 +153,7 @@ impl Clients {
         Ok(())
     }
 
-    /// `state` gets the number of the call, which is also returned.
+    /// Starts a call and returns its number. `state` makes the connection's new state from that number.
     pub(super) fn start_call(&mut self, conn: &mut Connection, state: impl FnOnce(u64) -> Progress) -> u64 {
         assert!(conn.progress.is_ready(), "a connection has at most one call");
         let call = self.router.next_number();
@@ -151,6 +165,8 @@ impl Clients {
         call
     }
 
+    /// Takes the reply to the connection's call. A pipeline's replies go straight to the output. Any other reply is
+    /// kept for the handler, which runs again.
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
             Status::ReplyLost => return self.close_in_doubt(conn),
@@ -164,6 +180,7 @@ impl Clients {
         if self.intercept_script_reply(conn, &reply) {
             return;
         }
+
         let ended = self.end_call(conn);
         if ended.is_ready() {
             return;
@@ -180,11 +197,13 @@ impl Clients {
         }
     }
 
-    /// Dispatches the command again.
+    /// Ends the call without a result, and dispatches the command again.
     pub(super) fn retry_call(&mut self, conn: &mut Connection) {
+        // A client that has hung up may repeat the command elsewhere. A wait for the link is normal service, though.
         if conn.input_ended && !matches!(conn.progress, Progress::AwaitsLink(_)) {
             return self.close(conn, Flow::Finish);
         }
+        // A command that was blocked has not waited for a leader all that time.
         if conn.pending.is_blocking() && !conn.progress.waits_to_send() {
             conn.pending.held_since = None;
         }
@@ -202,7 +221,7 @@ impl Clients {
         });
     }
 
-    /// The group's owner will not answer any more.
+    /// Retries the jobs at the group's owner, which will not answer any more.
     pub(crate) fn retry_jobs(&mut self, group: GroupId) {
         self.for_each_call(|clients, conn| {
             if let Progress::AtOwner(sent) = conn.progress
@@ -210,17 +229,16 @@ impl Clients {
             {
                 // The write may have run, so it can no longer be refused. The next owner knows whether it has.
                 if sent.writes {
-                    (conn.pending.in_doubt, conn.pending.overdue) = (true, false);
-                    conn.doubts.calls.push(sent.call);
-                    conn.doubts.calls.drain(..conn.doubts.calls.len().saturating_sub(DOUBTS_MAX));
-                    conn.doubts.commands = conn.doubts.commands.max(conn.pending.pipeline.len());
+                    conn.pending.in_doubt = true;
+                    conn.pending.overdue = false;
+                    conn.doubts.add(sent.call, conn.pending.pipeline.len());
                 }
                 clients.retry_call(conn);
             }
         });
     }
 
-    /// The owner has closed the link, and with it dropped replies and messages. The clients concerned must find out.
+    /// Closes the connections that may have lost a reply or a message, because the owner has closed the link.
     pub(crate) fn on_link_closed(&mut self, group: GroupId) {
         self.for_each_call(|clients, conn| {
             if matches!(conn.progress, Progress::AtOwner(sent) if sent.writes) && conn.pending.group == group {
@@ -230,7 +248,7 @@ impl Clients {
         self.close_subscribers();
     }
 
-    /// Returns the state that the connection was in.
+    /// Forgets the connection's call, and returns the state that the connection was in.
     pub(super) fn end_call(&mut self, conn: &mut Connection) -> Progress {
         if let Some(call) = conn.progress.call() {
             self.calls.remove(&call);
@@ -238,6 +256,7 @@ impl Clients {
         mem::take(&mut conn.progress)
     }
 
+    /// Ends the connection's call, and tells its receiver that nobody waits for it.
     pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
         match self.end_call(conn) {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
@@ -254,28 +273,27 @@ impl Clients {
         if conn.tracker.is_some() {
             self.tracking.end_command(conn);
         }
-        conn.doubts.commands = conn.doubts.commands.saturating_sub(1);
-        if conn.doubts.commands == 0 {
-            conn.doubts.calls.clear();
-        }
+        conn.doubts.on_command_finished();
 
         while let Some(report) = conn.pending.reports.pop() {
             self.record_scripts(conn, report);
         }
         conn.output.append(&mut conn.pending.messages);
         conn.progress = Progress::Ready;
-        if mem::take(&mut conn.pending).is_blocking() {
+        let finished = mem::take(&mut conn.pending);
+        if finished.is_blocking() {
             self.remove_durable_waiter(conn.id);
         }
     }
 
+    /// Closes a connection whose command may have run. Neither a reply nor an error would be true.
     pub(super) fn close_in_doubt(&mut self, conn: &mut Connection) {
         self.counters.unknown_outcomes += 1;
         self.close(conn, Flow::Finish);
     }
 
-    /// A client that hangs up after waiting has given up and may repeat its command elsewhere. One that hangs up right
-    /// after sending, like `nc`, still expects its commands to run.
+    /// Handles a client that has closed its side. One that hangs up after waiting has given up and may repeat its
+    /// command elsewhere. One that hangs up right after sending, like `nc`, still expects its commands to run.
     pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| {
             conn.input_ended = true;
@@ -288,25 +306,31 @@ impl Clients {
         });
     }
 
+    /// Ends a wait that has lasted too long: with an error if the command has not run, and else by closing the
+    /// connection. It is called at every tick.
     pub(super) fn check_deadline(&mut self, conn: &mut Connection) {
         let PendingCommand { held_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
-        // The next tick would be too late.
-        let held = self.router.time.now.since(since).after(TICK);
-        let silence = self.router.owner_silence(conn.pending.group).min(held);
-        let overdue = held > if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
+        // One tick is added, because the next check would be too late.
+        let waited = self.router.time.now.since(since).after(TICK);
+        let silence = self.router.owner_silence(conn.pending.group).min(waited);
+        let limit = if optional { OPTIONAL_HOLD } else { hold_limit(conn) };
+        let overdue = waited > limit;
+
         let refuse = match conn.progress {
             Progress::Ready => false,
             _ if optional => overdue,
-            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && held > DOUBT_HOLD => {
+            Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) if in_doubt && waited > DOUBT_HOLD => {
                 return self.close_in_doubt(conn);
             }
             Progress::AwaitsLeader(_) | Progress::AwaitsLink(_) => overdue && !in_doubt,
             Progress::AtOwner(sent) if silence > DOUBT_HOLD && sent.writes => return self.close_in_doubt(conn),
             Progress::AtOwner(sent) if overdue && !in_doubt && !conn.pending.is_blocking() => {
                 // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
-                if !mem::replace(&mut conn.pending.overdue, true) {
+                if !conn.pending.overdue {
+                    conn.pending.overdue = true;
                     self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call));
                 }
+                // A read has no effect, so it can be refused without the answer of a silent owner.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
             // The log has a time limit of its own.
@@ -332,6 +356,7 @@ impl Clients {
         self.calls.contains_key(&request) || self.sharing.has_sent(request)
     }
 
+    /// Runs `work` on the connection that waits for `call`, if there still is one.
     pub(super) fn with_caller(&mut self, call: u64, work: impl FnOnce(&mut Self, &mut Connection)) {
         if let Some(id) = self.calls.get(&call) {
             self.with_connection(*id, work);
@@ -345,6 +370,7 @@ impl Clients {
         }
     }
 
+    /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
     fn answer_pipeline(&mut self, conn: &mut Connection, reply: &Reply) {
         let mut sizes = mem::take(&mut conn.pending.pipeline);
         // A full disk refuses the whole entry, although reads and deletions would succeed.
@@ -352,11 +378,14 @@ impl Clients {
             conn.pending.travels_alone = true;
             return;
         }
+
         // While the server does not read, the client's silence is no sign of impatience.
         conn.active_at = self.router.time.now;
         let start = conn.output.len();
         if reply.status() == Status::Refused {
-            sizes.iter().for_each(|_| conn.reply().error(&reply.bytes));
+            for _ in &sizes {
+                conn.reply().error(&reply.bytes);
+            }
         } else if reply.ends.is_empty() {
             // The owner runs another version and does not know the command. Sending it again would never end.
             return self.close_in_doubt(conn);
@@ -364,6 +393,7 @@ impl Clients {
             sizes.truncate(reply.ends.len());
             conn.output.extend_from_slice(&reply.bytes);
         }
+
         self.record_pipeline(conn, sizes.len(), reply);
         conn.obey_reply_mode(start);
         conn.input.advance(sizes.iter().sum());
@@ -372,13 +402,14 @@ impl Clients {
     }
 }
 
+/// Returns the reply, or its error if it is a refusal.
 pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
     if reply.status() == Status::Refused { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
 }
 
-/// How long a command may be held. Some libraries report a timeout but keep the connection open, and their command
-/// must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no name, after
-/// 3 s.
+/// How long a command may wait for a leader. Some libraries report a timeout but keep the connection open, and their
+/// command must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no
+/// name, after 3 s.
 fn hold_limit(conn: &Connection) -> Nanos {
     match conn.library.as_str() {
         "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_HOLD,
@@ -388,9 +419,9 @@ fn hold_limit(conn: &Connection) -> Nanos {
     }
 }
 
-/// A blocked command can outlive any number of owners.
-const DOUBTS_MAX: usize = 16;
+/// The wait of a client whose library gives up early.
 const IMPATIENT_HOLD: Nanos = Nanos::from_millis(200);
+/// The wait for a result that the command can do without.
 const OPTIONAL_HOLD: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.
 const DOUBT_HOLD: Nanos = Nanos::from_secs(10);

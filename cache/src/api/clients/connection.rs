@@ -1,4 +1,6 @@
-//! The state of one client connection.
+//! The state of one client connection: its buffers, its current command, and what the client has set.
+//!
+//! `dispatch` reads the input, and `progress` describes the state of the command that has no reply yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +15,7 @@ use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
 use crate::{Batch, Class, Classes, Command, Parser, Protocol, Writer};
 
+/// One client of this member.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(super) id: ConnectionId,
@@ -20,16 +23,18 @@ pub(crate) struct Connection {
     /// `None` until the client has logged in.
     pub(super) login: Option<Login>,
     pub(super) opened_at: Nanos,
-    /// The last sweep that found a login, or else `opened_at`.
+    /// The last time that [`Clients::close_unused`](super::Clients::close_unused) found a login, or else `opened_at`.
     pub(super) had_login_at: Nanos,
+    /// The last time that the client sent bytes or got the replies to a pipeline.
     pub(super) active_at: Nanos,
-    /// The last sweep that found it waiting for a reply or a message, or else `opened_at`.
+    /// The last time that the same check found the connection waiting for a reply or a message, or else `opened_at`.
     pub(super) needed_at: Nanos,
 
-    /// Starts at the first command that has no reply yet.
+    /// The unprocessed input. It starts at the first command that has no reply yet.
     pub(super) input: BytesMut,
     /// The size of the allocation, which `BytesMut` does not tell once it has advanced.
     pub(super) input_capacity: usize,
+    /// Whether the client has closed its side.
     pub(super) input_ended: bool,
     pub(super) parser: Parser,
     pub(super) progress: Progress,
@@ -45,9 +50,9 @@ pub(crate) struct Connection {
     pub(super) protocol: Protocol,
     pub(super) reply_mode: ReplyMode,
     pub(super) db: u8,
-    /// Those by which the current command is routed.
+    /// The classes of the databases, by which the current command is routed.
     pub(super) classes: Classes,
-    /// On the cluster port, clients know it as database 0.
+    /// The database at the start. On the cluster port, clients know it as database 0.
     pub(super) initial_db: u8,
     pub(super) name: String,
     pub(super) library: String,
@@ -59,6 +64,7 @@ pub(crate) struct Connection {
     pub(super) is_evicted_last: bool,
     /// Set by `CLIENT NO-TOUCH`.
     pub(super) no_touch: bool,
+    /// Set by `CLIENT TRACKING ON`.
     pub(super) tracker: Option<TrackerId>,
 
     pub(super) multi: Option<Multi>,
@@ -66,17 +72,19 @@ pub(crate) struct Connection {
     pub(super) watched_key_bytes: usize,
     /// The term of the first memory-class watch. Versions of different terms are not comparable.
     pub(super) watch_epoch: Option<u64>,
-    /// A watched key has changed its class since.
+    /// Whether a watched key has changed its class since `WATCH`, which makes `EXEC` fail.
     pub(super) has_void_watch: bool,
     pub(super) subscriptions: Subscriptions,
 }
 
+/// The setting of `CLIENT REPLY`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplyMode {
     On,
     Off,
     /// Neither this command nor the next gets a reply.
     SkipNext,
+    /// This command gets no reply, and the next one does.
     Skip,
 }
 
@@ -85,14 +93,15 @@ pub(crate) enum ReplyMode {
 pub(crate) struct Multi {
     pub(super) commands: Vec<(&'static Command, Vec<Bytes>)>,
     pub(super) bytes: usize,
-    /// A command was rejected, so `EXEC` fails.
+    /// Whether a command was rejected, so that `EXEC` fails.
     pub(super) failed: bool,
-    /// The user table has changed since `MULTI`.
+    /// Whether the user table has changed since `MULTI`.
     pub(super) rights_changed: bool,
     /// The positions of the commands that are no longer allowed, with the reason.
     pub(super) denied: BTreeMap<usize, &'static str>,
 }
 
+/// What a connection has subscribed to, with `SUBSCRIBE`, `PSUBSCRIBE` and `SSUBSCRIBE`.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     pub(super) channels: BTreeSet<Bytes>,
@@ -149,8 +158,8 @@ impl Connection {
         matches!(self.flow, Flow::Open | Flow::Resume)
     }
 
-    /// Slows a bulk load down to the speed of the owner, the link or the log. A client that is blocked or waits for a
-    /// leader is still read, because its hang-up must be noticed.
+    /// Whether reading should pause. This slows a bulk load down to the speed of the owner, the link or the log. A
+    /// client that is blocked or waits for a leader is still read, because its hang-up must be noticed.
     pub(super) fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         match self.progress {
@@ -162,12 +171,12 @@ impl Connection {
         }
     }
 
-    /// Whether it expects nothing from the server.
+    /// Whether the client expects nothing from the server.
     pub(super) fn is_idle(&self) -> bool {
         self.progress.is_ready() && self.subscriptions.is_empty() && self.output.is_empty() && self.unsent_bytes == 0
     }
 
-    /// Whether it waits for another client or for the end of a pause.
+    /// Whether the client waits for another client or for the end of a pause.
     pub(super) fn is_blocked(&self) -> bool {
         match self.progress {
             Progress::Paused(_) => true,
@@ -188,7 +197,7 @@ impl Connection {
         Writer::new(&mut self.output, self.protocol)
     }
 
-    /// RESP2 cannot tell a reply from a message, so a subscriber may use only a few commands.
+    /// Whether the client is limited to a few commands, because RESP2 cannot tell a reply from a message.
     pub(super) fn is_resp2_subscriber(&self) -> bool {
         self.protocol == Protocol::Resp2 && !self.subscriptions.is_empty()
     }
@@ -202,7 +211,7 @@ impl Connection {
         self.classes.databases(class).next().unwrap_or(0)
     }
 
-    /// A command of which a part has run keeps its plan.
+    /// Routes further commands by `classes`. A command of which a part has run keeps the old ones.
     #[inline]
     pub(super) fn adopt_classes(&mut self, classes: Classes) {
         if self.classes != classes && !self.pending.has_run() {
@@ -212,6 +221,7 @@ impl Connection {
         }
     }
 
+    /// Makes a batch of `commands` with this connection's database and options.
     pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
         let resp3 = self.protocol == Protocol::Resp3;
         Batch {
@@ -228,11 +238,13 @@ impl Connection {
     }
 
     pub(super) fn unwatch(&mut self) {
-        (self.watches, self.watched_key_bytes) = (Vec::new(), 0);
-        (self.watch_epoch, self.has_void_watch) = (None, false);
+        self.watches = Vec::new();
+        self.watched_key_bytes = 0;
+        self.watch_epoch = None;
+        self.has_void_watch = false;
     }
 
-    /// Whether a durable script may have committed. An error would be a lie then.
+    /// Whether a durable script may have committed. The client must then get no error, which would say that it has not.
     pub(super) fn has_script_in_doubt(&self) -> bool {
         self.pending.in_doubt && self.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable)
     }

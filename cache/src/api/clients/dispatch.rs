@@ -1,7 +1,13 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
-//! Consecutive commands with the same destination are handled together: in place under one lease check, or as one
-//! batch.
+//! Consecutive commands with the same destination are handled together, in one of two ways:
+//!
+//! - **In place**, if this member owns their keys in the memory class. They run straight from the input buffer into the
+//!   output buffer, and the lease is checked once more at the end.
+//! - **As one batch**, which goes to the owner or through the log. The connection waits, and its commands stay in the
+//!   input until they have their replies. See `calls`.
+//!
+//! Commands that concern only the connection or the server run in `commands/`.
 
 use std::mem;
 
@@ -30,7 +36,9 @@ impl Clients {
             return;
         }
         conn.flow = Flow::Open;
-        let (mut input, mut parser) = (mem::take(&mut conn.input), mem::take(&mut conn.parser));
+        // The parsed arguments borrow the input, while the handlers need the whole connection.
+        let mut input = mem::take(&mut conn.input);
+        let mut parser = mem::take(&mut conn.parser);
         // The rest of a pipeline has waited as long as its first command.
         let overdue = conn.pending.overdue && !conn.pending.optional;
         while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
@@ -39,10 +47,12 @@ impl Clients {
                 conn.flow = Flow::Resume;
                 break;
             }
+
             conn.pending.overdue |= overdue;
             conn.pending.check_generation(self.router.layout.generation());
             conn.adopt_classes(self.router.layout.classes());
             parser.before_login = conn.login.is_none() && !conn.pending.has_run();
+
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.is_ready() {
                 consumed = self.run_next(clock, conn, &mut parser, &input);
@@ -54,35 +64,51 @@ impl Clients {
             input.advance(consumed);
             self.finish_command(conn);
         }
-        (conn.input, conn.parser) = (input, parser);
+        conn.input = input;
+        conn.parser = parser;
         conn.trim_input();
 
         // A client that has hung up still gets a reply that is on its way. It does not wait for a leader or an element.
-        let runs = !matches!(conn.progress, Progress::Ready | Progress::AwaitsLeader(_)) && !conn.pending.is_blocking();
-        if conn.input_ended && conn.flow == Flow::Open && !runs {
+        let awaits_reply =
+            !matches!(conn.progress, Progress::Ready | Progress::AwaitsLeader(_)) && !conn.pending.is_blocking();
+        if conn.input_ended && conn.flow == Flow::Open && !awaits_reply {
             self.close(conn, Flow::Finish);
         }
     }
 
-    /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
-    fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
-        if self.router.owners().next().is_none() || self.users.is_outdated || !conn.doubts.calls.is_empty() {
-            return 0;
+    /// Whether the connection's next commands may skip [`Self::run_command`], because none of its special cases
+    /// applies.
+    #[inline]
+    fn may_run_in_place(&self, conn: &Connection) -> bool {
+        // Only a job tells the owner of earlier attempts, which must not take effect twice.
+        let repeats_writes = !conn.doubts.calls.is_empty();
+        if self.router.owners().next().is_none() || self.users.is_outdated || repeats_writes {
+            return false;
         }
-        if conn.class() != Class::Memory
-            || conn.multi.is_some()
-            || self.pause.is_some()
-            // Otherwise a `SELECT` would be refused, and the next command would run in the wrong database.
-            || self.knows_busy_script()
+
+        // During a busy script a `SELECT` is refused, and the next command would run in the wrong database.
+        let is_restricted = self.pause.is_some() || self.knows_busy_script();
+        let has_special_mode = conn.multi.is_some()
             || conn.reply_mode != ReplyMode::On
             || conn.tracker.is_some()
             || conn.no_touch
-            || conn.is_resp2_subscriber()
-        {
+            || conn.is_resp2_subscriber();
+        conn.class() == Class::Memory && !is_restricted && !has_special_mode
+    }
+
+    /// The hot path: runs memory-class commands straight from the input into the output. Returns the bytes consumed.
+    ///
+    /// All commands of one run belong to the same group, so that one check of its lease covers their replies.
+    fn run_in_place(&mut self, clock: &dyn Clock, conn: &mut Connection, parser: &mut Parser, input: &[u8]) -> usize {
+        if !self.may_run_in_place(conn) {
             return 0;
         }
-        let (mut consumed, mut writes, output_start) = (0, false, conn.output.len());
-        let (mut chosen, mut prefetched) = (None, 0);
+
+        let mut consumed = 0;
+        let mut writes = false;
+        let output_start = conn.output.len();
+        let mut chosen = None;
+        let mut prefetched = 0;
         let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output.len() < OUTPUT_PAUSE_BYTES
@@ -92,20 +118,25 @@ impl Clients {
             && *chosen.get_or_insert(group) == group
             && let Some(owner) = &mut self.router.shards[group].owner
         {
+            // In a pipeline, ask the processor to load the keys of the next commands while this one runs.
             if consumed >= prefetched && request.consumed < rest.len() {
                 prefetched = consumed + owner.values().map_or(0, |values| prefetch(values, conn.db, rest));
             }
-            let (is_quick, start) = (command.is_quick() && request.consumed <= quick_bytes_max, conn.output.len());
+            // Quick commands share one reading of the clock. Their time must be settled before a slow one begins.
+            let is_quick = command.is_quick() && request.consumed <= quick_bytes_max;
+            let start = conn.output.len();
             if !is_quick && self.activity.statistics.has_tallies() {
                 self.activity.statistics.share_time(lap(&mut self.router.time, clock));
             }
             if consumed == 0 {
                 conn.output.reserve(OUTPUT_BYTES_PER_INPUT_BYTE * rest.len().min(1024));
             }
+
             let call = Call { command, args: &request, db: conn.db, now_ms: self.router.time.unix_ms, in_multi: false };
             if !owner.run_in_place(&self.router.time, call, &mut conn.reply()) {
                 break;
             }
+
             let error = error_at(&conn.output, start);
             if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
                 self.activity.statistics.tally(command);
@@ -118,6 +149,7 @@ impl Clients {
             conn.last_command = command.name;
             self.counters.commands += 1;
         }
+
         let Some(group) = chosen.filter(|_| consumed > 0) else { return 0 };
         self.activity.statistics.share_time(lap(&mut self.router.time, clock));
         if self.router.shards[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
@@ -126,11 +158,13 @@ impl Clients {
         // The lease ended meanwhile. Treat the commands like a job whose reply is not confirmed yet.
         *parser = Parser::default();
         conn.pending.stage = Stage::Recorded;
-        (conn.pending.pipeline, conn.pending.group) = (vec![consumed], group);
+        conn.pending.pipeline = vec![consumed];
+        conn.pending.group = group;
+
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, writes, None)));
         let caller = (self.router.settings.node, call);
-        self.router
-            .with_owner(group, |owner, _| owner.reply(caller, Reply::single(conn.output.split_off(output_start))));
+        let reply = Reply::single(conn.output.split_off(output_start));
+        self.router.with_owner(group, |owner, _| owner.reply(caller, reply));
         0
     }
 
@@ -153,6 +187,7 @@ impl Clients {
             self.close(conn, Flow::Abort);
             return 0;
         }
+
         let start = conn.output.len();
         conn.pending.input_bytes = input.len();
         match self.run_command(conn, &request, input.split_at(request.consumed)) {
@@ -164,7 +199,9 @@ impl Clients {
             }
             Err(Stop::Error(text)) => conn.reply().error(text),
         }
-        let began = conn.pending.started_at.filter(|_| !conn.pending.is_blocking()).unwrap_or(self.router.time.now);
+        // The wait of a blocking command does not count as its duration.
+        let now = self.router.time.now;
+        let began = if conn.pending.is_blocking() { now } else { conn.pending.started_at.unwrap_or(now) };
         // Only a read of a near copy is quick and ends here.
         if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
             self.router.time = clock.read();
@@ -175,24 +212,33 @@ impl Clients {
         request.consumed
     }
 
-    /// `input` holds the command's own bytes and the bytes after it.
+    /// Runs one command, or sends it on its way. `input` has the command's own bytes and the bytes after it.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: (&[u8], &[u8])) -> Result<(), Stop> {
         conn.pending.group = FIRST;
-        let command = self.admit(conn, args).inspect_err(|stop| {
-            if let (Stop::Error(_), Some(multi)) = (stop, &mut conn.multi) {
-                multi.failed = true;
+        let command = match self.admit(conn, args) {
+            Ok(command) => command,
+            Err(stop) => {
+                if let (Stop::Error(_), Some(multi)) = (&stop, &mut conn.multi) {
+                    multi.failed = true;
+                }
+                return Err(stop);
             }
-        })?;
+        };
         if conn.queue_in_multi(command, args) {
             conn.pending.stage = Stage::Recorded;
             return Ok(());
         }
         conn.pending.stage = Stage::Admitted(command);
-        if let Some(reply) = conn.pending.blocking.as_mut().and_then(|blocking| blocking.unblocked.take()) {
+
+        // `CLIENT UNBLOCK` has chosen the reply.
+        if let Some(blocking) = &mut conn.pending.blocking
+            && let Some(reply) = blocking.unblocked.take()
+        {
             conn.output.extend_from_slice(&reply);
             return Ok(());
         }
         self.obey_pause(conn, command)?;
+
         let class = match Route::of(command, conn.db, conn) {
             Route::Here => return run_here(self, conn, command, args),
             Route::Both => return flush_all(self, conn, args),
@@ -207,12 +253,25 @@ impl Clients {
             self.counters.near_hits += 1;
             return Ok(());
         }
+        self.send_pipeline(conn, class, command, args, input)
+    }
+
+    /// Sends the command to its owner or its log, together with the following ones that can go the same way.
+    fn send_pipeline(
+        &mut self,
+        conn: &mut Connection,
+        class: Class,
+        command: &Command,
+        args: &[&[u8]],
+        (own_input, later_input): (&[u8], &[u8]),
+    ) -> Result<(), Stop> {
         let mut pipeline = Pipeline::default();
-        pipeline.push(command, args, input.0);
+        pipeline.push(command, args, own_input);
         if command.may_block(args) {
             conn.pending.blocking.get_or_insert_default();
         }
         self.require_leader(conn)?;
+
         if let Some(Blocking { rewritten, .. }) = &conn.pending.blocking {
             if !rewritten.is_empty() {
                 pipeline.commands.clone_from(rewritten);
@@ -220,27 +279,49 @@ impl Clients {
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, lines_of(conn.db, command, args));
             }
-        } else if !conn.pending.travels_alone
-            && conn.reply_mode == ReplyMode::On
-            && (conn.client.mode == Mode::Standalone || self.router.shards[group].owner.is_some())
-        {
-            pipeline.extend(&self.router.layout.map, conn, class, input.1);
+        } else if self.may_extend_pipeline(conn) {
+            pipeline.extend(&self.router.layout.map, conn, class, later_input);
         }
-        (conn.pending.pipeline, conn.pending.slow_commands) = (pipeline.sizes, pipeline.slow_commands);
+        conn.pending.pipeline = mem::take(&mut pipeline.sizes);
+        conn.pending.slow_commands = pipeline.slow_commands;
+
         if pipeline.has_scripts {
-            return self.ask_scripts(conn, class, conn.batch(pipeline.commands)).map(drop);
+            self.ask_scripts(conn, class, conn.batch(pipeline.commands))?;
+            return Ok(());
         }
         let writes = pipeline.writes || class == Class::Durable && self.would_overtake_waiter(conn.db, command, args);
-        conn.pending.may_share = class == Class::Durable
-            && !(pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking())
-            && !(writes && pipeline.reads_fields)
-            && conn.tracker.is_none()
-            && pipeline.commands.len() <= BATCH_BYTES_MAX
-            && (!writes || self.router.shards[group].leader == Some(self.router.settings.node));
-        self.ask(conn, class, conn.batch(pipeline.commands), writes).map(drop)
+        conn.pending.may_share = class == Class::Durable && self.may_share(conn, &pipeline, writes);
+        self.ask(conn, class, conn.batch(pipeline.commands), writes)?;
+        Ok(())
     }
 
-    /// Makes the checks whose failure also fails an open `MULTI`.
+    /// Whether the commands behind the current one may join its batch.
+    fn may_extend_pipeline(&self, conn: &Connection) -> bool {
+        // On the cluster port, each command for another member's slots may need a `MOVED` of its own.
+        let needs_no_redirect =
+            conn.client.mode == Mode::Standalone || self.router.shards[conn.pending.group].owner.is_some();
+        // `CLIENT REPLY` drops replies one by one.
+        let wants_all_replies = conn.reply_mode == ReplyMode::On;
+        !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
+    }
+
+    /// Whether a durable pipeline may share one request with those of other connections. See `sharing`.
+    fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
+        // A long read would delay the others, and a command that blocks ends its batch.
+        let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone || conn.pending.is_blocking();
+        // In a log entry, replies of unknown size could use up the room for the replies of the others.
+        let may_crowd_out_replies = writes && pipeline.reads_fields;
+        // A batch names one tracker, as the author of all its changes.
+        let is_tracked = conn.tracker.is_some();
+        let is_too_large = pipeline.commands.len() > BATCH_BYTES_MAX;
+        // Only a leader shares writes: invariant 3 of `sharing`.
+        let is_forwarded_write =
+            writes && self.router.shards[conn.pending.group].leader != Some(self.router.settings.node);
+
+        !(needs_own_request || may_crowd_out_replies || is_tracked || is_too_large || is_forwarded_write)
+    }
+
+    /// Resolves the command and makes the checks whose failure also fails an open `MULTI`: arity, rights and context.
     fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
         if matches!(args, [name, _, ..] if name.eq_ignore_ascii_case(b"exec")) {
             return Err(conn.abort_multi("wrong number of arguments for 'exec' command"));
@@ -248,12 +329,14 @@ impl Clients {
         let command = Command::resolve(args)?;
         let name = command.name;
         conn.last_command = name;
+
         if self.users.is_outdated && needs_current_users(conn, command, args) {
             self.require_leader(conn)?;
         }
         if let Some(error) = self.authorize(conn, command, args).err().or_else(|| self.busy_error(conn, command)) {
             return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
         }
+
         if conn.multi.is_some() && (command.flags.contains(Flags::NO_MULTI) || asks_users(command, args)) {
             return Err("ERR Command not allowed inside a transaction".into());
         }
@@ -264,6 +347,7 @@ impl Clients {
             let allowed = "(P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET";
             return Err(format!("ERR Can't execute '{name}': only {allowed} are allowed in this context").into());
         }
+
         if conn.client.mode == Mode::Cluster && !conn.pending.withholds_output {
             let slot = slot_of(command, args)?;
             self.redirect(conn, slot, command.is_write())?;
@@ -271,11 +355,12 @@ impl Clients {
         Ok(command)
     }
 
-    /// Answers `MOVED` if another member serves the slot. Without a leader the command is held first.
+    /// Answers `MOVED` if another member serves the slot. Without a leader, the command first waits for one.
     pub(super) fn redirect(&mut self, conn: &mut Connection, slot: Option<u16>, writes: bool) -> Result<(), Stop> {
         let Some(slot) = slot.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
         conn.pending.group = self.router.layout.map.group_of(slot);
         self.require_leader(conn)?;
+
         // Members learn of a new owner at different times, and would send the client back and forth. And only this
         // member can find out whether its earlier attempt has run.
         let must_forward = self.router.layout.is_changing_owner(slot) || !conn.doubts.calls.is_empty();
@@ -291,18 +376,23 @@ impl Clients {
 /// Commands that travel in one batch.
 #[derive(Default)]
 struct Pipeline {
+    /// The requests, in RESP.
     commands: Vec<u8>,
     /// Each command's size in the connection's input.
     sizes: Vec<usize>,
+    /// The number of commands that can take long.
     slow_commands: usize,
     writes: bool,
+    /// Whether a command reads fields of a hash. See [`Sharing::admits_beside_writes`].
     reads_fields: bool,
+    /// Whether a command must not share a request with other connections. See [`Sharing::admits`].
     needs_own_request: bool,
-    /// Then it has nothing else.
+    /// Whether the commands are scripts. Scripts never share a batch with other commands.
     has_scripts: bool,
 }
 
 impl Pipeline {
+    /// Adds a command, which has the bytes `input` in the connection's input.
     fn push(&mut self, command: &Command, args: &[&[u8]], input: &[u8]) {
         // The log has no inline commands.
         if input.starts_with(b"*") {
@@ -318,6 +408,7 @@ impl Pipeline {
         self.has_scripts = command.is_scripting();
     }
 
+    /// Adds the commands at the start of `input` for as long as they go to the same class and group, and fit.
     fn extend(&mut self, map: &SlotMap, conn: &Connection, class: Class, input: &[u8]) {
         let mut parser = Parser::default();
         let mut rest = input.get(..BATCH_BYTES_MAX.saturating_sub(self.commands.len())).unwrap_or(input);
@@ -328,9 +419,9 @@ impl Pipeline {
             && command.is_scripting() == self.has_scripts
             && (conn.pending.group == FIRST || !command.changes_functions())
         {
-            let own;
-            (own, rest) = rest.split_at(request.consumed);
+            let (own, later) = rest.split_at(request.consumed);
             self.push(command, &request, own);
+            rest = later;
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The client's side of the durable class: results from the log, and blocking commands.
 //!
 //! The log never blocks. A pop that finds nothing waits here and is proposed again when its key becomes ready. Only the
-//! oldest waiter of a line is signalled, and it signals the next when it leaves, so a push costs few log entries
+//! oldest waiter for a key is signalled, and it signals the next when it leaves, so a push costs few log entries
 //! however many clients wait.
 
 use std::mem;
@@ -24,8 +24,8 @@ impl Clients {
         batch: Batch,
         writes: bool,
     ) -> Result<Reply, Stop> {
-        let (stream_node_entries, has_blocked) =
-            (self.router.settings.tuning.stream_node_entries, conn.pending.has_blocked());
+        let stream_node_entries = self.router.settings.tuning.stream_node_entries;
+        let has_blocked = conn.pending.has_blocked();
         let batch = Batch { stream_node_entries, has_blocked, ..batch };
         match (class, writes) {
             (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
@@ -39,10 +39,13 @@ impl Clients {
     }
 
     pub(crate) fn on_durable_result(&mut self, request: u64, result: DurableResult) {
-        let results = self.sharing.split(&mut self.router, (request, result), |call| self.calls.contains_key(&call));
-        results.into_iter().for_each(|(call, result)| self.complete_durable_call(call, result));
+        let results = self.sharing.split(&mut self.router, request, result, |call| self.calls.contains_key(&call));
+        for (call, result) in results {
+            self.complete_durable_call(call, result);
+        }
     }
 
+    /// Converts a result of the log into a [`Reply`], and gives it to the connection that waits for it.
     fn complete_durable_call(&mut self, call: u64, result: DurableResult) {
         self.with_caller(call, |clients, conn| {
             let reply = match result {
@@ -75,17 +78,22 @@ impl Clients {
         self.tracking.on_durable_changes(keys);
     }
 
+    /// Tells trackers and blocked commands that a snapshot may have changed any durable key.
     pub(crate) fn on_durable_installed(&mut self) {
         self.tracking.on_changes(Changes { all: true, ..Changes::default() });
         self.on_durable_ready(None);
     }
 
+    /// Signals the commands that are blocked at `keys`, or all of them for `None`.
     pub(crate) fn on_durable_ready(&mut self, keys: Option<Vec<Key>>) {
         let Some(keys) = keys else { return self.signal(self.durable_waiters.all()) };
         self.signal_first(keys.iter().flat_map(|key| self.durable_waiters.lines(key)).collect());
     }
 
-    /// In Redis, a blocked pop is served before the next command. A read must go through the log to stay behind it.
+    /// Whether a blocked pop for one of the command's keys is on its way through the log.
+    ///
+    /// In Redis, a blocked pop is served before the next command. A read must then go through the log to stay behind
+    /// it.
     pub(super) fn would_overtake_waiter(&self, db: u8, command: &Command, args: &[&[u8]]) -> bool {
         let waiters = &self.durable_waiters;
         let keys = command.keys(args).take_while(|_| !waiters.is_empty());
@@ -98,6 +106,7 @@ impl Clients {
         self.signal(lines.iter().filter_map(|line| self.durable_waiters.first(line)).collect());
     }
 
+    /// Makes these blocked commands try again.
     fn signal(&mut self, waiters: Vec<ConnectionId>) {
         for id in waiters {
             self.with_connection(id, |clients, conn| {
@@ -128,10 +137,12 @@ impl Clients {
         }
     }
 
+    /// Blocks a command whose attempt has found nothing, unless a key became ready meanwhile.
     fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
         let blocking = conn.pending.blocking.get_or_insert_default();
         blocking.has_blocked = true;
-        if mem::take(&mut blocking.signalled) {
+        if blocking.signalled {
+            blocking.signalled = false;
             return self.retry_call(conn);
         }
         self.end_call(conn);

@@ -1,4 +1,4 @@
-//! The user that a connection acts as.
+//! The user that a connection acts as, with the answers that every command needs computed once. `access` uses it.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use crate::{Command, Flags};
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
     pub(super) user: Arc<User>,
-    /// The client has shown a password or a certificate.
+    /// Whether the client has shown a password or a certificate.
     pub(super) proven: bool,
-    /// No command needs a check, except those that manage users.
+    /// Whether all commands are allowed without a check, except those that manage users.
     pub(super) unrestricted: bool,
     may_manage_users: bool,
 }
@@ -46,12 +46,12 @@ impl Login {
         self.unrestricted || self.user.rules.get().covers_key(key)
     }
 
-    /// `None` if no command of a script needs a check.
+    /// The user's rules for the owner that runs its scripts. `None` if no command needs a check.
     pub(super) fn packed_rules(&self) -> Option<PackedRules> {
         (!self.unrestricted).then(|| self.user.rules.get().pack())
     }
 
-    /// Returns `None` if the login is no longer valid in the new table.
+    /// The same login in a new user table, or `None` if it is no longer valid there.
     pub(super) fn renewed(&self, users: &Users) -> Option<Self> {
         let user = users.by_name.get(&self.user.name)?;
         let proven = self.proven && user.enabled && user.generation == self.user.generation;

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! 1. A buffer never makes a write fail. If nothing can be evicted, connections are closed instead.
-//! 2. The connection that holds the most is closed first. An idle one holds nothing.
+//! 2. The connection with the largest buffers is closed first. An idle one has none.
 //! 3. What waits in a link belongs to no connection, so large jobs and replies wait until the link has room.
 
 use bytes::BytesMut;
@@ -29,7 +29,8 @@ impl Clients {
         MemoryUsage { values, clients: self.client_bytes, links: self.router.link_bytes }
     }
 
-    /// Follows everything that can take memory. No connection may be borrowed. Returns whether the limit was exceeded.
+    /// Enforces `maxmemory`, and returns whether it was exceeded. Call it after everything that can take memory, while
+    /// no connection is borrowed.
     #[inline]
     pub(crate) fn limit_memory(&mut self) -> bool {
         let is_exceeded =
@@ -40,9 +41,10 @@ impl Clients {
         is_exceeded
     }
 
-    /// What the connections may hold together.
+    /// The bytes that the connections may use together. If the policy `can_evict`, some values count as free.
     fn room_for_clients(&self, can_evict: bool) -> u64 {
-        let (limit, MemoryUsage { values, links, .. }) = (self.router.settings.maxmemory, self.memory_usage());
+        let limit = self.router.settings.maxmemory;
+        let MemoryUsage { values, links, .. } = self.memory_usage();
         let kept = if can_evict { values.min(limit - limit / EVICTED_PART) } else { values };
         limit.saturating_sub(kept + links).max(limit / RESERVED_PART).max(CLIENT_BYTES_MIN)
     }
@@ -51,14 +53,16 @@ impl Clients {
     fn free_memory(&mut self) {
         // Closing comes first, so that nothing is evicted for a connection that is too large anyway.
         self.close_largest(self.room_for_clients(self.router.settings.policy.evicts()));
-        if self.memory_usage().total() > self.router.settings.maxmemory
-            && !self.router.evict_for_buffers(self.client_bytes)
-        {
+        if self.memory_usage().total() <= self.router.settings.maxmemory {
+            return;
+        }
+        let has_room = self.router.evict_for_buffers(self.client_bytes);
+        if !has_room {
             self.close_largest(self.room_for_clients(false));
         }
     }
 
-    /// O(connections) for each one that it closes.
+    /// Closes connections, largest first, until the rest use at most `bytes_max`. O(connections) for each one.
     fn close_largest(&mut self, bytes_max: u64) {
         while self.client_bytes > bytes_max {
             let holders = self.connections.values().flatten().filter(|conn| conn.counted_bytes > 0);
@@ -81,14 +85,14 @@ impl Connection {
         self.counted_bytes = bytes;
     }
 
-    /// A running command is about to free its request. Without this discount, a publisher would be closed before the
-    /// subscribers that its message has filled.
+    /// The size by which connections are chosen for closing. A running command is about to free its request. Without a
+    /// discount for that, a publisher would be closed before the subscribers that its message has filled.
     fn blame(&self) -> u64 {
         let is_running = !self.progress.is_ready() && !self.is_blocked();
         if is_running { self.counted_bytes / 8 } else { self.counted_bytes }
     }
 
-    /// O(1). It counts what is allocated, not what is filled.
+    /// The memory of the connection's buffers: what is allocated, not what is filled. O(1).
     #[inline]
     pub(super) fn held_bytes(&self) -> usize {
         let input = self.input_capacity + self.parser.held_bytes();
@@ -102,7 +106,9 @@ impl Connection {
     /// Gives back the part of the input buffer that the commands have left.
     pub(super) fn trim_input(&mut self) {
         if self.input.is_empty() {
-            (self.input, self.input_capacity, self.parser) = (BytesMut::new(), 0, Parser::default());
+            self.input = BytesMut::new();
+            self.input_capacity = 0;
+            self.parser = Parser::default();
         } else if self.input.len() < self.input_capacity / 4 {
             self.input = BytesMut::from(&*self.input);
             self.input_capacity = self.input.capacity();
@@ -114,7 +120,9 @@ impl Connection {
         self.input.clear();
         self.trim_input();
         self.unwatch();
-        (self.output, self.unsent_bytes, self.multi) = (Vec::new(), 0, None);
+        self.output = Vec::new();
+        self.unsent_bytes = 0;
+        self.multi = None;
     }
 }
 

@@ -8,8 +8,11 @@
 //!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
 //! ```
 //!
-//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs, so a change of
-//! owner loses nothing but the values. Read `progress`, `dispatch` and `calls` first.
+//! A connection's state stays at the member that accepted it. The *owner*, the leader that has a group's values of the
+//! memory class, sees only self-contained *jobs*. So a change of owner loses nothing but the values.
+//!
+//! A command that cannot be answered at once makes a *call* to an owner, the log or the user table, and waits for it.
+//! `Server` drives [`Clients`]. Read `progress`, `dispatch` and `calls` first.
 
 mod access;
 mod activity;
@@ -53,7 +56,7 @@ use crate::model::waiters::Waiters;
 /// All connections of one member.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// It is held here, so that a command reaches a local owner with a plain call.
+    /// The way to the owners. It is a field here, so that a command reaches a local owner with a plain call.
     pub(crate) router: Router,
     pub(crate) counters: Counters,
     pub(crate) rejected_connections: u64,
@@ -62,10 +65,14 @@ pub(crate) struct Clients {
     connections: BTreeMap<ConnectionId, Option<Box<Connection>>>,
     /// See [`MemoryUsage::clients`](crate::server::MemoryUsage::clients).
     client_bytes: u64,
+    /// The connections whose call has ended. [`Self::resume`] dispatches them.
     runnable: VecDeque<ConnectionId>,
+    /// The connection that waits for each call, by the call's number.
     calls: BTreeMap<u64, ConnectionId>,
     sharing: Sharing,
+    /// The blocking commands of the durable class, by the keys that they wait for.
     durable_waiters: Waiters<ConnectionId>,
+    /// Set during `CLIENT PAUSE`.
     pause: Option<Pause>,
 
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
@@ -128,13 +135,15 @@ impl Clients {
         id
     }
 
+    /// Adds `bytes` to the connection's input, and runs the commands that are complete.
     pub(crate) fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
         self.counters.input_bytes += bytes.len() as u64;
         self.with_connection(id, |clients, conn| {
             // A pipeline may follow `AUTH`. Reading pauses while the password is checked.
             let is_anonymous = conn.login.is_none() && conn.progress.is_ready();
             let bytes_max = if is_anonymous { ANONYMOUS_BYTES_MAX } else { INPUT_BYTES_MAX };
-            if conn.input.len() + conn.multi.as_ref().map_or(0, |multi| multi.bytes) > bytes_max {
+            let queued_bytes = conn.multi.as_ref().map_or(0, |multi| multi.bytes);
+            if conn.input.len() + queued_bytes > bytes_max {
                 clients.counters.overflows += 1;
                 clients.close(conn, Flow::Abort);
             } else if conn.is_open() {
@@ -146,12 +155,15 @@ impl Clients {
         });
     }
 
+    /// Moves the connection's output into `buffer` if that is empty, and returns what the embedder must do next.
     pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
-        if conn.flow != Flow::Abort && (!buffer.is_empty() || conn.pending.withholds_output) {
+        let must_keep_output = !buffer.is_empty() || conn.pending.withholds_output;
+        if conn.flow != Flow::Abort && must_keep_output {
             return open;
         }
+
         *buffer = mem::take(&mut conn.output);
         self.counters.output_bytes += buffer.len() as u64;
         conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() };
@@ -172,7 +184,9 @@ impl Clients {
 
     pub(crate) fn disconnect(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| clients.close(conn, Flow::Abort));
-        self.client_bytes -= self.connections.remove(&id).flatten().map_or(0, |conn| conn.counted_bytes);
+        if let Some(Some(conn)) = self.connections.remove(&id) {
+            self.client_bytes -= conn.counted_bytes;
+        }
     }
 
     /// Dispatches the connections whose calls have ended. Returns whether there were any.
@@ -219,7 +233,7 @@ impl Clients {
         self.assignments.adopt(&mut self.router, assignment);
     }
 
-    /// Follows the opening of a link.
+    /// Sends all values of `CONFIG SET` over all links. Call it when a link has opened.
     pub(crate) fn spread_assignments(&mut self) {
         self.assignments.spread_all(&mut self.router);
     }
@@ -240,6 +254,7 @@ impl Clients {
         self.durable_waiters.next_deadline().min(self.sharing.next_deadline())
     }
 
+    /// Sends the shared durable requests that are due.
     pub(crate) fn send_shared(&mut self) {
         self.sharing.send_due(&mut self.router);
     }
@@ -254,6 +269,7 @@ impl Clients {
         self.scripts.expire_notices(self.router.time.now);
     }
 
+    /// Does the periodic work: expiry of near copies and trackers, figures, and the time limits of calls.
     pub(crate) fn tick(&mut self) {
         self.copies.tick(self.router.time.now);
         self.figures.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
@@ -272,23 +288,31 @@ impl Clients {
 
     pub(crate) fn check_invariants(&self) {
         assert!(self.runnable.is_empty(), "a connection could run, but nothing will dispatch it");
-        let (mut bytes, mut calls, mut subscribers) = (0, BTreeMap::new(), BTreeMap::<_, BTreeSet<_>>::new());
+
+        let mut bytes = 0;
+        let mut calls = BTreeMap::new();
+        let mut subscribers = BTreeMap::<_, BTreeSet<_>>::new();
         for (id, conn) in &self.connections {
             let conn = conn.as_deref().expect("no connection is borrowed between steps");
             assert_eq!(conn.counted_bytes, conn.held_bytes() as u64, "the buffers of {id:?} are miscounted");
             bytes += conn.counted_bytes;
-            calls.extend(conn.progress.call().map(|call| (call, *id)));
+            if let Some(call) = conn.progress.call() {
+                calls.insert(call, *id);
+            }
             if let Progress::AwaitsElement(_) = conn.progress {
                 assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no line");
             }
             let Subscriptions { channels, patterns, shards, .. } = &conn.subscriptions;
             for (kind, names) in [(Kind::Channel, channels), (Kind::Pattern, patterns), (Kind::Shard, shards)] {
-                names.iter().for_each(|name| _ = subscribers.entry((kind, name.clone())).or_default().insert(*id));
+                for name in names {
+                    subscribers.entry((kind, name.clone())).or_default().insert(*id);
+                }
             }
         }
         assert_eq!(self.client_bytes, bytes, "the memory of the connections is miscounted");
         assert_eq!(self.calls, calls, "the table of calls differs from the connections");
         assert_eq!(self.subscribers, subscribers, "the table of subscribers differs from the connections");
+
         let connection = |id| self.connections.get(&id)?.as_deref();
         self.durable_waiters.check_invariants();
         for id in self.durable_waiters.all() {
@@ -313,6 +337,8 @@ impl Clients {
         self.router.effects.push(Effect::Wake(conn.id));
     }
 
+    /// Takes a connection out of the table while `work` runs, so that `work` can change both. Does nothing if the
+    /// connection is gone or already taken out.
     fn with_connection(&mut self, id: ConnectionId, work: impl FnOnce(&mut Self, &mut Connection)) {
         let Some(mut conn) = self.connections.get_mut(&id).and_then(Option::take) else { return };
         work(self, &mut conn);
@@ -326,7 +352,7 @@ impl Clients {
     }
 }
 
-/// Redis' default `client-query-buffer-limit`. Commands queued by `MULTI` count too.
+/// The limit on unprocessed input: Redis' default `client-query-buffer-limit`. Commands queued by `MULTI` count too.
 const INPUT_BYTES_MAX: usize = 1 << 30;
 /// The unprocessed input of a client that has not logged in.
 const ANONYMOUS_BYTES_MAX: usize = 192 << 10;

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
-//!                               ▼    Loan                  Recall             Returned
-//! owner  ───────────────────────┴─────┴──── a write arrives ──┴───── held ───────┴─▶ the write runs
+//!                               ▼  NearCopy                Recall             Returned
+//! owner  ───────────────────────┴─────┴──── a write arrives ──┴──── it waits ────┴─▶ the write runs
 //! ```
 //! A copy is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), so short that nobody
 //! needs to detect a failure: if a member does not answer a recall, the owner waits until the copy has expired.
@@ -25,11 +25,11 @@ use crate::memory::router::Router;
 use crate::model::hash::Hasher;
 use crate::{Batch, Command, Protocol, encode_request};
 
-/// The copies that this member holds.
+/// The near copies that this member has borrowed.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
-    /// Recalled and replaced copies count until the next tick.
+    /// The size of all copies. Recalled and replaced ones count until the next tick.
     bytes: usize,
     /// For each bucket, the hash of its most frequent request in this tick and its lead over the others.
     heat: Vec<(u64, u8)>,
@@ -42,7 +42,7 @@ struct NearCopy {
     read: Batch,
     reply: Vec<u8>,
     until: Nanos,
-    /// From this time on, reads count towards a new loan.
+    /// From this time on, reads count towards a renewal.
     renew_at: Nanos,
 }
 
@@ -55,32 +55,43 @@ impl Copies {
         command: &Command,
         args: &[&[u8]],
     ) -> bool {
-        let (group, now) = (conn.pending.group, router.time.now);
-        // A tracking client has its own copy, and the owner must see its read. A loan counts as a use.
+        let group = conn.pending.group;
+        let now = router.time.now;
+        // A tracking client has its own copy, and the owner must see its read. Lending counts as a use of the key.
         let is_useful = router.shards[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
-        let Some(key) = lendable_key(command, args).filter(|_| is_useful && router.settings.copy_life > Nanos::ZERO)
-        else {
+        if !is_useful || router.settings.copy_life == Nanos::ZERO {
             return false;
-        };
+        }
+        let Some(key) = lendable_key(command, args) else { return false };
+
         self.request.clear();
         encode_request(args, &mut self.request);
         let wanted = (u32::from(conn.db), conn.protocol == Protocol::Resp3, &*self.request);
         let fits =
             |NearCopy { read, until, .. }: &&NearCopy| now < *until && (read.db, read.resp3, &*read.commands) == wanted;
         let copy = self.by_key.get(key).into_iter().flatten().find(fits);
-        let renew_at = copy.inspect(|copy| conn.reply().raw(&copy.reply)).map(|copy| copy.renew_at);
-        if renew_at.is_none_or(|at| at <= now) && self.becomes_hot(Hasher(router.settings.seed)) {
+        if let Some(copy) = copy {
+            conn.reply().raw(&copy.reply);
+        }
+        let is_answered = copy.is_some();
+        let needs_copy = copy.is_none_or(|copy| copy.renew_at <= now);
+
+        if needs_copy && self.becomes_hot(Hasher(router.settings.seed)) {
             let read = conn.batch(self.request.clone());
             // One renewal is enough, however many reads arrive before its answer.
-            let renewed = self.by_key.get_mut(key).into_iter().flatten().filter(|copy| copy.read == read);
-            renewed.for_each(|copy| copy.renew_at = Nanos::MAX);
+            for copy in self.by_key.get_mut(key).into_iter().flatten() {
+                if copy.read == read {
+                    copy.renew_at = Nanos::MAX;
+                }
+            }
             if router.reachable_leader(group).is_some() {
                 router.send_to_owner(group, ToOwner::Borrow(Loan { read, asked_at_ns: now.0, ..Loan::default() }));
             }
         }
-        renew_at.is_some()
+        is_answered
     }
 
+    /// Keeps the copy that the owner has sent, if there is room.
     pub(super) fn insert(&mut self, loan: Loan, drift_ppm: u32) {
         let Loan { mut read, asked_at_ns, key, reply, life_ns } = loan;
         if self.bytes >= COPIES_BYTES_MAX {
@@ -88,7 +99,9 @@ impl Copies {
         }
         // One clock may be slow while the other is fast.
         let life_ns = life_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
-        let [renew_at, until] = [life_ns / 2, life_ns].map(|ns| Nanos(asked_at_ns.saturating_add(ns)));
+        let renew_at = Nanos(asked_at_ns.saturating_add(life_ns / 2));
+        let until = Nanos(asked_at_ns.saturating_add(life_ns));
+
         // Copied, so that the request does not keep the link's buffer alive.
         read.commands = Bytes::copy_from_slice(&read.commands);
         let copies = self.by_key.entry(key).or_default();
@@ -121,12 +134,13 @@ impl Copies {
             *lead -= 1;
             return false;
         }
-        (*leader, *lead) = (hash, (*lead + 1) % HOT_READS);
+        *leader = hash;
+        *lead = (*lead + 1) % HOT_READS;
         *lead == 0
     }
 }
 
-/// Covers the key and the request.
+/// What a copy costs in addition to its reply: the key and the request.
 const COPY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
 const COPIES_BYTES_MAX: usize = 16 << 20;
 const COPIES_PER_KEY_MAX: usize = 32;

@@ -1,4 +1,6 @@
-//! The state of a connection's first unanswered command.
+//! The state of a connection's first unanswered command: what it waits for, and what it keeps between attempts.
+//!
+//! A handler that has to wait starts a *call* and returns [`Stop::Wait`]. `calls` has the transitions.
 //!
 //! ```text
 //!           ┌─ a handler starts a call ─▶ any other state ─┐
@@ -19,10 +21,11 @@ pub(crate) enum Progress {
     /// Nothing: it is running or about to, or there is no command.
     #[default]
     Ready,
-    /// A reachable leader, or news about slots. Nothing has been sent.
+    /// A reachable leader, or an update about slots. Nothing has been sent.
     AwaitsLeader(u64),
     /// Room in the link to the owner. Nothing has been sent, but the wait is part of normal service.
     AwaitsLink(u64),
+    /// The reply of the group's owner.
     AtOwner(Sent),
     /// A group's log, or the embedder for a commit across stores.
     InLog(Sent),
@@ -39,19 +42,20 @@ pub(crate) enum Progress {
 pub(crate) struct Sent {
     pub(super) call: u64,
     pub(super) writes: bool,
-    /// The size of their copy.
+    /// The bytes of commands and watched keys that were copied into the request.
     pub(super) bytes: usize,
 }
 
-/// What that command keeps from one attempt to the next.
+/// What a connection's current command keeps from one attempt to the next.
 #[derive(Debug, Default)]
 pub(crate) struct PendingCommand {
-    /// Where the call goes.
+    /// The group that the call goes to.
     pub(super) group: GroupId,
     /// For each group that has given one of `replies`, its term at that time.
     pub(super) epochs: BTreeMap<GroupId, u64>,
-    /// The server's count of slot updates when the last call began, and when one began that went to the wrong group.
+    /// The router's count of slot updates when the last call began.
     pub(super) routed_at: u64,
+    /// The same count for a call that the group has turned away. The command waits until the count changes.
     pub(super) misrouted_at: Option<u64>,
     /// The generation of the map for which `replies` were gathered, if they depend on it.
     pub(super) generation: Option<u64>,
@@ -61,43 +65,49 @@ pub(crate) struct PendingCommand {
     pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
     /// Set while the command asks one of several groups.
     one_of_several: Option<(Class, GroupId)>,
+    /// The result of the call to the user table.
     pub(super) from_users: Option<UserResult>,
+    /// When the first call began.
     pub(super) started_at: Option<Nanos>,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
     pub(super) held_since: Option<Nanos>,
-    /// The hold limit has passed.
+    /// Whether the command has waited for too long, so that its next attempt is refused.
     pub(super) overdue: bool,
-    /// This write, or a part of it, may have run.
+    /// Whether this write, or a part of it, may have run.
     pub(super) in_doubt: bool,
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,
     pub(super) stage: Stage,
-    /// For `CLIENT LIST`: a connection does not hold its input while it runs a command.
+    /// The size of the input, for `CLIENT LIST`. The buffer is taken out of a connection while it runs a command.
     pub(super) input_bytes: usize,
-    /// The commands in `pipeline` that can take long.
+    /// The number of commands in `pipeline` that can take long.
     pub(super) slow_commands: usize,
-    /// The command can do without the result and waits only briefly.
+    /// Whether the command can do without the result, and so waits only briefly.
     pub(super) optional: bool,
-    /// The command must not share a batch with the following ones.
+    /// Whether the command must not share a batch with the following ones.
     pub(super) travels_alone: bool,
-    /// The next request to the log may be joined with those of other connections.
+    /// Whether the next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
+    /// Whether the reply is written, but must not leave until the owners have confirmed the command's messages.
     pub(super) withholds_output: bool,
     /// Published messages that follow the reply, because the command may have caused them.
     pub(super) messages: Vec<u8>,
-    /// It has gone to the embedder. It keeps that plan even if slots move.
+    /// Whether the command has gone to the embedder as a commit. It keeps that plan even if slots move.
     pub(super) is_commit: bool,
+    /// Set if the command's batch has scripts.
     pub(super) script: Option<Box<Attempts>>,
+    /// What those scripts have done. It is recorded after the command itself.
     pub(super) reports: Vec<Report>,
 }
 
+/// The state of a command that waits when it finds nothing, such as `BLPOP`.
 #[derive(Debug, Default)]
 pub(crate) struct Blocking {
-    /// An attempt has found nothing.
+    /// Whether an attempt has found nothing.
     pub(super) has_blocked: bool,
     /// The request that the command has chosen for its later attempts, or empty.
     pub(super) rewritten: Vec<u8>,
-    /// Something has changed during the attempt in flight. If that finds nothing, the next one follows at once.
+    /// Whether something has changed during the attempt in flight. If that finds nothing, the next one follows at once.
     pub(super) signalled: bool,
     /// The reply that `CLIENT UNBLOCK` has chosen.
     pub(super) unblocked: Option<Bytes>,
@@ -106,11 +116,12 @@ pub(crate) struct Blocking {
 /// How far a command has come at its client's member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Stage {
-    /// An error now is a rejection.
+    /// The command is not checked yet. An error now counts as a rejection.
     #[default]
     Received,
+    /// The command has passed its checks. It is recorded in the statistics when it has its reply.
     Admitted(&'static Command),
-    /// It was recorded already, or `EXEC` will do that.
+    /// The command is in the statistics already, or `EXEC` will put it there.
     Recorded,
 }
 
@@ -119,25 +130,30 @@ pub(crate) enum Stage {
 pub(crate) struct Attempts {
     pub(super) class: Class,
     pub(super) group: GroupId,
+    /// The number of the first call, which names the command in all attempts.
     pub(super) serial: u64,
     pub(super) began_ms: u64,
+    /// Whether the owner has asked for the sources of the scripts.
     pub(super) sends_sources: bool,
+    /// Whether an owner has reported one of the scripts as busy.
     pub(super) was_busy: bool,
-    /// The owner has said so during a pause.
+    /// Whether the owner has said, during `CLIENT PAUSE WRITE`, that a script may write.
     pub(super) may_write: bool,
 }
 
 /// Writes whose owner's term ended before they were answered. They run again unless their effects have survived.
 #[derive(Debug, Default)]
 pub(crate) struct Doubts {
+    /// The calls that carried the writes. The next owner knows whether they have run.
     pub(super) calls: Vec<u64>,
     /// At most this many of the next commands were in those calls.
-    pub(super) commands: usize,
+    commands: usize,
 }
 
 /// Why a handler has not written a reply.
 #[derive(Debug)]
 pub(crate) enum Stop {
+    /// The handler has started a call, or closed the connection.
     Wait,
     /// The text for the client, without the leading `-`.
     Error(Vec<u8>),
@@ -166,6 +182,26 @@ impl Progress {
     }
 }
 
+impl Doubts {
+    /// A blocked command can outlive any number of owners, so only this many calls are kept.
+    const CALLS_MAX: usize = 16;
+
+    /// Records a call with this many commands that will get no reply.
+    pub(super) fn add(&mut self, call: u64, commands: usize) {
+        self.calls.push(call);
+        self.calls.drain(..self.calls.len().saturating_sub(Self::CALLS_MAX));
+        self.commands = self.commands.max(commands);
+    }
+
+    /// Forgets the calls once all their commands have been answered.
+    pub(super) fn on_command_finished(&mut self) {
+        self.commands = self.commands.saturating_sub(1);
+        if self.commands == 0 {
+            self.calls.clear();
+        }
+    }
+}
+
 impl Sent {
     pub(super) fn new(call: u64, writes: bool, batch: Option<&Batch>) -> Self {
         let size =
@@ -187,15 +223,19 @@ impl PendingCommand {
 
     /// Drops the replies of several groups if slots have moved between them.
     pub(super) fn check_generation(&mut self, current: u64) {
-        if self.generation.take_if(|generation| *generation != current).is_some() {
-            (self.replies, self.one_of_several) = (Vec::new(), None);
+        if self.generation.is_some_and(|generation| generation != current) {
+            self.generation = None;
+            self.replies = Vec::new();
+            self.one_of_several = None;
         }
     }
 
+    /// The group that the command is asking, if it asks several in this class.
     pub(super) fn selected(&self, class: Class) -> Option<GroupId> {
         self.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
     }
 
+    /// The result of the request that the command is making in this class, if it has arrived.
     pub(super) fn reply(&self, class: Class) -> Option<&Reply> {
         self.replies
             .iter()
@@ -203,9 +243,12 @@ impl PendingCommand {
             .map(|(.., reply)| reply)
     }
 
-    /// A pause counts against no time limit.
+    /// Restarts the time limits after `CLIENT PAUSE`, which counts against none of them but a blocking command's own.
     pub(super) fn forget_wait(&mut self) {
-        (self.started_at, self.held_since) = (self.started_at.filter(|_| self.is_blocking()), None);
+        if !self.is_blocking() {
+            self.started_at = None;
+        }
+        self.held_since = None;
     }
 
     pub(super) fn is_blocking(&self) -> bool {
@@ -222,9 +265,11 @@ impl PendingCommand {
         }
     }
 
+    /// Replaces a blocking command with `request` for its later attempts. An empty one changes nothing.
     pub(super) fn rewrite(&mut self, request: &[u8]) {
         if let Some(blocking) = self.blocking.as_mut().filter(|_| !request.is_empty()) {
-            (blocking.rewritten, blocking.has_blocked) = (request.to_vec(), true);
+            blocking.rewritten = request.to_vec();
+            blocking.has_blocked = true;
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::memory::router::{CLOSE_AFTER, Node};
 use crate::model::keyspace;
 
 impl Clients {
+    /// Runs a command of the `SUBSCRIBE` or `UNSUBSCRIBE` families. Without `names`, it concerns all of this `kind`.
     pub(super) fn change_subscriptions(
         &mut self,
         conn: &mut Connection,
@@ -27,6 +28,7 @@ impl Clients {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
+        // The handler runs again after each owner's answer, and must not confirm twice.
         if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
             if names.is_empty() {
@@ -40,6 +42,7 @@ impl Clients {
                 confirm(conn, command, kind, Some(&name));
             }
         }
+        // Inside a transaction no handler waits.
         if conn.multi.is_some() {
             return Ok(());
         }
@@ -61,6 +64,7 @@ impl Clients {
         }
     }
 
+    /// Writes a message to all its subscribers on this member.
     pub(super) fn deliver(&mut self, publication: &Publication) {
         let topics = matching(&self.subscribers, publication);
         let audience: Vec<_> =
@@ -83,17 +87,22 @@ impl Clients {
                 clients.counters.overflows += 1;
                 return clients.close(conn, Flow::Abort);
             }
-            clients.router.effects.extend(conn.output.is_empty().then_some(Effect::Wake(id)));
+            if conn.output.is_empty() {
+                clients.router.effects.push(Effect::Wake(id));
+            }
             write(conn);
         });
         self.limit_memory();
     }
 
-    /// Every member applies the log, so each gives the events of the durable class to its own subscribers.
+    /// Publishes keyspace events of the durable class. Every member applies the log, so each tells only its own
+    /// subscribers.
     pub(super) fn on_durable_notices(&mut self, notices: Vec<keyspace::Notice>) {
-        if !self.subscribers.is_empty() {
-            publications(notices, self.router.settings.keyspace_events)
-                .for_each(|publication| self.deliver(&publication));
+        if self.subscribers.is_empty() {
+            return;
+        }
+        for publication in publications(notices, self.router.settings.keyspace_events) {
+            self.deliver(&publication);
         }
     }
 
@@ -104,13 +113,17 @@ impl Clients {
             return;
         };
         let new = format!("{host} {port}");
-        if let Some(old) = self.announced_master.replace(new.clone()).filter(|old| *old != new) {
+        let old = self.announced_master.replace(new.clone());
+        if let Some(old) = old
+            && old != new
+        {
             let payload = format!("{SENTINEL_SERVICE} {old} {new}").into();
             self.deliver(&Publication { sharded: false, channel: "+switch-master".into(), payload });
         }
     }
 
-    /// The other members may have a new owner, which knows nothing of this member's subscribers.
+    /// Closes the subscribers after a long silence of group 0's owner. The other members may have a new owner, which
+    /// knows nothing of them, and so they would miss messages without noticing.
     pub(crate) fn check_contact(&mut self) {
         if self.router.time.now.since(self.contact_at) >= CLOSE_AFTER {
             self.close_subscribers();
@@ -130,21 +143,29 @@ impl Clients {
     }
 
     fn set_subscription(&mut self, conn: &mut Connection, topic: Topic, subscribed: bool) {
-        let (names, ids) = (conn.subscriptions.of(topic.0), self.subscribers.entry(topic.clone()).or_default());
+        let names = conn.subscriptions.of(topic.0);
+        let ids = self.subscribers.entry(topic.clone()).or_default();
         let bytes = topic.1.len() + SUBSCRIPTION_BYTES;
         if subscribed {
             names.insert(topic.1.clone());
-            conn.subscriptions.bytes += if ids.insert(conn.id) { bytes } else { 0 };
+            if ids.insert(conn.id) {
+                conn.subscriptions.bytes += bytes;
+            }
         } else {
             names.remove(&topic.1);
-            conn.subscriptions.bytes -= if ids.remove(&conn.id) { bytes } else { 0 };
+            if ids.remove(&conn.id) {
+                conn.subscriptions.bytes -= bytes;
+            }
         }
         if ids.is_empty() {
             self.subscribers.remove(&topic);
         }
-        self.router.groups().for_each(|group| self.register(group, topic.clone()));
+        for group in self.router.groups() {
+            self.register(group, topic.clone());
+        }
     }
 
+    /// Tells the group's owner how many of this member's connections subscribe to `topic`.
     fn register(&mut self, group: GroupId, topic: Topic) {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
         self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));
@@ -171,7 +192,9 @@ fn write_message(conn: &mut Connection, (kind, name): &Topic, Publication { chan
     let must_wait = is_writing || !conn.pending.messages.is_empty();
     let mut out = Writer::new(if must_wait { &mut conn.pending.messages } else { &mut conn.output }, conn.protocol);
     out.push(parts.len());
-    parts.iter().for_each(|part| out.bulk(part));
+    for part in parts {
+        out.bulk(part);
+    }
 }
 
 /// The nodes of the trees that list a subscription at the connection, its member and the owner.

@@ -10,17 +10,19 @@ use crate::{Class, Command, parse_int, slot};
 /// Where a command runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// At the member that holds the connection.
+    /// At the member that has the connection.
     Here,
     /// At the owner or through the log.
     To(Class),
-    /// `FLUSHALL`.
+    /// In both classes: `FLUSHALL`.
     Both,
 }
 
 impl Route {
+    /// The route of a command in database `db`.
     pub(super) fn of(command: &Command, db: u8, conn: &Connection) -> Self {
-        let (class, mode) = (conn.classes.of(db), conn.client.mode);
+        let class = conn.classes.of(db);
+        let mode = conn.client.mode;
         match command.name {
             // The cluster port shows only one database, so it must not delete keys of the other class.
             "flushall"
@@ -52,7 +54,7 @@ pub(super) fn locate(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result
     if map.is_initial() { Ok(FIRST) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST)) }
 }
 
-/// Returns `None` for a command that can run in any group.
+/// The group of all the command's keys, or `None` if it can run in any group. Fails if it needs several.
 pub(super) fn group_of_keys(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<Option<GroupId>, &'static str> {
     match args {
         // Its cursor must show whether slots have moved.

@@ -1,4 +1,5 @@
-//! The client's side of scripts.
+//! The part of scripts at the client's member: it sends them to the owner as jobs, and repeats a job until its outcome
+//! is known. The owner runs them, in both classes.
 //!
 //! A member remembers the sources that pass through it, and gives them to an owner that lacks them. Clients such as
 //! ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
@@ -23,6 +24,7 @@ use crate::memory::owner::Question;
 use crate::model::script::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::{Batch, Class, Command, Flags, Parser};
 
+/// What this member knows about the scripts of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct KnownScripts {
     pub(super) sources: Sources,
@@ -31,6 +33,7 @@ pub(crate) struct KnownScripts {
 }
 
 impl Clients {
+    /// Answers a command that a script has called, and that is not about keys.
     pub(crate) fn answer(&mut self, Question { group, mode, protocol, args }: Question) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
@@ -38,7 +41,8 @@ impl Clients {
             Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
         // Inside a transaction no handler waits.
         conn.adopt_classes(self.router.layout.classes());
-        (conn.protocol, conn.multi) = (protocol, Some(Multi::default()));
+        conn.protocol = protocol;
+        conn.multi = Some(Multi::default());
         if Route::of(command, 0, &conn) != Route::Here {
             self.router.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
         } else if let Err(Stop::Error(text)) = run_here(self, &mut conn, command, &args) {
@@ -52,19 +56,21 @@ impl Clients {
         if let Some(reply) = conn.pending.reply(class) {
             return accepted(reply);
         }
-        let (group, is_in_doubt) = (conn.pending.group, conn.has_script_in_doubt());
-        // A busy script would only block the next owner too. Receipts do not move with their slots.
-        if conn
-            .pending
-            .script
-            .as_ref()
-            .is_some_and(|script| script.was_busy || is_in_doubt && (script.group, script.class) != (group, class))
-        {
-            self.close_in_doubt(conn);
-            return Err(Stop::Wait);
+        let group = conn.pending.group;
+        let is_in_doubt = conn.has_script_in_doubt();
+        if let Some(script) = &conn.pending.script {
+            // The receipt of an earlier attempt does not move with its slots, so the new group cannot tell whether it
+            // ran.
+            let has_lost_receipt = is_in_doubt && (script.group, script.class) != (group, class);
+            // A busy script would only block the next owner too.
+            if script.was_busy || has_lost_receipt {
+                self.close_in_doubt(conn);
+                return Err(Stop::Wait);
+            }
         }
         self.require_leader(conn)?;
         self.require_room_in_link(conn, &batch)?;
+
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.pending.has_run();
         let call = self.start_call(conn, |call| Progress::AtOwner(Sent::new(call, true, Some(&batch))));
@@ -78,7 +84,9 @@ impl Clients {
             may_write: false,
         };
         let attempts = conn.pending.script.get_or_insert(Box::new(first));
-        (attempts.group, attempts.class) = (group, class);
+        attempts.group = group;
+        attempts.class = class;
+
         let context = Context {
             rules: conn.login.as_ref().map_or(Some(Default::default()), |login| login.packed_rules()),
             is_cluster: conn.client.mode == Mode::Cluster,
@@ -99,10 +107,12 @@ impl Clients {
             is_durable: class == Class::Durable,
             ..Context::default()
         };
+
         let bytes_max = if class == Class::Durable { self.router.durable_bytes_max(group) } else { 0 };
         // Durable scripts have receipts instead.
         let earlier_calls = if class == Class::Memory { conn.doubts.calls.clone() } else { Vec::new() };
-        let (batch, context) = (Batch { bytes_max, ..batch }, Some(Box::new(context)));
+        let batch = Batch { bytes_max, ..batch };
+        let context = Some(Box::new(context));
         let job = Job {
             call,
             action: Action::Write.into(),
@@ -113,27 +123,35 @@ impl Clients {
             layout_version: self.router.layout.version,
             ..Job::default()
         };
-        self.counters.forwarded += u64::from(self.router.shards[group].owner.is_none());
+        if self.router.shards[group].owner.is_none() {
+            self.counters.forwarded += 1;
+        }
         self.router.send_to_owner(group, ToOwner::Job(job));
         Err(Stop::Wait)
     }
 
-    /// Returns true if the reply is not for the client, and has been dealt with.
+    /// Handles the replies that only a job with scripts can get. Returns true if the reply is not for the client.
     pub(super) fn intercept_script_reply(&mut self, conn: &mut Connection, reply: &Reply) -> bool {
         let is_in_doubt = conn.has_script_in_doubt();
         let Some(attempts) = &mut conn.pending.script else { return false };
         // A receipt can cover more of a pipeline than the client may still run.
         let is_too_long = (1..reply.ends.len()).contains(&conn.pending.pipeline.len());
+        let is_refused_too_late = is_in_doubt && reply.status() == Status::Refused;
         match reply.status() {
             Status::NeedsSources => attempts.sends_sources = true,
             Status::Paused => attempts.may_write = true,
-            Status::InDoubt => (conn.pending.in_doubt, conn.pending.overdue) = (true, false),
-            status if status == Status::Unknown || is_too_long || is_in_doubt && status == Status::Refused => {
+            Status::InDoubt => {
+                conn.pending.in_doubt = true;
+                conn.pending.overdue = false;
+            }
+            status if status == Status::Unknown || is_too_long || is_refused_too_late => {
                 self.close_in_doubt(conn);
                 return true;
             }
             _ => {
-                conn.pending.reports.extend(reply.report.as_deref().cloned());
+                if let Some(report) = reply.report.as_deref() {
+                    conn.pending.reports.push(report.clone());
+                }
                 return false;
             }
         }
@@ -158,12 +176,17 @@ impl Clients {
         busy.copied().or(command.changes_functions().then_some(FIRST))
     }
 
+    /// Takes an owner's notice of a busy script, or of a change of the known scripts.
     pub(super) fn on_script_notice(&mut self, group: GroupId, notice: Notice) {
         self.scripts.busy.remove(&group);
-        self.scripts.busy.extend(notice.busy.map(|error| (group, (error, self.router.time.now))));
+        if let Some(error) = notice.busy {
+            self.scripts.busy.insert(group, (error, self.router.time.now));
+        }
         if notice.node == self.router.settings.node.0 {
             self.with_caller(notice.call, |_, conn| {
-                conn.pending.script.iter_mut().for_each(|script| script.was_busy = true)
+                if let Some(script) = &mut conn.pending.script {
+                    script.was_busy = true;
+                }
             });
         }
         if notice.flushed {
@@ -177,13 +200,17 @@ impl Clients {
         }
     }
 
-    /// Follows the record of the command that ran the scripts.
+    /// Records the commands that scripts have called. Call it after the record of the command that ran the scripts.
     pub(super) fn record_scripts(&mut self, conn: &Connection, report: Report) {
         for tally in &report.tallies {
             self.activity.statistics.add_calls(Command::find_row(&tally.name), tally);
         }
-        report.denied.into_iter().for_each(|denied| self.log_denied(conn, denied, "lua"));
-        let (mut parser, mut rest) = (Parser::default(), &*report.monitored);
+        for denied in report.denied {
+            self.log_denied(conn, denied, "lua");
+        }
+
+        let mut parser = Parser::default();
+        let mut rest = &*report.monitored;
         while let Some(&db) = rest.split_off_first()
             && let Ok(Some(args)) = parser.parse(rest)
             && let Ok(command) = Command::lookup(&args)
@@ -195,7 +222,8 @@ impl Clients {
 }
 
 impl KnownScripts {
-    /// The notice of a busy script is repeated at every tick, so an old one comes from an owner that is gone.
+    /// Forgets old notices. That of a busy script is repeated at every tick, so an old one comes from an owner that is
+    /// gone.
     pub(super) fn expire_notices(&mut self, now: Nanos) {
         self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
     }
@@ -210,7 +238,11 @@ impl KnownScripts {
                 self.sources.insert(&sha1(source), source, bytes_max);
             }
             for sha in named_scripts(command.name, args).iter().map(|sha| Sources::name(sha)) {
-                named.extend(self.sources.get(&sha).filter(|_| wanted).map(|source| (sha, source)));
+                if let Some(source) = self.sources.get(&sha)
+                    && wanted
+                {
+                    named.insert(sha, source);
+                }
             }
             Continue(())
         });

@@ -1,15 +1,17 @@
 //! Joins the durable pipelines of different connections into one request, because most of its cost is fixed.
 //!
 //! ```text
-//! part ─▶ line ── nothing is in flight, the line is full, or it has lingered ──▶ one request ─▶ replies, split by counts
-//!                                                                                 └─ a part without a reply ─▶ sent alone
+//! part ─▶ pending batch ── nothing is in flight, it is full, or it has lingered ─▶ one request ─▶ replies, split by
+//! counts
+//!                                                                                  └─ a part without a reply ─▶ sent
+//!                                                                                  alone
 //! ```
 //! This is group commit. A single client never waits, and many clients wait while the request before theirs is synced.
 //!
 //! 1. The parts of a request differ only in their commands, so no command can tell that it is shared.
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
-//! 3. A write of a client that has hung up is not sent again after an election, and so neither are the writes that share
-//!    its entry. Only a leader shares writes, so that this cannot follow from the crash of another member.
+//! 3. A write of a client that has hung up is not sent again after an election, and so neither are the writes that
+//!    share its entry. Only a leader shares writes, so that this cannot follow from the crash of another member.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -23,11 +25,12 @@ use crate::memory::router::Router;
 use crate::model::error::LOADING;
 use crate::{Batch, Command, End, Flags, Replies};
 
+/// The durable requests of this member that wait for company or for their result.
 #[derive(Debug, Default)]
 pub(super) struct Sharing {
-    /// Oldest first.
+    /// The batches that are not sent yet, oldest first.
     waiting: Vec<Line>,
-    /// By the number of the request. A part that is alone uses its own.
+    /// The batches in flight, by the number of their request. A part that is alone uses the number of its call.
     sent: BTreeMap<u64, Line>,
 }
 
@@ -36,6 +39,7 @@ pub(super) struct Sharing {
 pub(super) struct Part {
     pub(super) call: u64,
     pub(super) commands: Bytes,
+    /// The number of commands, and so of replies.
     pub(super) count: usize,
 }
 
@@ -44,44 +48,52 @@ pub(super) struct Part {
 pub(super) struct Kind {
     pub(super) group: GroupId,
     pub(super) writes: bool,
-    /// It has no commands.
+    /// All fields of the batch but its commands.
     pub(super) batch: Batch,
 }
 
+/// Parts of the same kind that travel in one request.
 #[derive(Debug)]
 struct Line {
     kind: Kind,
     parts: Vec<Part>,
+    /// The size of the commands of all parts.
     bytes: usize,
+    /// When the batch is sent even if another one is still in flight.
     due: Nanos,
 }
 
 impl Sharing {
-    /// A read that may be long would delay the others. A long write delays everybody anyway.
+    /// Whether a command may share a request. A read that may be long would delay the others. A long write delays
+    /// everybody anyway.
     pub(super) fn admits(command: &Command) -> bool {
         command.is_write() || command.is_quick() || command.flags.contains(Flags::FAST)
     }
 
-    /// No estimate knows the size of these replies. In an entry, they could use up the room for the others' replies.
+    /// Whether a command may share a log entry. No estimate knows the size of the replies of `HGET` and `HMGET`, so
+    /// they could use up the room for the others' replies.
     pub(super) fn admits_beside_writes(command: &Command) -> bool {
         !matches!(command.name, "hget" | "hmget")
     }
 
+    /// Adds a part to the newest batch of its kind, or begins a new batch if that one is full.
     pub(super) fn push(&mut self, router: &mut Router, kind: Kind, part: Part) {
-        let (now, bytes) = (router.time.now, part.commands.len());
-        match self.waiting.iter_mut().rfind(|line| line.kind == kind) {
-            Some(line) if line.bytes + bytes <= BATCH_BYTES_MAX => {
+        let now = router.time.now;
+        let bytes = part.commands.len();
+        if let Some(line) = self.waiting.iter_mut().rfind(|line| line.kind == kind) {
+            if line.bytes + bytes <= BATCH_BYTES_MAX {
                 line.bytes += bytes;
                 line.parts.push(part);
+                return;
             }
-            full => {
-                full.into_iter().for_each(|line| line.due = now);
-                self.waiting.push(Line { kind, parts: vec![part], bytes, due: now.after(LINGER) });
-                router.needs_flush = true;
-            }
+            // A full batch gains nothing by waiting.
+            line.due = now;
         }
+        self.waiting.push(Line { kind, parts: vec![part], bytes, due: now.after(LINGER) });
+        router.needs_flush = true;
     }
 
+    /// Sends each batch that has lingered long enough, or that has no request of its group and direction ahead of it.
     pub(super) fn send_due(&mut self, router: &mut Router) {
         let mut at = 0;
         while let Some(Line { kind, due, .. }) = self.waiting.get(at) {
@@ -95,20 +107,24 @@ impl Sharing {
         }
     }
 
-    /// Precedes a write that is not shared, so that the log has the writes in the order of their arrival.
+    /// Sends the group's waiting writes. Call it before a write that is not shared, so that the log has the writes in
+    /// the order of their arrival.
     pub(super) fn send_writes(&mut self, router: &mut Router, group: GroupId) {
         let lines = self.waiting.extract_if(.., |line| line.kind.writes && line.kind.group == group);
-        lines.collect::<Vec<_>>().into_iter().for_each(|line| self.send(router, line));
+        for line in lines.collect::<Vec<_>>() {
+            self.send(router, line);
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
         self.waiting.iter().map(|line| line.due).min().unwrap_or(Nanos::MAX)
     }
 
-    /// The calls that wait for this request.
+    /// The calls that wait for this request: its parts if it is shared, and otherwise the call of the same number.
     pub(super) fn calls_in(&self, request: u64) -> impl Iterator<Item = u64> {
-        let parts = self.sent.get(&request).map(|line| line.parts.iter().map(|part| part.call));
-        parts.is_none().then_some(request).into_iter().chain(parts.into_iter().flatten())
+        let shared = self.sent.get(&request);
+        let alone = if shared.is_none() { Some(request) } else { None };
+        shared.into_iter().flat_map(|line| &line.parts).map(|part| part.call).chain(alone)
     }
 
     pub(super) fn has_sent(&self, request: u64) -> bool {
@@ -124,18 +140,22 @@ impl Sharing {
         });
     }
 
-    /// Returns the result of each call that has one now. The others are sent alone if their connection `is_waiting`.
+    /// Divides the result of a request among its calls. A call that gets no result from it is sent again alone, if its
+    /// connection still `is_waiting`.
     pub(super) fn split(
         &mut self,
         router: &mut Router,
-        (request, result): (u64, DurableResult),
+        request: u64,
+        result: DurableResult,
         is_waiting: impl Fn(u64) -> bool,
     ) -> Vec<(u64, DurableResult)> {
         router.needs_flush |= !self.waiting.is_empty();
         let Some(Line { kind, parts, .. }) = self.sent.remove(&request).filter(|line| line.parts.len() > 1) else {
             return vec![(request, result)];
         };
-        let (mut results, mut first) = (Vec::with_capacity(parts.len()), 0);
+
+        let mut results = Vec::with_capacity(parts.len());
+        let mut first = 0;
         for part in parts {
             let own = match &result {
                 DurableResult::Replies(replies) => replies_of(replies, first, part.count).map(DurableResult::Replies),
@@ -172,6 +192,7 @@ impl Kind {
         (Self { group, writes, batch }, commands)
     }
 
+    /// The effect that sends `commands` as request `number`.
     fn request(&self, number: u64, commands: Bytes, is_shared: bool) -> Effect {
         let batch = Batch { commands, ..self.batch.clone() };
         let request = match (self.writes, is_shared) {
@@ -186,12 +207,13 @@ impl Kind {
 /// The replies to `count` commands from the `first`, or `None` if the batch has ended before them.
 fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Replies> {
     let (before, own) = all.ends.split_at_checked(first)?;
-    let (start, own) = (before.last().copied().unwrap_or(0), own.get(..count).unwrap_or(own));
+    let start = before.last().copied().unwrap_or(0);
+    let own = own.get(..count).unwrap_or(own);
     let bytes = all.bytes.get(start..*own.last()?)?.to_vec();
     Some(Replies { bytes, ends: own.iter().map(|end| end - start).collect(), end: End::Complete })
 }
 
-/// A larger command travels alone.
+/// The most bytes of commands in one batch. A larger command travels alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The longest wait for the request ahead. It matters if a round takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

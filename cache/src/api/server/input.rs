@@ -1,4 +1,5 @@
-//! The events that a [`Server`](crate::server::Server) takes from its embedder.
+//! The events that a [`Server`](crate::server::Server) takes from its embedder, the program that runs it on sockets
+//! and connects it to a member.
 
 use bytes::Bytes;
 use triune_transport::{GroupId, NodeId};
@@ -17,8 +18,8 @@ pub enum Input {
     Leader(GroupId, Option<NodeId>, u64),
     /// This member, named by an earlier `Leader` for this term, has applied all entries of earlier terms.
     Begin(GroupId, u64),
-    /// This member's replica of the group has changed or was loaded. It must keep its order with `Begin` and
-    /// `Conclude`.
+    /// This member's replica of the group has loaded or changed its record of slots and owners. This input must keep
+    /// its order with `Begin` and `Conclude`.
     Ownership(GroupId, Box<Ownership>),
     /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
     /// first, and answer with [`Effect::HandedOver`](crate::server::Effect::HandedOver) unless the term ends.
@@ -31,11 +32,12 @@ pub enum Input {
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
     PeerDown(NodeId),
-    /// Fence the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::server::Effect::Prepared).
+    /// Lock the transaction's memory-class keys and answer with [`Effect::Prepared`](crate::server::Effect::Prepared).
     Prepare(TxnId, Txn),
-    /// Precedes `Begin` of this term, for each transaction that has voted earlier and still holds memory-class keys.
+    /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
+    /// precedes `Begin` of the given term.
     Fence(u64, TxnId, Txn),
-    /// Lift the fences. If the transaction was executed, the flag says whether its compares held.
+    /// Unlock the transaction's keys. If it was executed, the flag says whether its compares were true.
     Conclude(TxnId, Option<bool>),
     /// The result of the [`Effect::Durable`](crate::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::server::Effect::Commit) with this number.
@@ -48,7 +50,7 @@ pub enum Input {
     DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.
     DurableChanges(ChangedKeys),
-    /// Keeps the bound keys up to date.
+    /// A change or a value of the source, the store that bound keys read through to.
     Source(SourceEvent),
     /// A write to the source waits for an [`Effect::Synced`](crate::server::Effect::Synced) of this revision or a later
     /// one.

@@ -10,8 +10,10 @@
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `memory/router/` | leaders, slots and links |
-//! | `Owner` | `memory/owner/` | one group's values of the memory class, fences and rounds of scripts, for one term |
+//! | `Owner` | `memory/owner/` | one group's values of the memory class, key locks and rounds of scripts, for one term |
 //! | `Transfers` | `memory/transfer/` | values on their way from one owner to another |
+//!
+//! A *group* is one replicated log, and its leader is the *owner* of the group's part of the memory class.
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
@@ -51,7 +53,8 @@ pub struct Server {
 impl Server {
     /// Creates a server that knows no leader yet. It needs no login until [`Input::Users`] says so.
     pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
-        let (time, transfers) = (clock.read(), Transfers::new(settings.groups));
+        let time = clock.read();
+        let transfers = Transfers::new(settings.groups);
         Self { clients: Clients::new(Router::new(settings, time)), transfers, next_tick: time.now }
     }
 
@@ -74,7 +77,7 @@ impl Server {
         self.clients.take_output(id, buffer)
     }
 
-    /// The embedder has written and freed the buffer from [`take_output`](Self::take_output).
+    /// Reports that the embedder has written and freed the buffer from [`take_output`](Self::take_output).
     pub fn output_sent(&mut self, id: ConnectionId) {
         self.clients.output_sent(id);
     }
@@ -86,17 +89,37 @@ impl Server {
 
     /// Handles one event.
     pub fn step(&mut self, clock: &dyn Clock, input: Input) {
-        let router = &mut self.clients.router;
-        router.time = clock.read();
-        match input {
+        self.clients.router.time = clock.read();
+        if self.knows_group_of(&input) {
+            self.handle(input);
+        }
+        self.transfers.advance(&mut self.clients.router);
+        self.settle(clock);
+    }
+
+    /// Whether `input` concerns no group, or one that can have slots. The member reports on its other groups too.
+    fn knows_group_of(&self, input: &Input) -> bool {
+        let group = match input {
             Input::Leader(group, ..)
             | Input::Begin(group, _)
             | Input::Ownership(group, _)
-            | Input::DurableReleased(group)
-                if !router.shards.has(group) => {}
+            | Input::DurableReleased(group) => *group,
+            Input::Prepare(id, _) | Input::Fence(_, id, _) | Input::Conclude(id, _) => id.group(),
+            _ => return true,
+        };
+        self.clients.router.shards.has(group)
+    }
+
+    /// Passes an event to the object that it concerns.
+    fn handle(&mut self, input: Input) {
+        let router = &mut self.clients.router;
+        match input {
             Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
-            Input::Begin(group, epoch) if epoch == router.shards[group].epoch => router.with_owner(group, Owner::begin),
-            Input::Begin(..) => {}
+            Input::Begin(group, epoch) => {
+                if epoch == router.shards[group].epoch {
+                    router.with_owner(group, Owner::begin);
+                }
+            }
             Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
             Input::HandOver(group, epoch, candidates) => {
                 self.transfers.begin_handover(router, group, epoch, candidates)
@@ -104,14 +127,17 @@ impl Server {
             Input::Stopping => self.transfers.begin_stop(),
             Input::Members(members) => router.members = members,
             Input::Frame(from, frame) => self.on_frame(from, frame),
-            Input::PeerDown(node) => router.groups().for_each(|group| self.on_peer_down(group, node)),
-            Input::Prepare(id, _) | Input::Fence(_, id, _) | Input::Conclude(id, _)
-                if !router.shards.has(id.group()) => {}
-            Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
-            Input::Fence(epoch, id, txn) if epoch == router.shards[id.group()].epoch => {
-                router.with_owner(id.group(), |owner, _| owner.restore_fence(id, txn))
+            Input::PeerDown(node) => {
+                for group in router.groups() {
+                    self.on_peer_down(group, node);
+                }
             }
-            Input::Fence(..) => {}
+            Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
+            Input::Fence(epoch, id, txn) => {
+                if epoch == router.shards[id.group()].epoch {
+                    router.with_owner(id.group(), |owner, _| owner.restore_fence(id, txn));
+                }
+            }
             Input::Conclude(id, held) => router.with_owner(id.group(), |owner, time| owner.conclude(time, id, held)),
             Input::DurableReleased(group) => self.on_released(group),
             Input::Durable(call, result) => self.on_durable_result(call, result),
@@ -127,8 +153,6 @@ impl Server {
             Input::Closed(id) => self.clients.disconnect(id),
             Input::Wake => self.on_wake(),
         }
-        self.transfers.advance(&mut self.clients.router);
-        self.settle(clock);
     }
 
     /// Returns whether [`take_effects`](Self::take_effects) is due. Commands that run in place cause no effects.
@@ -142,7 +166,9 @@ impl Server {
         self.clients.send_shared();
         let router = &mut self.clients.router;
         router.needs_flush = false;
-        router.groups().for_each(|group| router.flush_links(group));
+        for group in router.groups() {
+            router.flush_links(group);
+        }
         out.append(&mut router.effects);
     }
 
@@ -164,7 +190,7 @@ impl Server {
         self.clients.answer(question)
     }
 
-    /// While this is false, the embedder may drop [`Input::DurableChanges`].
+    /// Whether a client needs [`Input::DurableChanges`]. While this is false, the embedder may drop them.
     pub fn wants_durable_changes(&self) -> bool {
         self.clients.has_trackers() || self.clients.router.settings.keyspace_events != EventClasses::default()
     }
@@ -240,7 +266,7 @@ impl Server {
         self.transfers.load(&self.clients.router, record)
     }
 
-    /// Checks the memory accounting, calls, waiters, fences and ownership against each other. It is meant for tests,
+    /// Checks the memory accounting, calls, waiters, key locks and ownership against each other. It is meant for tests,
     /// after [`step`](Self::step) or [`receive`](Self::receive). O(keys + connections).
     ///
     /// # Panics
@@ -251,20 +277,26 @@ impl Server {
         self.transfers.check_invariants(&self.clients.router);
     }
 
+    /// Ends the waits that are due, and does the periodic work if a tick has passed.
     fn on_wake(&mut self) {
         let now = self.clients.router.time.now;
         self.clients.router.for_each_owner(Owner::wake);
         self.transfers.wake(now);
         self.clients.wake();
         self.watch_rounds();
+
         if now >= self.next_tick {
             self.next_tick = now.after(TICK);
             self.clients.check_contact();
-            let (is_listening, router) = (self.clients.is_listening(), &mut self.clients.router);
+            let is_listening = self.clients.is_listening();
+            let router = &mut self.clients.router;
             router.for_each_owner(|owner, _| owner.allow_keep_awake());
-            router.groups().for_each(|group| router.tick_links(group, is_listening));
+            for group in router.groups() {
+                router.tick_links(group, is_listening);
+            }
             self.clients.tick();
         }
+
         self.clients.close_unused();
     }
 
@@ -282,18 +314,23 @@ impl Server {
         }
     }
 
+    /// Runs this member's owners, and delivers their messages until they have no more.
     fn run_owners(&mut self, clock: &dyn Clock) {
         for group in self.clients.router.groups() {
-            while let Some(owner) = &mut self.clients.router.shards[group].owner
-                && let messages = owner.run(clock, &mut self.clients.router.effects)
-                && !messages.is_empty()
-            {
+            while let Some(owner) = &mut self.clients.router.shards[group].owner {
+                let messages = owner.run(clock, &mut self.clients.router.effects);
+                if messages.is_empty() {
+                    break;
+                }
                 // This member takes its replies at once, so its jobs that have waited for that run in the next turn.
                 owner.set_backlog(self.clients.router.settings.node, 0);
-                messages.into_iter().for_each(|(node, message)| self.send_to_clients(group, node, message));
+                for (node, message) in messages {
+                    self.send_to_clients(group, node, message);
+                }
                 self.clients.limit_memory();
             }
         }
+
         if self.clients.has_trackers() {
             self.clients.deliver_invalidations();
         }

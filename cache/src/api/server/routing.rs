@@ -1,6 +1,8 @@
-//! Follows each group's leader and slots, and passes frames and results to the object that waits for them.
-
-use std::mem;
+//! The part of [`Server`] that follows each group's leader and slots, and passes frames and results to the object that
+//! waits for them.
+//!
+//! In each term, this member either is the group's owner or has an *uplink* to the owner. An owner has a *downlink* to
+//! each other member. A new term ends the owner and all links of the old one.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -14,16 +16,24 @@ use crate::memory::router::{Frame, Router};
 use crate::model::partition::Ownership;
 
 impl Server {
+    /// Takes the group's current leader and term. If they are new, becomes the owner or opens a link to it.
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
-        let (me, shard) = (self.clients.router.settings.node, &mut self.clients.router.shards[group]);
-        let followed = shard.owner.as_ref().map(|_| me).or(shard.uplink.as_ref().map(|uplink| uplink.node));
+        let me = self.clients.router.settings.node;
+        let shard = &mut self.clients.router.shards[group];
+        // The owner whose term this member is in.
+        let followed = match shard.owner {
+            Some(_) => Some(me),
+            None => shard.uplink.as_ref().map(|uplink| uplink.node),
+        };
         shard.leader = leader;
+
         match leader {
             // A follower that loses contact keeps its link, because the same owner may come back with the replies.
             None if shard.owner.is_none() => return,
             None => self.end_term(group, "this member no longer leads"),
             Some(_) if (leader, epoch) == (followed, shard.epoch) => {}
             Some(node) => {
+                // A previous owner whose connection broke cannot offer its values, so the new one does not wait for it.
                 let lost = shard.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
                 let is_cold = shard.epoch == 0;
                 self.end_term(group, "a new term has begun");
@@ -47,8 +57,10 @@ impl Server {
         self.clients.retry_unsent_calls();
     }
 
+    /// Takes the state of slots from this member's replica of the group.
     pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
-        let (router, layout) = (&mut self.clients.router, &ownership.layout);
+        let router = &mut self.clients.router;
+        let layout = &ownership.layout;
         let has_new_layout = router.shards[group].ownership.layout.version != layout.version;
         // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
         if layout.version > router.layout.version {
@@ -58,6 +70,7 @@ impl Server {
             );
             router.layout.clone_from(layout);
         }
+
         router.shards[group].ownership = ownership;
         router.slot_updates += 1;
         self.transfers.plan_move(&router.shards[FIRST].ownership);
@@ -69,7 +82,7 @@ impl Server {
         }
     }
 
-    /// The requests that have met a held key wait like those that have met a moving slot.
+    /// Retries the requests that have met a locked key. They wait like those that have met a moving slot.
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.slot_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
@@ -86,16 +99,20 @@ impl Server {
         }
     }
 
+    /// Passes a frame from another member to the transfer or the link that it belongs to.
     pub(super) fn on_frame(&mut self, from: NodeId, frame: Bytes) {
-        let (Ok(frame), router) = (Frame::decode(frame), &mut self.clients.router) else { return };
+        let Ok(frame) = Frame::decode(frame) else { return };
+        let router = &mut self.clients.router;
         // A receipt names its stream, and no term.
         if let Some(receipt) = &frame.receipt {
             return self.transfers.on_receipt(router.time.now, receipt);
         }
+
         let group = GroupId(frame.group);
         if !router.shards.has(group) || frame.epoch != router.shards[group].epoch {
             return;
         }
+
         router.needs_flush = true;
         if let Some(message) = &frame.chunk {
             self.transfers.on_chunk(router, group, from, message);
@@ -116,7 +133,8 @@ impl Server {
         router.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
-    /// Owners, connections and transfers take their numbers from one sequence.
+    /// Passes a result to the owner, connection or transfer that waits for it. They take their numbers from one
+    /// sequence.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
         let router = &self.clients.router;
         let commits =
@@ -130,9 +148,11 @@ impl Server {
         }
     }
 
+    /// Gives a finished round of scripts back to its owner, and sends its writes to the log.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
-        let (group, call) = (round.group, router.next_number());
+        let group = round.group;
+        let call = router.next_number();
         let Some(owner) = router.shards[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notice, commit) = owner.end_round(&router.time, round, call);
         // The keyspace may have missed a `CONFIG SET`.
@@ -140,10 +160,13 @@ impl Server {
         // The next round may take the keyspace in this step, so under steady load this is the only chance.
         self.clients.limit_memory();
         self.defragment();
-        self.clients.router.effects.extend(commit.map(|request| Effect::Durable(call, group, request)));
+        if let Some(request) = commit {
+            self.clients.router.effects.push(Effect::Durable(call, group, request));
+        }
         self.announce_scripts(group, notice);
     }
 
+    /// Tells all members about scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
         for group in self.clients.router.groups() {
             let Router { shards, time, .. } = &mut self.clients.router;
@@ -153,7 +176,8 @@ impl Server {
     }
 
     fn announce_scripts(&mut self, group: GroupId, notice: Option<Notice>) {
-        let (Some(notice), router) = (notice, &self.clients.router) else { return };
+        let Some(notice) = notice else { return };
+        let router = &self.clients.router;
         let links = router.shards[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
         for node in links.map(|(node, _)| *node).chain([router.settings.node]).collect::<Vec<_>>() {
             self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
@@ -170,13 +194,14 @@ impl Server {
         self.clients.register_with_owner(group);
     }
 
+    /// Ends this member's owner or link in the group, and retries the jobs that it has left unanswered.
     fn end_term(&mut self, group: GroupId, reason: &str) {
         // The values are retained first, while the owner and its links still show which replies may be lost.
         self.transfers.end_succession(&mut self.clients.router, group);
-        for (node, message) in
-            self.clients.router.shards[group].owner.take().map(|owner| owner.end(reason)).unwrap_or_default()
-        {
-            self.send_to_clients(group, node, message);
+        if let Some(owner) = self.clients.router.shards[group].owner.take() {
+            for (node, message) in owner.end(reason) {
+                self.send_to_clients(group, node, message);
+            }
         }
         self.clients.router.drop_links(group);
         self.clients.router.share_memory();
@@ -187,7 +212,8 @@ impl Server {
         self.clients.router.open_uplink(group, node);
         self.clients.spread_assignments();
         self.clients.register_with_owner(group);
-        // It tells the owner that the registration is complete, and its reply shows that the owner is reachable.
+        // The barrier tells the owner that the registration is complete, and its reply shows that the owner is
+        // reachable.
         let barrier = Job { action: Action::Barrier.into(), ..Job::default() };
         self.clients.router.send_to_owner(group, ToOwner::Job(barrier));
     }
@@ -225,13 +251,17 @@ impl Server {
             self.open_uplink(group, from);
             return self.clients.retry_jobs(group);
         }
-        let was_connected = mem::replace(&mut uplink.connected, true);
-        for message in
-            uplink.link.receive(router.time.now, frame).into_iter().filter_map(|envelope| envelope.to_clients)
-        {
-            self.clients.on_message(group, message);
+
+        let was_connected = uplink.connected;
+        uplink.connected = true;
+        for envelope in uplink.link.receive(router.time.now, frame) {
+            if let Some(message) = envelope.to_clients {
+                self.clients.on_message(group, message);
+            }
         }
-        if !was_connected || was_full && !self.clients.router.is_uplink_full(group) {
+
+        let has_new_room = was_full && !self.clients.router.is_uplink_full(group);
+        if !was_connected || has_new_room {
             self.clients.retry_unsent_calls();
         }
     }

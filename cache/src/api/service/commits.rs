@@ -34,7 +34,7 @@ pub struct Exec {
     pub watches: Vec<Watched>,
     /// For [`Txn::tracker`](crate::txn::Txn::tracker).
     pub tracker: Option<u64>,
-    /// Each with the database that is selected for it. The list is empty if the transaction only has watches.
+    /// The commands, each with the database that is selected for it. Empty if the transaction only has watches.
     pub commands: Vec<(u8, Vec<Bytes>)>,
 }
 
@@ -49,6 +49,7 @@ pub enum ExecError {
     Unknown,
 }
 
+/// Carries out [`Effect::Commit`](crate::server::Effect::Commit), or refuses it if the program has no [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Refused(ONLY_CACHE.into()) };
     let CommitRequest { by, resp3, watches, tracker, commands } = request;

@@ -1,7 +1,7 @@
 //! Moves bytes between one client's stream and the server. The stream need not be TCP.
 //!
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
-//! clients are read before any is answered. Reading goes on while a command is held, so that a hang-up is noticed.
+//! clients are read before any is answered. Reading goes on while a command waits, so that a hang-up is noticed.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
@@ -29,13 +29,14 @@ pub(super) struct Redis {
     pub(super) has_effects: Notify,
     clock: Arc<Shared>,
     users: RefCell<UserFeed>,
+    /// The task of each connection, and the means to ask whether its client has hung up.
     wakers: RefCell<HashMap<ConnectionId, (Waker, Presence)>>,
     /// When the thread last ran. The server's tick wakes it several times a second.
     ran_at: Cell<Option<Nanos>>,
-    /// Until then, connections and input may be left over from a stall.
+    /// Until this time, connections and input may be left over from a stall.
     backlog_until: Cell<Nanos>,
     topology: watch::Receiver<Topology>,
-    /// One for all connections, so that an idle connection needs little memory.
+    /// One buffer for all connections, so that an idle connection needs little memory.
     read_buffer: RefCell<Vec<u8>>,
 }
 
@@ -60,11 +61,15 @@ impl Redis {
     }
 
     pub(super) fn wake(&self, id: ConnectionId) {
-        self.wakers.borrow().get(&id).into_iter().for_each(|(waker, _)| waker.wake_by_ref());
+        if let Some((waker, _)) = self.wakers.borrow().get(&id) {
+            waker.wake_by_ref();
+        }
     }
 
+    /// The presence of the clients that wait for `call`. The member stops repeating a write once one of them is gone.
     pub(super) fn presence_of(&self, call: u64) -> Presence {
-        let (server, wakers) = (self.server.borrow(), self.wakers.borrow());
+        let server = self.server.borrow();
+        let wakers = self.wakers.borrow();
         Presence::of_all(server.callers_of(call).filter_map(|id| wakers.get(&id)).map(|(_, presence)| presence))
     }
 
@@ -72,15 +77,18 @@ impl Redis {
     /// stall has just ended: a hang-up behind unread input, or in the listener's queue, shows only a moment later.
     ///
     /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
-    /// likely from a client that has timed out, and has since written newer values through another member, if there is one.
+    /// likely from a client that has timed out, and has since written newer values through another member, if there is
+    /// one.
     pub(super) fn notice_stall(&self) -> bool {
         let now = (self.clock.now)();
-        if self.ran_at.replace(Some(now)).is_none_or(|at| now.since(at) < STALL_MIN) {
+        let last_run = self.ran_at.replace(Some(now));
+        if last_run.is_none_or(|at| now.since(at) < STALL_MIN) {
             return now < self.backlog_until.get();
         }
         if self.topology.borrow().members.len() < 2 {
             return false;
         }
+
         tracing::warn!("the Redis port stood still for a second or more; dropping the commands of closed connections");
         self.backlog_until.set(now.after(BACKLOG_TIME));
         for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, presence))| presence.has_hung_up()) {
@@ -103,6 +111,7 @@ impl Redis {
         server
     }
 
+    /// Runs `work` on the server, and wakes the event loop if that has caused effects.
     fn drive(&self, work: impl FnOnce(&mut Server, &dyn Clock)) {
         let mut server = self.current_server();
         work(&mut server, &*self.clock);
@@ -118,7 +127,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(redis: &Redis, stre
         User::Anonymous => None,
         User::Certificate(name) => Some(name.to_string()),
     };
-    let (remote, local) = (client.remote.to_string(), client.local.to_string());
+    let remote = client.remote.to_string();
+    let local = client.local.to_string();
     let id = redis.current_server().connect(server::Client { mode, user, remote, local });
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     redis.wakers.borrow_mut().insert(id, (waker, Presence::current()));
@@ -144,16 +154,19 @@ struct Connection<'a, S> {
     place: &'a Place,
     stream: S,
     output: Vec<u8>,
+    /// How much of `output` the stream has taken.
     written: usize,
     input_began: bool,
     input_ended: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
+    /// Writes what there is and reads at most once. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.redis.notice_stall() && Presence::current().has_hung_up() {
             return Poll::Ready(Ok(()));
         }
+
         let had_backlog = !self.output.is_empty();
         let flow = self.redis.server.borrow_mut().take_output(self.id, &mut self.output);
         if flow == Flow::Abort {
@@ -165,11 +178,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             Flow::Resume => self.redis.drive(|server, clock| server.receive(clock, self.id, &[])),
             _ => {}
         }
+
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
         if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
             self.place.log_in();
         }
-        if has_read || flushed && (had_backlog || flow == Flow::Resume) {
+        // After a read or a finished write there may be more output, and nothing else would wake this task for it.
+        let may_have_more = had_backlog || flow == Flow::Resume;
+        if has_read || (flushed && may_have_more) {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
@@ -184,7 +200,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         self.written = 0;
-        if std::mem::take(&mut self.output).capacity() > 0 {
+        let had_buffer = self.output.capacity() > 0;
+        self.output = Vec::new();
+        if had_buffer {
             self.redis.server.borrow_mut().output_sent(self.id);
         }
         Poll::Ready(Ok(()))
@@ -194,10 +212,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         let mut buffer = self.redis.read_buffer.borrow_mut();
         let mut buffer = ReadBuf::new(&mut buffer);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
+        let is_first_read = !self.input_began;
+        self.input_began = true;
         // Otherwise both sides would wait: the client for the handshake, and the server for the end of a command.
-        if !std::mem::replace(&mut self.input_began, true) && starts_tls(buffer.filled()) {
+        if is_first_read && starts_tls(buffer.filled()) {
             return Poll::Ready(Err(io::Error::other("the client uses TLS, but this port does not")));
         }
+
         self.input_ended = buffer.filled().is_empty();
         self.redis.drive(|server, clock| match buffer.filled() {
             [] => server.step(clock, Input::EndOfInput(self.id)),
@@ -218,8 +239,9 @@ impl<S> Drop for Connection<'_, S> {
 }
 
 const READ_BYTES: usize = 64 << 10;
-/// The shortest default election timeout. Few clients give up sooner.
+/// A pause of the thread that counts as a stall: the shortest default election timeout. Few clients give up sooner.
 const STALL_MIN: Nanos = Nanos::from_secs(1);
+/// How long after a stall each connection is checked for a hang-up before it is served.
 const BACKLOG_TIME: Nanos = Nanos::from_millis(500);
 
 #[cfg(test)]
@@ -231,8 +253,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
-        let (clock, bridge) =
-            (CacheService::new(|| Nanos::ZERO, Arc::default()).1.shared, Arc::<triune_member::Bridge>::default());
+        let clock = CacheService::new(|| Nanos::ZERO, Arc::default()).1.shared;
+        let bridge = Arc::<triune_member::Bridge>::default();
         let redis = Redis::new(
             Settings::default(),
             clock,

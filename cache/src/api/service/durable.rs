@@ -1,4 +1,4 @@
-//! Sends durable-class requests to the member.
+//! Carries out [`Effect::Durable`](crate::server::Effect::Durable): sends a request of the durable class to the member.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use triune_transport::GroupId;
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
 
+/// Calls the member until the request has its result. A read can turn out to need the log, and then takes two calls.
 pub(super) async fn call(bridge: Arc<Bridge>, group: GroupId, request: DurableRequest) -> DurableResult {
     let is_known = bridge.clock.known().is_some();
     let (durable, mut call) = DurableCall::new(group, request, bridge.clock.now().log_ms, is_known);

@@ -1,7 +1,11 @@
-//! Feeds events and deadlines to the server, and carries out its effects.
+//! The main task of the service's thread: feeds events and deadlines to the server, and carries out its effects.
+//!
+//! Each turn waits for something to happen, handles all messages that have arrived, and then takes the effects. An
+//! effect that has to wait becomes a task, whose result is a later input. The connections have tasks of their own.
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,6 +19,7 @@ use triune_listener::ConnectionLimit;
 use triune_listener::login::Logins;
 use triune_member::Bridge;
 use triune_member::api::Request;
+use triune_storage::Disk;
 use triune_transport::Nanos;
 
 use super::commits::{self, Commits};
@@ -37,14 +42,21 @@ pub(super) struct EventLoop {
     limit: Option<ConnectionLimit>,
     /// A task that fails or panics ends the service, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
+    /// The tasks of the server's calls, by number, so that they can be cancelled.
     calls: HashMap<u64, AbortHandle>,
-    questions: (mpsc::UnboundedSender<Asked>, mpsc::UnboundedReceiver<Asked>),
+    /// The way by which scripts, on their threads, ask the server.
+    ask: mpsc::UnboundedSender<Asked>,
+    questions: mpsc::UnboundedReceiver<Asked>,
+    /// Set once the service is to save its values and end, with the time of that request.
+    saving: Option<(Arc<dyn Disk>, Instant)>,
 }
 
 impl EventLoop {
     pub(super) fn new(settings: Settings, inbox: Inbox, logins: Logins, source: Option<Arc<dyn Source>>) -> Self {
-        let (bridge, users) = (Arc::clone(logins.bridge()), UserFeed::new(logins.clone()));
+        let bridge = Arc::clone(logins.bridge());
+        let users = UserFeed::new(logins.clone());
         let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, bridge.topology()));
+        let (ask, questions) = mpsc::unbounded_channel();
         Self {
             redis,
             inbox,
@@ -55,29 +67,40 @@ impl EventLoop {
             limit: None,
             tasks: JoinSet::new(),
             calls: HashMap::new(),
-            questions: mpsc::unbounded_channel(),
+            ask,
+            questions,
+            saving: None,
         }
     }
 
+    /// Runs until the service is stopped, or one of its tasks fails.
     pub(super) async fn run(mut self) -> io::Result<()> {
-        let (mut timer, mut armed_for) = (pin!(sleep(Duration::ZERO)), Nanos::ZERO);
-        let (mut messages, mut effects) = (Vec::new(), Vec::new());
-        let mut saving = None;
+        let mut timer = pin!(sleep(Duration::ZERO));
+        let mut armed_for = Nanos::ZERO;
+        let mut messages = Vec::new();
+        let mut effects = Vec::new();
         loop {
             tokio::select! {
                 count = self.inbox.messages.recv_many(&mut messages, MESSAGES_PER_TURN) => {
-                    messages.extend((count == 0).then_some(Message::Stop));
+                    // All handles are gone.
+                    if count == 0 {
+                        messages.push(Message::Stop);
+                    }
                 }
                 Some(ended) = self.tasks.join_next() => match ended {
                     Err(error) if error.is_cancelled() => {}
                     ended => {
                         // A result must not overtake the changes that the member reported before it.
-                        messages.extend(std::iter::from_fn(|| self.inbox.messages.try_recv().ok()));
-                        messages.extend(ended??.map(Message::Input));
+                        while let Ok(message) = self.inbox.messages.try_recv() {
+                            messages.push(message);
+                        }
+                        if let Some(input) = ended?? {
+                            messages.push(Message::Input(input));
+                        }
                     }
                 },
-                Some((question, answer)) = self.questions.1.recv() => {
-                    drop(answer.send(self.redis.current_server().answer(question)));
+                Some((question, answer)) = self.questions.recv() => {
+                    let _round_ended = answer.send(self.redis.current_server().answer(question));
                 }
                 () = self.redis.has_effects.notified() => {}
                 () = &mut timer => {
@@ -86,55 +109,76 @@ impl EventLoop {
                     self.publish_figures();
                 }
             }
+
             self.redis.notice_stall();
             for message in messages.drain(..) {
-                match message {
-                    Message::Input(input) => self.step(input),
-                    Message::Listen(port) => {
-                        self.limit = Some(port.limit.clone());
-                        self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
-                    }
-                    Message::Connect(stream, client) => {
-                        let redis = Rc::clone(&self.redis);
-                        self.tasks.spawn_local(async move {
-                            connection::serve(&redis, stream, &client, Mode::Standalone).await;
-                            Ok(None)
-                        });
-                    }
-                    Message::Commits(commits) => self.commits = Some(commits),
-                    Message::Departure(sender) => _ = sender.send(self.redis.server.borrow().departure()),
-                    Message::Load(disk, done) => {
-                        saved::load(&*disk, &mut self.redis.server.borrow_mut());
-                        let _gone = done.send(());
-                    }
-                    Message::Save(disk) => saving = Some((disk, Instant::now())),
-                    Message::Stop => return Ok(()),
+                if self.handle(message).is_break() {
+                    return Ok(());
                 }
             }
-            if let Some((disk, since)) = &saving
+            if let Some((disk, since)) = &self.saving
                 && saved::try_save(&**disk, &mut self.redis.server.borrow_mut(), since.elapsed())
             {
                 return Ok(());
             }
+
             self.redis.server.borrow_mut().take_effects(&mut effects);
-            self.inbox
-                .shared
-                .wants_durable_changes
-                .store(self.redis.server.borrow().wants_durable_changes(), Ordering::SeqCst);
-            let txn_bytes_max = self.redis.server.borrow().maxmemory();
-            self.inbox.shared.txn_bytes_max.store(txn_bytes_max, Ordering::Relaxed);
-            effects.drain(..).for_each(|effect| self.execute(effect));
+            // This comes first, so that the changes that follow a tracking client's first read are not dropped.
+            self.publish_state();
+            for effect in effects.drain(..) {
+                self.execute(effect);
+            }
+
             let deadline = self.redis.server.borrow().next_deadline();
             if deadline < armed_for {
                 armed_for = deadline;
                 timer.as_mut().reset(Instant::now() + deadline.since((self.inbox.shared.now)()).into());
             }
-            if self.redis.server.borrow_mut().defragment() {
+
+            let has_more_to_defragment = self.redis.server.borrow_mut().defragment();
+            if has_more_to_defragment {
                 // The clients get a turn after each slice.
                 self.redis.has_effects.notify_one();
                 yield_now().await;
             }
         }
+    }
+
+    /// Handles a message from another thread. Breaks if the service must end at once.
+    fn handle(&mut self, message: Message) -> ControlFlow<()> {
+        match message {
+            Message::Input(input) => self.step(input),
+            Message::Listen(port) => {
+                self.limit = Some(port.limit.clone());
+                self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
+            }
+            Message::Connect(stream, client) => {
+                let redis = Rc::clone(&self.redis);
+                self.tasks.spawn_local(async move {
+                    connection::serve(&redis, stream, &client, Mode::Standalone).await;
+                    Ok(None)
+                });
+            }
+            Message::Commits(commits) => self.commits = Some(commits),
+            Message::Departure(sender) => {
+                let _gone = sender.send(self.redis.server.borrow().departure());
+            }
+            Message::Load(disk, done) => {
+                saved::load(&*disk, &mut self.redis.server.borrow_mut());
+                let _gone = done.send(());
+            }
+            Message::Save(disk) => self.saving = Some((disk, Instant::now())),
+            Message::Stop => return Break(()),
+        }
+        Continue(())
+    }
+
+    /// Updates what other threads read of the server without a message.
+    fn publish_state(&self) {
+        let server = self.redis.server.borrow();
+        let shared = &self.inbox.shared;
+        shared.wants_durable_changes.store(server.wants_durable_changes(), Ordering::SeqCst);
+        shared.txn_bytes_max.store(server.maxmemory(), Ordering::Relaxed);
     }
 
     fn step(&mut self, input: Input) {
@@ -148,8 +192,9 @@ impl EventLoop {
         match effect {
             Effect::Wake(id) => self.redis.wake(id),
             Effect::Send(to, frame) => {
-                let _resent_if_lost =
-                    self.bridge.transport().map(|it| it.send(to, SERVICE.channel, SERVICE.frame(&frame)));
+                if let Some(transport) = self.bridge.transport() {
+                    let _resent_if_lost = transport.send(to, SERVICE.channel, SERVICE.frame(&frame));
+                }
             }
             Effect::Durable(call, group, request) => {
                 let result = durable::call(Arc::clone(&self.bridge), group, request);
@@ -174,11 +219,16 @@ impl EventLoop {
             }
             Effect::Synced(revision) => self.inbox.shared.synced_revision.send_modify(|synced| *synced = revision),
             Effect::Scripts(round) => {
-                let (clock, bridge) = (Arc::clone(&self.inbox.shared), Arc::clone(&self.bridge));
-                let mut host = Host { clock, bridge, questions: self.questions.0.clone() };
+                let clock = Arc::clone(&self.inbox.shared);
+                let bridge = Arc::clone(&self.bridge);
+                let mut host = Host { clock, bridge, questions: self.ask.clone() };
                 self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
             }
-            Effect::Cancel(call) => self.calls.remove(&call).iter().for_each(AbortHandle::abort),
+            Effect::Cancel(call) => {
+                if let Some(task) = self.calls.remove(&call) {
+                    task.abort();
+                }
+            }
             Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
             Effect::KeepAwake(group) => {
                 let read = durable::call(Arc::clone(&self.bridge), group, DurableRequest::CatchUp);
@@ -196,6 +246,7 @@ impl EventLoop {
         }
     }
 
+    /// Sends a request in the background, and repeats it while the member is busy.
     fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
         let bridge = Arc::clone(&self.bridge);
         self.tasks.spawn_local(async move {
@@ -217,6 +268,7 @@ impl EventLoop {
     }
 }
 
+/// Accepts connections until the port closes, and then waits for the open ones to end.
 async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing, .. }: Port) -> io::Result<Option<Input>> {
     let mut acceptor = acceptor.move_here()?;
     let mut connections = JoinSet::new();

@@ -25,7 +25,8 @@ use crate::{Stats, hosting};
 /// The way to one member's cache thread. A clone is cheap.
 #[derive(Clone, Debug)]
 pub struct CacheService {
-    /// Bounded by its sources: the windows of the links and the member's limit on waiting proposals.
+    /// The queue has no limit of its own. Its sources have: the windows of the links and the member's waiting
+    /// proposals.
     messages: mpsc::UnboundedSender<Message>,
     shared: Arc<Shared>,
 }
@@ -36,19 +37,23 @@ pub(crate) struct Inbox {
     pub(super) shared: Arc<Shared>,
 }
 
+/// What the service's thread and the other threads both use. It is also the server's [`Clock`].
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// Not a message, because a revocation must take effect before the member tells a successor to campaign.
+    /// This member's lease in each group. It is not sent as a message, because a revocation must take effect before the
+    /// member tells a successor to campaign.
     leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
     pub(super) figures: Mutex<Figures>,
     /// Without tracking clients and notifications, a durable write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
     pub(super) txn_bytes_max: AtomicU64,
+    /// The last [`Effect::Synced`](crate::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
     pub(super) now: fn() -> Nanos,
     cluster: Arc<SharedClock>,
 }
 
+/// A request to the service's thread. Most have a method of [`CacheService`] of the same name.
 pub(super) enum Message {
     Input(Input),
     Listen(Port),
@@ -63,7 +68,7 @@ pub(super) enum Message {
 /// A bound port for the service to serve.
 pub(crate) struct Port {
     pub(crate) acceptor: Acceptor,
-    /// All ports have the same one.
+    /// The limit on connections, which all ports share.
     pub(crate) limit: ConnectionLimit,
     pub(crate) mode: Mode,
     /// Closes the port. Open connections are served until the service stops.
@@ -76,7 +81,7 @@ pub struct Figures {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
     pub(crate) used: Capacities,
-    /// `None` unless this member is an owner.
+    /// The figures of the memory class. `None` unless this member is an owner.
     pub(crate) memory: Option<Stats>,
 }
 
@@ -131,7 +136,7 @@ impl Figures {
 }
 
 impl CacheService {
-    /// `now` must be the clock that drives the member, because the lease is measured by it.
+    /// Makes both ends. `now` must be the clock that drives the member, because the lease is measured by it.
     pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
@@ -150,7 +155,8 @@ impl CacheService {
         self.send(Message::Listen(port));
     }
 
-    /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s user.
+    /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s
+    /// user.
     pub fn connect(&self, client: Client) -> DuplexStream {
         let (near, far) = duplex(16 << 10);
         self.send(Message::Connect(far, client));
@@ -174,7 +180,8 @@ impl CacheService {
         self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are answered.
+    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are
+    /// answered.
     pub fn source_event(&self, event: SourceEvent) {
         self.input(Input::Source(event));
     }
@@ -217,8 +224,10 @@ impl CacheService {
     }
 
     fn set_lease(&self, group: GroupId, lease: Option<Lease>) {
-        let before =
-            self.shared.leases.lock().get_mut(group.0 as usize).and_then(|known| std::mem::replace(known, lease));
+        let before = match self.shared.leases.lock().get_mut(group.0 as usize) {
+            Some(known) => std::mem::replace(known, lease),
+            None => None,
+        };
         // Commands can only be waiting if there was a gap.
         if before.is_none_or(|before| before.until <= (self.shared.now)()) {
             self.input(Input::Wake);
@@ -255,7 +264,8 @@ impl Observer for CacheService {
         let (input, rest) = hosting::input_of(output);
         match input {
             Some(Input::DurableChanges(_)) if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
-            input => input.into_iter().for_each(|input| self.input(input)),
+            Some(input) => self.input(input),
+            None => {}
         }
         rest
     }

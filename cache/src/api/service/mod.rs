@@ -56,7 +56,8 @@ pub async fn serve(
     addr: SocketAddr,
     settings: &Settings,
 ) -> anyhow::Result<CacheService> {
-    let (advertise, cache) = (HostPort::advertising(addr)?, add_store(host, listeners, settings, None)?);
+    let advertise = HostPort::advertising(addr)?;
+    let cache = add_store(host, listeners, settings, None)?;
     listen(host, listeners, &cache, &[(Mode::Standalone, addr, advertise)]).await?;
     Ok(cache)
 }
@@ -67,7 +68,8 @@ pub trait Source: fmt::Debug + Send + Sync {
     fn load(&self, bridge: Arc<Bridge>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
 }
 
-/// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis port.
+/// Adds the cache and its metrics to `host`, and starts its thread. Every member needs it, even one without a Redis
+/// port.
 ///
 /// # Errors
 /// If keys are [bound](Settings::bind) without a `source`, the machine's memory is unknown, or the thread cannot start.
@@ -79,8 +81,11 @@ pub fn add_store(
 ) -> anyhow::Result<CacheService> {
     ensure!(source.is_some() || settings.bind.is_empty(), "cache.bind needs a store to read from, and there is none");
     let maxmemory = machine::maxmemory(settings.maxmemory)?;
+
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.bridge().clock));
-    let (server, logins) = (server_settings(host, settings, maxmemory), listeners.logins().clone());
+    let server = server_settings(host, settings, maxmemory);
+    let logins = listeners.logins().clone();
+
     let run = move || {
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -91,10 +96,12 @@ pub fn add_store(
         runtime.block_on(runtime.spawn_local(EventLoop::new(server, inbox, logins, source).run()))?
     };
     let thread = thread::Builder::new().name("cache".into()).spawn(run).context("cannot start the cache's thread")?;
+
     host.add_resident(Box::new(Thread { cache: cache.clone(), thread: Some(thread) }));
     host.route(SERVICE, Arc::new(cache.clone()));
     host.bridge().observe(Arc::new(cache.clone()));
     listeners.collectors().add(Arc::new(cache.clone()));
+
     let measure = |limit, used: fn(Capacities) -> usize| {
         let cache = cache.clone();
         host.bridge().gauges().measure(limit, move || used(cache.figures().used) as u64);
@@ -102,6 +109,7 @@ pub fn add_store(
     measure(limits::SCRIPT_BYTES, |used| used.script_bytes);
     measure(limits::TRACKING_BYTES, |used| used.tracking_bytes);
     measure(limits::FILL_BYTES, |used| used.fill_bytes);
+
     host.add_store::<CacheStore>(Limits {
         turn_budget: Budget(20_000_000),
         first_classes: settings.memory_databases.unwrap_or(Classes::ALL_DURABLE),
@@ -196,7 +204,10 @@ impl Resident for Thread {
 
     /// Waits until the ports and all connections are closed.
     async fn close(&mut self, disk: Option<Arc<dyn Disk>>) {
-        disk.map_or_else(|| self.cache.stop(), |disk| self.cache.save(disk));
+        match disk {
+            Some(disk) => self.cache.save(disk),
+            None => self.cache.stop(),
+        }
         let Some(thread) = self.thread.take() else { return };
         if let Ok(Ok(Err(error))) = tokio::task::spawn_blocking(|| thread.join()).await {
             tracing::error!(%error, "the cache's thread failed");

@@ -10,7 +10,7 @@ use triune_storage::{Disk, DiskError, DiskFile, OpenMode, layout};
 
 use crate::api::server::Server;
 
-/// Returns false if it is worth waiting longer for a script that has the values.
+/// Saves the values, or returns false if it is worth waiting longer for a script that has them.
 pub(super) fn try_save(disk: &dyn Disk, server: &mut Server, waited: Duration) -> bool {
     if !server.prepare_save() {
         if waited < SCRIPT_WAIT_MAX {
@@ -31,13 +31,14 @@ pub(super) fn try_save(disk: &dyn Disk, server: &mut Server, waited: Duration) -
     true
 }
 
-/// Deletes the file afterwards.
+/// Gives the saved values to the server, if there is a file, and deletes the file.
 pub(super) fn load(disk: &dyn Disk, server: &mut Server) {
     let result = match disk.open(&path(), OpenMode::Read) {
         Err(DiskError::NotFound { .. }) => return,
         file => file.map_err(Into::into).and_then(|file| read(&*file, server)),
     };
-    match result.and(disk.remove(&path()).map_err(Into::into)) {
+    let removed = disk.remove(&path()).map_err(Into::into);
+    match result.and(removed) {
         Ok(()) => {
             tracing::info!("loaded the cache's memory databases; they are used unless another member has led since")
         }
@@ -45,9 +46,10 @@ pub(super) fn load(disk: &dyn Disk, server: &mut Server) {
     }
 }
 
-/// Returns the size. Without values it creates no file.
+/// Writes and syncs the file, and returns its size. Without values it creates no file.
 fn write(disk: &dyn Disk, server: &mut Server) -> Result<u64, DiskError> {
-    let (mut opened, mut offset) = (None, 0);
+    let mut opened = None;
+    let mut offset = 0;
     server.save(|record| {
         let file = match &opened {
             Some(file) => file,
@@ -70,20 +72,20 @@ fn write(disk: &dyn Disk, server: &mut Server) -> Result<u64, DiskError> {
 }
 
 fn read(file: &dyn DiskFile, server: &mut Server) -> anyhow::Result<()> {
-    let (mut offset, end) = (0, file.len()?);
+    let mut offset = 0;
+    let end = file.len()?;
     while offset < end {
         let mut header = [[0; 4]; 2];
         file.read_at(offset, header.as_flattened_mut())?;
         let [length, checksum] = header.map(u32::from_le_bytes);
-        let next = Some(offset + HEADER_BYTES + u64::from(length))
-            .filter(|next| *next <= end)
-            .context("the file is truncated")?;
+        let next = offset + HEADER_BYTES + u64::from(length);
+        ensure!(next <= end, "the file is truncated");
+
         let mut record = vec![0; length as usize];
         file.read_at(offset + HEADER_BYTES, &mut record)?;
-        ensure!(
-            crc32c::crc32c(&record) == checksum && server.load(record.into()),
-            "the record at byte {offset} is damaged"
-        );
+        ensure!(crc32c::crc32c(&record) == checksum, "the record at byte {offset} is damaged");
+        let is_valid = server.load(record.into());
+        ensure!(is_valid, "the record at byte {offset} is damaged");
         offset = next;
     }
     Ok(())

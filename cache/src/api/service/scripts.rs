@@ -14,6 +14,7 @@ use crate::api::server::{Clock, DurableRequest, DurableResult, Question, Reading
 /// A question with the place for its answer. A round has at most one.
 pub(super) type Asked = (Question, oneshot::Sender<Vec<u8>>);
 
+/// What a round needs from outside its thread. Its calls block that thread, and end when the service does.
 pub(super) struct Host {
     pub(super) clock: Arc<Shared>,
     pub(super) bridge: Arc<Bridge>,
@@ -39,7 +40,7 @@ impl ScriptHost for Host {
 
     fn ask(&mut self, question: Question) -> Vec<u8> {
         let (sender, answer) = oneshot::channel();
-        drop(self.questions.send((question, sender)));
+        let _service_ended = self.questions.send((question, sender));
         answer.blocking_recv().unwrap_or_default()
     }
 

@@ -16,6 +16,7 @@ use crate::model::acl::{self, PasswordChange, Secret, Update, Users};
 pub(super) struct UserFeed {
     logins: Logins,
     accounts: watch::Receiver<Arc<Accounts>>,
+    /// Whether this member's copy has caught up since the start. The server must hear when it has.
     is_ready: bool,
 }
 
@@ -39,6 +40,7 @@ impl UserFeed {
     }
 }
 
+/// Carries out [`Effect::User`](crate::server::Effect::User).
 pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     let logins = &logins;
     let changed = match request {
@@ -60,21 +62,30 @@ pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     })
 }
 
-/// Returns the user's generation.
+/// Checks a password. Returns the user's generation if it is right.
 async fn log_in(logins: &Logins, remote: &str, name: &str, password: &[u8]) -> Option<u64> {
     let from = remote.parse().map_or(Ipv4Addr::UNSPECIFIED.into(), |addr: SocketAddr| addr.ip());
     let principal = logins.login(from, name.as_bytes(), password).await.ok()?;
     Some(logins.accounts().resolve(&principal).ok()?.user.logins_since)
 }
 
+/// `ACL SETUSER`. The update was computed for one revision of the user, and conflicts with any other.
 async fn update_user(logins: &Logins, by: &Principal, update: Update) -> Result<UserResult, Refusal> {
     let Update { name, revision, enabled, rules, passwords: changes } = update;
     let old = logins.catch_up().await.user(&name).map(|account| account.user.clone()).unwrap_or_default();
     if old.revision != revision {
         return Ok(UserResult::Conflict);
     }
-    let user = User { name, disabled: !enabled, rules: rules.to_string(), ..old };
-    match logins.blocking(move || changes.iter().try_fold(user, change_password)).await {
+
+    // Hashing a password is slow, so it runs on another thread.
+    let mut user = User { name, disabled: !enabled, rules: rules.to_string(), ..old };
+    let change_passwords = move || -> Result<User, String> {
+        for change in &changes {
+            user = change_password(user, change)?;
+        }
+        Ok(user)
+    };
+    match logins.blocking(change_passwords).await {
         Ok(user) => logins.change(by, Op::PutUser(user.into())).await.map(|_| UserResult::Changed(1)),
         Err(error) => Ok(UserResult::Refused(error)),
     }

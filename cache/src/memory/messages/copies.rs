@@ -1,24 +1,28 @@
 //! The messages that keep copies of values up to date: near copies at members, and the caches of tracking clients.
+//!
+//! A *near copy* is the reply to a frequent read, which the owner lends to another member for a short time. The
+//! protocols are in `api/clients/near.rs` and `api/clients/tracking/`.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::{Batch, Command};
 
-/// Asks for a copy, and carries it back.
+/// A member's request for a near copy. The owner fills in the copy and sends it back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Loan {
-    /// One command.
+    /// The read whose reply is wanted: one command.
     #[prost(message, required, tag = "1")]
     pub(crate) read: Batch,
-    /// By the borrower's clock.
+    /// When the member asked, by its own clock.
     #[prost(uint64, tag = "2")]
     pub(crate) asked_at_ns: u64,
-    /// The owner sets this field and the following ones.
+    /// The key that the command reads. The owner sets this field and the following ones.
     #[prost(bytes = "vec", tag = "3")]
     pub(crate) key: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) reply: Vec<u8>,
+    /// How long the copy is valid, counted from `asked_at_ns`.
     #[prost(uint64, tag = "5")]
     pub(crate) life_ns: u64,
 }
@@ -28,12 +32,12 @@ pub(crate) struct Loan {
 pub(crate) struct Recall {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// Tells a late answer from the answer to a later recall of the same key.
+    /// When the copies would expire. It tells a late answer from the answer to a later recall of the same key.
     #[prost(uint64, tag = "2")]
     pub(crate) until_ns: u64,
 }
 
-/// Random, so that the trackers of all members differ.
+/// Names a client with `CLIENT TRACKING`. It is random, so that the trackers of all members differ.
 pub(crate) type TrackerId = u64;
 
 /// Keys that have changed.
@@ -41,7 +45,7 @@ pub(crate) type TrackerId = u64;
 pub(crate) struct Changes {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub(crate) keys: Vec<Bytes>,
-    /// Any key may have changed.
+    /// Whether any key may have changed.
     #[prost(bool, tag = "2")]
     pub(crate) all: bool,
     /// The tracker of the client that wrote them.
@@ -53,8 +57,10 @@ impl Changes {
     /// Adds a key, or all keys. Consecutive changes by the same client share an element.
     pub(crate) fn append(list: &mut Vec<Self>, key: Option<Bytes>, by: Option<TrackerId>) {
         let mut last = list.pop_if(|last| last.by == by).unwrap_or(Self { by, ..Self::default() });
-        last.all |= key.is_none();
-        last.keys.extend(key);
+        match key {
+            Some(key) => last.keys.push(key),
+            None => last.all = true,
+        }
         list.push(last);
     }
 }
@@ -72,7 +78,8 @@ pub(crate) fn lendable_key<'a>(command: &Command, args: &[&'a [u8]]) -> Option<&
     args.get(1).copied().filter(|_| is_lendable && is_short())
 }
 
-/// Larger values and replies are not lent.
+/// The largest value, and the largest reply, that is lent.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 
+/// The largest request whose reply is lent.
 pub(crate) const REQUEST_BYTES_MAX: usize = 512;

@@ -29,12 +29,13 @@ pub struct Reading {
     pub unix_ms: u64,
     /// The time of day minus `unix_ms`.
     pub day_offset_ms: i64,
-    /// By group. `None` if this member does not lead or has given up its lease, or if the group is asleep.
+    /// This member's lease in each group. `None` if it does not lead or has given up its lease, or if the group is
+    /// asleep.
     pub leases: [Option<Lease>; GROUPS_MAX],
 }
 
 impl Reading {
-    /// Milliseconds since 1970.
+    /// The time of day, in milliseconds since 1970.
     pub(crate) const fn day_ms(&self) -> u64 {
         self.unix_ms.saturating_add_signed(self.day_offset_ms)
     }
@@ -83,32 +84,32 @@ impl Mode {
 /// The other end of a new connection.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    /// Depends on the port that accepted it.
+    /// The rules of the port that accepted the connection.
     pub mode: Mode,
     /// The name in a verified client certificate. It counts as a login while
     /// [`Users::login_required`](crate::acl::Users::login_required) is set.
     pub user: Option<String>,
     /// The client's `host:port`.
     pub remote: String,
-    /// The `host:port` that it connected to.
+    /// The `host:port` that the client connected to.
     pub local: String,
 }
 
 /// A member as Cluster and Sentinel clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its [`Settings::node`](crate::server::Settings::node).
+    /// The member's [`Settings::node`](crate::server::Settings::node).
     pub node: NodeId,
     /// The advertised host and port for [`Mode::Cluster`], or `None` if that port is closed.
     pub cluster_addr: Option<(String, u16)>,
-    /// The same for [`Mode::Standalone`].
+    /// The advertised host and port for [`Mode::Standalone`], or `None` if that port is closed.
     pub standalone_addr: Option<(String, u16)>,
 }
 
 /// The state of the handovers of a member that is stopping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Departure {
-    /// None is in progress.
+    /// No handover is in progress.
     #[default]
     Idle,
     /// Stopping now could lose values.
@@ -143,7 +144,7 @@ pub enum DurableRequest {
 pub enum DurableResult {
     /// Answers `Write` and the reads of a batch. With [`End::Moved`](crate::End::Moved) it also answers `Versions`.
     Replies(Replies),
-    /// One for each key, in order.
+    /// Answers `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),
     /// Answers `Stats`.
     Stats(Box<Stats>),
@@ -165,7 +166,7 @@ pub struct CommitRequest {
     pub by: Option<Arc<User>>,
     /// Whether the replies must use RESP3.
     pub resp3: bool,
-    /// Nothing may change unless they all hold.
+    /// The watched keys. Nothing may change unless all still have their versions.
     pub watches: Vec<Watched>,
     /// See [`Batch::tracker`].
     pub tracker: Option<u64>,
@@ -200,9 +201,9 @@ pub enum UserResult {
     Conflict,
     /// Answers `Random`.
     Random(Vec<u8>),
-    /// See [`DurableResult::Refused`].
+    /// The request had no effect. The client gets this error, given without the leading `-`.
     Refused(String),
-    /// See [`DurableResult::Unknown`].
+    /// The request may have taken effect, so the connection is closed.
     Unknown,
 }
 

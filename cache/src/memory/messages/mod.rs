@@ -1,6 +1,6 @@
 //! The types that the parts of a [`Server`](crate::server::Server) share. They have no state and make no decisions.
 //!
-//! `settings`, `embedder` and `source` are the public ones. The others travel between members.
+//! `settings`, `embedder` and `source` have the types that the embedder sees. The others travel between members.
 
 mod copies;
 mod embedder;

@@ -8,6 +8,7 @@ use prost::{Enumeration, Message};
 use crate::model::keyspace;
 use crate::{EventClasses, glob_match};
 
+/// What a subscription names: a channel, one of Redis' shard channels (`SSUBSCRIBE`), or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Enumeration)]
 pub(crate) enum Kind {
     Channel = 0,
@@ -29,8 +30,10 @@ pub(crate) struct Interest {
     pub(crate) count: u32,
 }
 
+/// A published message.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Publication {
+    /// Whether it comes from `SPUBLISH`, whose messages match no pattern.
     #[prost(bool, tag = "1")]
     pub(crate) sharded: bool,
     #[prost(bytes = "bytes", tag = "2")]
@@ -53,7 +56,9 @@ pub(crate) fn matching<'a, T>(
 /// Turns key events into messages on Redis' channels.
 pub(crate) fn publications(notices: Vec<keyspace::Notice>, wanted: EventClasses) -> impl Iterator<Item = Publication> {
     notices.into_iter().filter(move |notice| wanted.has(notice.event.0)).flat_map(move |notice| {
-        let (db, key, event) = (notice.db, notice.key, Bytes::from(notice.event.1.into_owned()));
+        let db = notice.db;
+        let key = notice.key;
+        let event = Bytes::from(notice.event.1.into_owned());
         let channels = [('K', "keyspace", key.clone(), event.clone()), ('E', "keyevent", event, key)];
         channels.into_iter().filter(move |(letter, ..)| wanted.has(*letter)).map(move |(_, kind, suffix, payload)| {
             let channel = [format!("__{kind}@{db}__:").as_bytes(), &suffix].concat().into();

@@ -15,10 +15,10 @@ pub(crate) struct Context {
     pub(crate) rules: Option<PackedRules>,
     #[prost(bool, tag = "2")]
     pub(crate) is_cluster: bool,
-    /// The owner has asked for `sources`.
+    /// Whether `sources` is filled in, because the owner has asked for them.
     #[prost(bool, tag = "3")]
     pub(crate) has_sources: bool,
-    /// Those of the named scripts that the client's member knows.
+    /// The sources of the scripts that the job names, as far as the client's member knows them.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub(crate) sources: Vec<Bytes>,
     /// Names the connection among all that the cluster ever had.
@@ -37,10 +37,10 @@ pub(crate) struct Context {
     pub(crate) rejection: Vec<u8>,
     #[prost(bool, tag = "10")]
     pub(crate) is_monitored: bool,
-    /// `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
+    /// Whether `CLIENT PAUSE WRITE` is active. Only the owner knows the flags of all scripts and functions.
     #[prost(bool, tag = "11")]
     pub(crate) is_paused: bool,
-    /// It may differ from the class of the selected database: `FUNCTION LOAD` is durable in any.
+    /// Whether the job is durable. This may differ from the selected database: `FUNCTION LOAD` is durable in any.
     #[prost(bool, tag = "13")]
     pub(crate) is_durable: bool,
     /// Set by the owner: the log has refused the job's round, perhaps because of another job.
@@ -59,14 +59,15 @@ pub(crate) struct Notice {
     pub(crate) node: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) call: u64,
-    /// `SCRIPT FLUSH` has run.
+    /// Whether `SCRIPT FLUSH` has run.
     #[prost(bool, tag = "4")]
     pub(crate) flushed: bool,
-    /// The sources of `SCRIPT LOAD` since then.
+    /// The sources that `SCRIPT LOAD` has added, after any flush.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub(crate) loaded: Vec<Bytes>,
 }
 
+/// What a job's scripts have done, for `INFO`, `ACL LOG` and `MONITOR` at the client's member.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Report {
     #[prost(message, repeated, tag = "1")]

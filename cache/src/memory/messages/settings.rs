@@ -32,7 +32,7 @@ pub struct Settings {
     pub policy: Policy,
     /// The keyspace notifications to publish.
     pub keyspace_events: EventClasses,
-    /// Starts with its default.
+    /// The settings that only `CONFIG SET` changes.
     pub tuning: Tuning,
     /// Measures the process for `INFO`.
     pub process_usage: Option<fn() -> ProcessUsage>,
@@ -54,11 +54,11 @@ pub struct Settings {
     pub process_id: u32,
 }
 
-/// The sizes of the tables that all clients share. A full one costs clients work, but gives no wrong result.
+/// The sizes of the tables that all clients share. A full table costs clients work, but gives no wrong result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct Capacities {
-    /// The scripts known to `EVALSHA`. Those used least recently are dropped. Default 32 MiB.
+    /// The scripts known to `EVALSHA`. The least recently used are dropped. Default 32 MiB.
     pub script_bytes: usize,
     /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
     pub tracking_bytes: usize,
@@ -75,15 +75,16 @@ impl Default for Capacities {
 /// The settings that only `CONFIG SET` changes. The defaults are Redis'.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    /// Negative: no command is logged.
+    /// `slowlog-log-slower-than`. If it is negative, no command is logged.
     pub(crate) slowlog_threshold_us: i64,
     pub(crate) slowlog_entries_max: usize,
     pub(crate) acl_log_entries_max: usize,
-    /// 0: nothing is sampled.
+    /// `latency-monitor-threshold`. If it is 0, nothing is sampled.
     pub(crate) latency_threshold_ms: u64,
     pub(crate) stream_node_entries: u32,
-    /// 0: idle connections stay open.
+    /// `timeout`. If it is 0, idle connections stay open.
     pub(crate) idle_timeout_s: u64,
+    /// The parameters of Redis' internal encodings, which are only stored.
     pub(crate) encodings: BTreeMap<&'static str, i64>,
 }
 
@@ -119,7 +120,7 @@ pub(crate) fn value_bytes_max(share: u64) -> u64 {
     share - share / RESERVED_PART
 }
 
-/// No connection can hold a larger reply.
+/// The size of the largest reply that a connection can buffer within `maxmemory`.
 pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
     if settings.maxmemory == 0 { u64::MAX } else { settings.maxmemory.max(CLIENT_BYTES_MIN) }
 }
@@ -127,5 +128,5 @@ pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
 /// Values leave one part in this many to buffers.
 pub(crate) const RESERVED_PART: u64 = 16;
 
-/// Connections may always hold this much. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.
+/// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.
 pub(crate) const CLIENT_BYTES_MIN: u64 = 8 << 20;

@@ -1,7 +1,7 @@
 //! Read-through: bound keys show the values of a source, which is a replicated store with revisions.
 //!
 //! ```text
-//! miss ─ held ─ Effect::Load ─▶ a linearizable read ─ Loaded ─▶ the value is stored, and the command runs
+//! miss ─ waits ─ Effect::Load ─▶ a linearizable read ─ Loaded ─▶ the value is stored, and the command runs
 //! put ─ applied on every member ─ Changed ─▶ the owners on that member drop the key
 //!     └ the writer's member: Input::Sync ─▶ every owner ─ Synced ─▶ Effect::Synced ─▶ the put is acknowledged
 //! ```
@@ -17,8 +17,9 @@ use triune_transport::GroupId;
 /// A linearizable read of the source.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// `None` asks only for the source's revision.
+    /// The key to read. `None` asks only for the source's revision.
     pub source_key: Option<Bytes>,
+    /// The cache key that shows it.
     pub(crate) key: Option<Bytes>,
     /// The group and the term of the owner that asks. The result may be too old for a later one.
     pub(crate) owner: (GroupId, u64),
@@ -33,7 +34,7 @@ pub struct SourceValue {
     pub value: Option<Bytes>,
 }
 
-/// News from this member's replica of the source.
+/// An event from this member's replica of the source.
 #[derive(Clone, Debug)]
 pub enum SourceEvent {
     /// This revision has set or deleted these source keys. Revisions without bound keys may be left out.

@@ -1,4 +1,4 @@
-//! The messages between the member that holds a client's connection and the owner.
+//! The messages between the member that has a client's connection and the owner of a group's memory class.
 //!
 //! They are protobuf on a link, and plain values when both ends are on the same member.
 
@@ -13,6 +13,7 @@ use super::scripts::{Context, Notice, Report};
 use crate::model::partition::Chunk;
 use crate::{Batch, Command, Parser, Stats};
 
+/// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
     #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34")]
@@ -21,20 +22,23 @@ pub(crate) struct Envelope {
     pub(crate) to_clients: Option<ToClients>,
 }
 
+/// A message from a member to an owner.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ToOwner {
-    /// Gets exactly one [`Reply`], unless the term ends.
+    /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
-    /// Ends this call with [`Status::NotRun`] if it is still held or blocked.
+    /// Ends this call with [`Status::NotRun`] if it is still deferred or blocked.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
     #[prost(message, tag = "3")]
     Interest(Interest),
     #[prost(message, tag = "20")]
     Assignment(Assignment),
+    /// Asks for a near copy.
     #[prost(message, tag = "30")]
     Borrow(Loan),
+    /// Confirms that the near copies of a recalled key are dropped.
     #[prost(message, tag = "31")]
     Returned(Recall),
     /// Starts or stops [`ToClients::Changes`].
@@ -47,6 +51,7 @@ pub(crate) enum ToOwner {
     Answer(Answer),
 }
 
+/// A message from an owner to a member.
 #[derive(Clone, PartialEq, Oneof)]
 pub(crate) enum ToClients {
     #[prost(message, tag = "8")]
@@ -61,6 +66,7 @@ pub(crate) enum ToClients {
     Recall(Recall),
     #[prost(message, tag = "37")]
     Changes(Changes),
+    /// No bound key shows a value from before this revision of the source any more.
     #[prost(uint64, tag = "38")]
     Synced(u64),
     #[prost(message, tag = "39")]
@@ -69,14 +75,17 @@ pub(crate) enum ToClients {
     Scripts(Notice),
 }
 
+/// A request to an owner, with all that the owner needs to know about the connection.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Job {
+    /// The number that the reply repeats.
     #[prost(uint64, tag = "1")]
     pub(crate) call: u64,
     #[prost(enumeration = "Action", tag = "2")]
     pub(crate) action: i32,
     #[prost(message, required, tag = "3")]
     pub(crate) batch: Batch,
+    /// The term in which the batch's watches were set. If it is another term, they fail.
     #[prost(uint64, optional, tag = "4")]
     pub(crate) watch_epoch: Option<u64>,
     /// Time already spent at earlier owners. It counts against the timeout of a blocking command.
@@ -93,13 +102,16 @@ pub(crate) struct Job {
     pub(crate) layout_version: u64,
 }
 
+/// What a [`Job`] asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Action {
     /// Run commands that change nothing.
     Read = 0,
+    /// Run commands that may have an effect.
     Write = 1,
     /// Return the current versions of the batch's watches.
     Versions = 2,
+    /// Return the figures for `INFO`.
     Usage = 3,
     /// Confirm that all earlier messages have arrived.
     Barrier = 4,
@@ -121,11 +133,12 @@ pub(crate) struct Survey {
 pub(crate) struct Answer {
     #[prost(uint64, tag = "1")]
     pub(crate) number: u64,
-    /// One for each connection that was listed or closed.
+    /// One line for each connection that was listed or closed.
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) lines: Bytes,
 }
 
+/// The result of a [`Job`]. The results of the log are converted to this form too.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Reply {
     #[prost(uint64, tag = "1")]
@@ -148,12 +161,14 @@ pub(crate) struct Reply {
     pub(crate) report: Option<Box<Report>>,
 }
 
+/// How a [`Job`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Status {
     Done = 0,
     /// Nothing ran. The client's member may send the job again. If there are `bytes`, they replace its blocking
     /// command.
     NotRun = 1,
+    /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
     /// Nothing ran, and `bytes` holds the text of an error.
     Refused = 3,
@@ -174,7 +189,7 @@ pub(crate) enum Status {
 /// The value that `CONFIG SET` has given to a parameter.
 #[derive(Clone, PartialEq, PartialOrd, Message)]
 pub(crate) struct Assignment {
-    /// Milliseconds since 1970, or more if the previous version was not lower.
+    /// The higher version wins. It is milliseconds since 1970, or more if the previous version was not lower.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
     #[prost(string, tag = "2")]
@@ -193,10 +208,10 @@ pub(crate) struct ChunkMessage {
     pub(crate) move_number: Option<u64>,
     #[prost(uint64, tag = "3")]
     pub(crate) owner_number: u64,
-    /// With the same hash function, `SCAN` cursors stay valid.
+    /// The seed of the sender's hash function. With the same function, `SCAN` cursors stay valid.
     #[prost(fixed64, tag = "4")]
     pub(crate) seed: u64,
-    /// Comes with the last chunk.
+    /// The calls whose replies may be lost, encoded by `Unanswered`. They come with the last chunk.
     #[prost(uint64, repeated, tag = "5")]
     pub(crate) unanswered: Vec<u64>,
 }
@@ -224,7 +239,7 @@ pub(crate) struct Usage {
     pub(crate) expired: u64,
     #[prost(uint64, tag = "5")]
     pub(crate) evicted: u64,
-    /// Indexed by database, like `expires`.
+    /// The number of keys, indexed by database like `expires`.
     #[prost(uint64, repeated, tag = "6")]
     pub(crate) keys: Vec<u64>,
     #[prost(uint64, repeated, tag = "7")]
@@ -232,7 +247,7 @@ pub(crate) struct Usage {
 }
 
 impl ToClients {
-    /// Replies are bounded by one call for each connection. These messages are not.
+    /// Whether any number of such messages can wait in a link. Replies are bounded by one call for each connection.
     pub(crate) fn can_pile_up(&self) -> bool {
         matches!(self, Self::Publication(_) | Self::Changes(_) | Self::Loan(_) | Self::Survey(_))
     }
@@ -246,8 +261,12 @@ impl Usage {
         self.misses += other.misses;
         self.expired += other.expired;
         self.evicted += other.evicted;
-        let counts = self.keys.iter_mut().zip(other.keys).chain(self.expires.iter_mut().zip(other.expires));
-        counts.for_each(|(sum, count)| *sum += count);
+        for (sum, count) in self.keys.iter_mut().zip(other.keys) {
+            *sum += count;
+        }
+        for (sum, count) in self.expires.iter_mut().zip(other.expires) {
+            *sum += count;
+        }
         self
     }
 }
@@ -289,7 +308,8 @@ pub(crate) fn for_each_command<B>(
     batch: &Batch,
     mut visit: impl FnMut(&'static Command, &[&[u8]]) -> ControlFlow<B>,
 ) -> Option<B> {
-    let (mut parser, mut rest) = (Parser::default(), &*batch.commands);
+    let mut parser = Parser::default();
+    let mut rest = &*batch.commands;
     loop {
         let request = parser.parse(rest).ok()??;
         if let ControlFlow::Break(value) = visit(Command::resolve(&request).ok()?, &request) {

@@ -17,14 +17,16 @@ use crate::memory::messages::{
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
 
+/// The owner's state for near copies and for tracking clients.
 #[derive(Debug, Default)]
 pub(super) struct Coherence {
     pub(super) directory: Directory,
     copy_life: Nanos,
-    /// Served after the queue, so that a write that waited for a recall goes first.
+    /// Requests for near copies. They are served after the queue, so that a write that waited for a recall goes first.
     pub(super) borrows: Vec<(NodeId, Loan)>,
+    /// The members that have tracking clients.
     pub(super) followers: BTreeSet<NodeId>,
-    /// Not yet sent to the followers.
+    /// The changes that are not yet sent to the followers.
     changes: Vec<Changes>,
 }
 
@@ -34,7 +36,7 @@ impl Coherence {
         Self { directory, copy_life, ..Self::default() }
     }
 
-    /// `None` stands for all keys.
+    /// Records a change of `key`, or of all keys for `None`. `by` is the tracker of the client that made it.
     pub(super) fn on_change(&mut self, key: Option<Bytes>, by: Option<TrackerId>) {
         self.directory.invalidate(key.as_deref());
         if !self.followers.is_empty() {
@@ -46,7 +48,8 @@ impl Coherence {
         !self.changes.is_empty()
     }
 
-    /// Changes wait like replies: a client that reacts to one must not find the old value in a near copy.
+    /// Sends the changes to the followers. They wait like replies: a client that reacts to one must not find the old
+    /// value in a near copy.
     pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
             outbox.extend(self.followers.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
@@ -55,14 +58,18 @@ impl Coherence {
 }
 
 impl Owner {
-    /// Must follow every change of the keyspace, before the lease is checked for its reply.
+    /// Takes the keyspace's report of changed keys. Call it after every change, before the lease is checked for its
+    /// reply.
     #[inline]
     pub(super) fn drain_changes(&mut self, by: Option<TrackerId>) {
         if let Some(keys) = self.keyspace.take_changes(by) {
-            keys.into_changes().for_each(|(key, by)| self.coherence.on_change(key, by));
+            for (key, by) in keys.into_changes() {
+                self.coherence.on_change(key, by);
+            }
         }
     }
 
+    /// Publishes the keyspace notifications that commands have caused.
     pub(super) fn publish_notices(&mut self) {
         for publication in publications(self.keyspace.take_notices(), self.keyspace.reported_events()) {
             let nodes = self.interests.audience(&publication).0.into_iter();
@@ -75,7 +82,8 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// A fill token can end without a command. If the owner does not serve now, the next tick tries again.
+    /// Serves the commands that wait for a fill token, which can end without a command. If the owner does not serve
+    /// now, the next tick tries again.
     pub(super) fn serve_fill_waiters(&mut self, time: &Reading) {
         self.drain_changes(None);
         if self.serves(time) {
@@ -84,12 +92,15 @@ impl Owner {
     }
 
     pub(super) fn set_follower(&mut self, node: NodeId, follows: bool) {
-        self.coherence.followers.remove(&node);
-        self.coherence.followers.extend(follows.then_some(node));
+        if follows {
+            self.coherence.followers.insert(node);
+        } else {
+            self.coherence.followers.remove(&node);
+        }
         self.update_reporting();
     }
 
-    /// The keyspace reports changes only while somebody needs them.
+    /// Makes the keyspace report changes only while somebody needs them.
     pub(super) fn update_reporting(&mut self) {
         self.keyspace.report_changes(!self.coherence.followers.is_empty() || !self.coherence.directory.is_empty());
     }
@@ -97,22 +108,28 @@ impl Owner {
     /// Starts the recalls and loads that the command needs. Returns whether it has to wait for them.
     #[inline]
     pub(super) fn awaits_keys(&mut self, time: &Reading, db: u8, command: &Command, args: &[&[u8]]) -> bool {
-        if self.coherence.directory.is_empty() & self.keyspace.bindings().is_empty() || command.group() == "pubsub" {
+        let has_nothing_to_await = self.coherence.directory.is_empty() && self.keyspace.bindings().is_empty();
+        // The keys of `SPUBLISH` are channels.
+        if has_nothing_to_await || command.group() == "pubsub" {
             return false;
         }
-        command.keys(args).fold(false, |waits, key| {
-            waits
-                | if command.is_write() {
-                    self.coherence.directory.recall(key, time.now)
-                } else {
-                    self.awaits_load(db, key)
-                }
-        })
+
+        // Every key is visited, so that all recalls and loads run at the same time.
+        let mut waits = false;
+        for key in command.keys(args) {
+            if command.is_write() {
+                waits |= self.coherence.directory.recall(key, time.now);
+            } else {
+                waits |= self.awaits_load(db, key);
+            }
+        }
+        waits
     }
 
     /// Like [`Self::awaits_keys`], for commands that run without a pause between them.
     pub(super) fn batch_awaits_keys(&mut self, time: &Reading, batch: &Batch) -> bool {
-        let (mut db, mut waits) = (database(batch.db.into()), false);
+        let mut db = database(batch.db.into());
+        let mut waits = false;
         if !self.coherence.directory.is_empty() || !self.keyspace.bindings().is_empty() {
             for_each_command(batch, |command, args| {
                 match (command.name, args) {
@@ -125,12 +142,16 @@ impl Owner {
         waits
     }
 
-    /// A transaction becomes visible through other stores before it changes this one, so its copies must go first.
+    /// Recalls the copies of a transaction's keys, and returns whether it has to wait for that. A transaction becomes
+    /// visible through other stores before it changes this one, so its copies must go first.
     pub(super) fn txn_awaits_recall(&mut self, time: &Reading, txn: &Txn) -> bool {
         self.drain_changes(None);
         let directory = &mut self.coherence.directory;
-        txn.keys(Class::Memory)
-            .fold(!directory.is_coherent(), |waits, (_, key)| waits | directory.recall(key, time.now))
+        let mut waits = !directory.is_coherent();
+        for (_, key) in txn.keys(Class::Memory) {
+            waits |= directory.recall(key, time.now);
+        }
+        waits
     }
 
     pub(super) fn on_returned(&mut self, node: NodeId, recall: Recall) {
@@ -138,7 +159,8 @@ impl Owner {
         self.retry_held();
     }
 
-    /// A request that cannot be served now is dropped. The borrower asks again if the key stays hot.
+    /// Answers the requests for near copies. One that cannot be served now is dropped: the member asks again if the key
+    /// stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         for (node, loan) in mem::take(&mut self.coherence.borrows) {
@@ -150,32 +172,39 @@ impl Owner {
                 for_each_command(&loan.read, |command, args| {
                     let db = database(loan.read.db.into());
                     let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: false };
-                    ControlFlow::Break(self.lend(time, node, call, &loan))
+                    self.lend(time, node, call, &loan);
+                    ControlFlow::Break(())
                 });
             }
         }
         self.update_reporting();
     }
 
-    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &Loan) -> Option<()> {
-        let key = lendable_key(call.command, call.args).filter(|_| !self.must_hold(call.command, call.args))?;
+    /// Runs the read and sends its reply as a near copy, unless the key is locked, expired or too large.
+    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &Loan) {
+        let Some(key) = lendable_key(call.command, call.args) else { return };
+        if self.must_hold(call.command, call.args) {
+            return;
+        }
         let entry = self.keyspace.stored(call.db, key);
         let ttl_ms = entry
             .and_then(|entry| self.keyspace.first_expiry(entry))
             .map_or(u64::MAX, |deadline| deadline.saturating_sub(time.unix_ms));
         if ttl_ms == 0 || entry.is_some_and(|entry| entry.bytes() > VALUE_BYTES_MAX as u64) {
-            return None;
+            return;
         }
-        let mut loan = request.clone();
-        let protocol = if loan.read.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        self.keyspace.execute(call, &mut Writer::new(&mut loan.reply, protocol));
-        if loan.reply.len() > VALUE_BYTES_MAX || loan.reply.starts_with(b"-") {
-            return None;
+
+        let mut copy = request.clone();
+        let protocol = if copy.read.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        self.keyspace.execute(call, &mut Writer::new(&mut copy.reply, protocol));
+        if copy.reply.len() > VALUE_BYTES_MAX || copy.reply.starts_with(b"-") {
+            return;
         }
+
         let Coherence { directory, copy_life, .. } = &mut self.coherence;
-        (loan.key, loan.life_ns) = (key.to_vec(), copy_life.0.min(ttl_ms.saturating_mul(1_000_000)));
+        copy.key = key.to_vec();
+        copy.life_ns = copy_life.0.min(ttl_ms.saturating_mul(1_000_000));
         directory.lend(key, node, time.now.after(*copy_life));
-        directory.outbox.push((node, ToClients::Loan(loan)));
-        Some(())
+        directory.outbox.push((node, ToClients::Loan(copy)));
     }
 }

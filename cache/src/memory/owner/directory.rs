@@ -1,4 +1,7 @@
-//! The owner's record of the members that may hold a near copy of a key. A name stands for that key in all databases.
+//! The owner's record of the members that may have a near copy of a key. A name stands for that key in all databases.
+//!
+//! A key is *lent* until its copies expire. A *recall* asks the members to drop them earlier. `api/clients/near.rs`
+//! describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +12,11 @@ use crate::memory::messages::{Recall, ToClients};
 
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
-    /// The members that hold each key, and the end of the latest loan.
+    /// For each lent key, the members that have a copy, and when the latest copy ends.
     loans: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
+    /// The keys that are being recalled, by the end of their copies.
     recalls: BTreeSet<(Nanos, Bytes)>,
-    /// A key has changed before its recall was answered.
+    /// Whether a key has changed before its recall was answered.
     has_stale_copy: bool,
     /// Until this time, copies of an earlier owner may exist.
     inherited_until: Option<Nanos>,
@@ -33,13 +37,14 @@ impl Directory {
         !self.has_stale_copy
     }
 
-    /// Nothing is lent during a recall. A write to several keys would otherwise never find them all returned.
+    /// Whether a further copy may be lent. None is during a recall: a write to several keys would otherwise never find
+    /// them all returned.
     pub(super) fn may_lend(&self) -> bool {
         self.recalls.is_empty() && self.loans.len() < KEYS_MAX
     }
 
     pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
-        assert!(self.recalls.is_empty(), "a recalled loan is not extended");
+        assert!(self.recalls.is_empty(), "a recalled copy is not extended");
         let (holders, latest) = self.loans.entry(Bytes::copy_from_slice(key)).or_default();
         holders.insert(node);
         *latest = until;
@@ -50,21 +55,28 @@ impl Directory {
         let Some((key, (holders, until))) = self.loans.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
             return false;
         };
-        if self.recalls.insert((*until, key.clone())) {
+        let is_new = self.recalls.insert((*until, key.clone()));
+        if is_new {
             let recall = Recall { key: key.clone(), until_ns: until.0 };
             self.outbox.extend(holders.iter().map(|node| (*node, ToClients::Recall(recall.clone()))));
         }
         true
     }
 
-    /// The key has changed already. `None` stands for all keys.
+    /// Recalls a key that has changed already, or all keys for `None`. The owner stops serving until the copies are
+    /// gone.
     pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
         match key {
             Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
-            None => self.loans.keys().cloned().collect::<Vec<_>>().iter().for_each(|key| self.invalidate(Some(key))),
+            None => {
+                for key in self.loans.keys().cloned().collect::<Vec<_>>() {
+                    self.invalidate(Some(&key));
+                }
+            }
         }
     }
 
+    /// Records that `node` has dropped its copies of a key. An answer to an earlier recall is ignored.
     pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
         let Some((holders, _)) = self.loans.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
         holders.remove(&node);
@@ -76,7 +88,9 @@ impl Directory {
     }
 
     pub(super) fn expire(&mut self, now: Nanos) {
-        self.inherited_until.take_if(|until| *until <= now);
+        if self.inherited_until.is_some_and(|until| until <= now) {
+            self.inherited_until = None;
+        }
         self.loans.retain(|_, (_, until)| now < *until);
         self.recalls.retain(|(until, _)| now < *until);
         self.has_stale_copy &= self.next_deadline() < Nanos::MAX;
@@ -89,7 +103,7 @@ impl Directory {
 
     pub(super) fn check_invariants(&self) {
         for (until, key) in &self.recalls {
-            assert!(self.loans.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no loan");
+            assert!(self.loans.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no copy");
         }
         assert!(self.is_coherent() || self.next_deadline() < Nanos::MAX, "the owner waits for a copy that never ends");
     }

@@ -29,7 +29,7 @@ pub enum Effect {
     Scripts(Box<Round>),
     /// Nobody waits for this durable, commit or user request any more.
     Cancel(u64),
-    /// The keys are fenced and the transaction carries its evaluation. Propose it.
+    /// The keys are locked and the transaction carries its evaluation. Propose it.
     Prepared(TxnId, Txn),
     /// This member leads but has given up its lease, as after a failed leadership transfer. Start a new term.
     Resign(GroupId),

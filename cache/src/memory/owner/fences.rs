@@ -1,7 +1,7 @@
-//! The memory-class keys of transactions that are on their way through the log.
+//! The owner's locks on the memory-class keys of transactions that are on their way through the log.
 //!
-//! A follower can apply a transaction before the owner does. Without a fence, a client could see the new row there and
-//! then read the old cache value. The fence also keeps the owner's evaluation of the compares true until the commit.
+//! A follower can apply a transaction before the owner does. Without a lock, a client could see the new row there and
+//! then read the old cache value. The lock also keeps the owner's evaluation of the compares true until the commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,15 @@ use crate::{Class, Command};
 
 #[derive(Debug, Default)]
 pub(crate) struct Fences {
+    /// The transactions that have locks.
     txns: BTreeMap<TxnId, Txn>,
-    /// A fence covers the name in every database, because `MOVE` and `COPY` reach into a second one.
+    /// Their keys. A lock covers the name in every database, because `MOVE` and `COPY` reach into a second one.
     keys: BTreeSet<Bytes>,
 }
 
 impl Fences {
     pub(super) fn insert(&mut self, id: TxnId, txn: Txn) {
-        assert!(!self.blocks_txn(&txn), "a key has at most one fence");
+        assert!(!self.blocks_txn(&txn), "a key has at most one lock");
         self.keys.extend(txn.keys(Class::Memory).map(|(_, key)| key.clone()));
         self.txns.insert(id, txn);
     }
@@ -59,12 +60,12 @@ impl Fences {
     }
 
     pub(super) fn check_invariants(&self) {
-        let mut fenced = BTreeMap::new();
+        let mut locked = BTreeMap::new();
         for (id, txn) in &self.txns {
             for (_, key) in txn.keys(Class::Memory) {
-                assert_eq!(*fenced.entry(key).or_insert(id), id, "two transactions have fenced one key");
+                assert_eq!(*locked.entry(key).or_insert(id), id, "two transactions have locked one key");
             }
         }
-        assert!(fenced.into_keys().eq(&self.keys), "the fenced keys differ from those of the transactions");
+        assert!(locked.into_keys().eq(&self.keys), "the locked keys differ from those of the transactions");
     }
 }

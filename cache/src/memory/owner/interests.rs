@@ -10,6 +10,7 @@ use triune_transport::NodeId;
 use crate::memory::messages::{Interest, Kind, Publication, Topic, matching};
 use crate::{Writer, glob_match};
 
+/// For each channel and pattern, the number of subscribers at each member.
 #[derive(Debug, Default)]
 pub(crate) struct Interests(BTreeMap<Topic, BTreeMap<NodeId, u32>>);
 
@@ -38,7 +39,8 @@ impl Interests {
 
     /// Returns the members that need the message, and the number of subscriptions that it matches.
     pub(super) fn audience(&self, publication: &Publication) -> (BTreeSet<NodeId>, usize) {
-        let (mut nodes, mut total) = (BTreeSet::new(), 0);
+        let mut nodes = BTreeSet::new();
+        let mut total = 0;
         for (node, count) in matching(&self.0, publication).flat_map(|(_, counts)| counts) {
             nodes.insert(*node);
             total += *count as usize;
@@ -65,7 +67,9 @@ impl Interests {
         } else {
             let wanted = |name: &&Bytes| operands.first().is_none_or(|pattern| glob_match(pattern, name));
             out.array(names(kind).filter(wanted).count());
-            names(kind).filter(wanted).for_each(|name| out.bulk(name));
+            for name in names(kind).filter(wanted) {
+                out.bulk(name);
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What must be true of an owner between two steps.
+//! What must be true of an [`Owner`] between two steps of the server. Tests and the simulator check it.
 
 use std::collections::BTreeSet;
 
@@ -24,9 +24,9 @@ impl Owner {
             }
         }
         // A script can touch any key.
-        assert!(self.scripts.lent.is_none() || self.fences.is_empty(), "a round has fenced keys");
+        assert!(self.scripts.lent.is_none() || self.fences.is_empty(), "a round has locked keys");
         if !self.begun || self.transfer.stage == Stage::Starting {
-            // It can have fences, for the transactions that have voted under an earlier owner.
+            // The owner can have key locks, for the transactions that have voted under an earlier one.
             let is_unused = self.blocked.is_empty() && self.scripts.lent.is_none();
             assert!(is_unused, "an owner has served before its start");
         }

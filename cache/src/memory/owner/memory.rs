@@ -1,7 +1,6 @@
 //! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they leave.
 
 use std::collections::BTreeMap;
-use std::mem;
 
 use triune_transport::NodeId;
 
@@ -24,7 +23,7 @@ impl Backlogs {
 }
 
 impl Owner {
-    /// `share` is this owner's part of `maxmemory`.
+    /// Applies the settings. `share` is this owner's part of `maxmemory`.
     pub(crate) fn configure(&mut self, settings: &Settings, share: u64) {
         self.keyspace.set_limit(value_bytes_max(share), settings.policy);
         self.keyspace.report_events(settings.keyspace_events);
@@ -46,8 +45,8 @@ impl Owner {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.used_bytes(), |lent| lent.stats.used_bytes)
     }
 
-    /// Returns false if the policy leaves too little to evict. While the values must not change, the eviction is put
-    /// off.
+    /// Evicts keys down to `bytes_max`. Returns false if the policy leaves too little to evict. While the values must
+    /// not change, the eviction is put off.
     pub(crate) fn evict_to(&mut self, time: &Reading, bytes_max: u64) -> bool {
         if !self.serves(time) || self.scripts.lent.is_some() {
             return true;
@@ -57,15 +56,20 @@ impl Owner {
         has_room
     }
 
+    /// Records the bytes that wait in the link to `node`. Its jobs run again once the link has room.
     pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
-        if self.backlogs.0.insert(node, bytes).is_some_and(|before| before > LINK_BYTES_MAX) && bytes <= LINK_BYTES_MAX
-        {
+        let was_full = self.backlogs.is_full(node);
+        self.backlogs.0.insert(node, bytes);
+        if was_full && bytes <= LINK_BYTES_MAX {
             self.retry_held();
         }
     }
 
+    /// Records whether publications pile up in a link. `PUBLISH` runs again once they do not.
     pub(crate) fn set_congested(&mut self, congested: bool) {
-        if mem::replace(&mut self.congested, congested) && !congested {
+        let was_congested = self.congested;
+        self.congested = congested;
+        if was_congested && !congested {
             self.retry_held();
         }
     }

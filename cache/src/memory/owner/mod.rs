@@ -1,16 +1,20 @@
 //! The owner of one group's part of the memory class. It exists on the leader for one term.
 //!
 //! ```text
-//! job ─▶ queue ── lease, no fence ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
-//!                                     ▲ │
-//!                                   blocked
+//! job ─▶ queue ── lease, no key lock ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
+//!         ▲ │                            ▲ │
+//!       deferred                       blocked
 //! ```
+//!
+//! A *job* is a batch of commands from one connection, on any member. It is *deferred* if it cannot run yet, and
+//! *blocked* if it has run and waits for an element, like `BLPOP`. The *lease* is the guarantee that no later leader
+//! exists. The server calls [`Owner::run`] after every event.
 //!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
 //! 2. Its reply leaves only if the lease still holds afterwards. Leases do not overlap, so no later owner can have
 //!    acknowledged a newer value.
-//! 3. No command reads or writes a fenced key.
-//! 4. Transactions are fenced in order of arrival, all keys at once, so they cannot deadlock.
+//! 3. No command reads or writes a key that a transaction has locked.
+//! 4. Transactions lock in order of arrival, all keys at once, so they cannot deadlock.
 
 mod coherence;
 mod directory;
@@ -54,32 +58,35 @@ use crate::model::waiters::{Line, Waiters, lines_of};
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
 
+/// One group's values of the memory class, and the work that waits for them.
 #[derive(Debug)]
 pub(crate) struct Owner {
-    /// Only for the log.
+    /// This member, for log messages.
     node: NodeId,
     group: GroupId,
     epoch: u64,
     keyspace: Keyspace,
+    /// Whether the leader has applied all entries of earlier terms.
     begun: bool,
     pub(crate) transfer: TransferState,
-    /// Something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
+    /// Whether something has needed the lease since the last [`Effect::KeepAwake`], which is sent at most once a tick.
     pub(crate) is_used: bool,
     may_keep_awake: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
-    /// Expired keys or strays are left over from the last slice.
+    /// Whether expired keys or strays are left over from the last slice.
     expiry_due: bool,
 
-    /// With the time of arrival.
+    /// The tasks to try next, each with the time of its arrival.
     queue: VecDeque<(Nanos, Task)>,
     /// Tasks that could not run at the last attempt. They are older than those in `queue`.
     held: VecDeque<(Nanos, Task)>,
-    /// One of the held tasks must not be overtaken by a transaction.
+    /// Whether one of the deferred tasks must not be overtaken by a transaction.
     txns_wait: bool,
     fences: Fences,
     coherence: Coherence,
     read_through: ReadThrough,
+    /// The jobs that wait for an element, each with the time of its arrival. `waiters` has them by key.
     blocked: BTreeMap<Caller, (Nanos, Job)>,
     waiters: Waiters<Caller>,
     scripts: Scripts,
@@ -89,12 +96,14 @@ pub(crate) struct Owner {
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
     absent: BTreeSet<NodeId>,
     elected_at: Nanos,
-    /// Publications wait for a member that is alive. `PUBLISH` is held until it has caught up.
+    /// Whether publications pile up for a member that is alive. `PUBLISH` is deferred until it has caught up.
     congested: bool,
     backlogs: Backlogs,
     reply_bytes_max: u64,
 
+    /// Messages that may leave once the lease is seen to be still valid (invariant 2).
     unconfirmed: Vec<(NodeId, ToClients)>,
+    /// Messages that may leave now.
     outbox: Vec<(NodeId, ToClients)>,
 }
 
@@ -103,13 +112,21 @@ pub(crate) type Caller = (NodeId, u64);
 
 #[derive(Debug)]
 enum Task {
+    /// A job, and the member that sent it.
     Job(NodeId, Job),
+    /// A transaction that needs its keys locked and evaluated.
     Prepare(TxnId, Txn),
 }
 
+/// The outcome of trying a job.
 enum Attempt {
     Done(Reply),
-    Blocked { lines: Vec<Line>, timeout_ms: u64 },
+    /// The command has found nothing, and waits for an element.
+    Blocked {
+        lines: Vec<Line>,
+        timeout_ms: u64,
+    },
+    /// The job cannot run yet.
     Held,
 }
 
@@ -150,6 +167,7 @@ impl Owner {
         }
     }
 
+    /// Records that the leader has applied all entries of earlier terms.
     pub(crate) fn begin(&mut self, time: &Reading) {
         debug!(
             node = self.node.0,
@@ -169,7 +187,8 @@ impl Owner {
         self.outbox
     }
 
-    /// A near copy that may be stale stops the owner like a missing lease.
+    /// Whether commands may run and replies may leave. A near copy that may be stale stops the owner like a missing
+    /// lease.
     pub(crate) fn serves(&self, time: &Reading) -> bool {
         self.has_lease(time) && self.coherence.directory.is_coherent()
     }
@@ -180,7 +199,7 @@ impl Owner {
             && time.lease(self.group).is_some_and(|lease| lease.epoch == self.epoch && time.now < lease.until)
     }
 
-    /// Group 0 never sleeps.
+    /// Allows one [`Effect::KeepAwake`] until the next tick. Group 0 never sleeps, and needs none.
     pub(crate) fn allow_keep_awake(&mut self) {
         self.may_keep_awake = self.group != FIRST;
         self.is_used |= !self.coherence.followers.is_empty();
@@ -190,7 +209,8 @@ impl Owner {
         self.interests.has_member(node)
     }
 
-    /// Runs a data command that cannot block, unless it has to be held. The caller is responsible for invariant 2.
+    /// Runs a data command that cannot block, or returns false if it has to wait. The caller is responsible for
+    /// invariant 2.
     pub(crate) fn run_in_place(&mut self, time: &Reading, call: Call<'_>, out: &mut Writer<'_>) -> bool {
         self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
         if !self.serves(time)
@@ -201,6 +221,7 @@ impl Owner {
         {
             return false;
         }
+
         self.is_used = true;
         let outcome = self.keyspace.execute(call, out);
         debug_assert!(matches!(outcome, Outcome::Done));
@@ -209,18 +230,20 @@ impl Owner {
         true
     }
 
-    /// Sends the reply as soon as the lease is seen to hold.
+    /// Sends the reply as soon as the lease is seen to be still valid.
     pub(crate) fn reply(&mut self, (node, call): Caller, reply: Reply) {
         self.backlogs.add(node, reply.bytes.len());
         self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 
+    /// Takes a message from a member, which may be this one.
     pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
         match message {
             ToOwner::Job(job) => match job.action() {
                 Action::Usage => self.reply_now((from, job.call), Reply::with_usage(&self.stats())),
                 Action::Barrier => {
-                    if self.absent.remove(&from) {
+                    let was_absent = self.absent.remove(&from);
+                    if was_absent {
                         self.retry_held();
                     }
                     self.add_to_surveys(from);
@@ -244,7 +267,7 @@ impl Owner {
         self.cancel((node, 0)..=(node, u64::MAX));
     }
 
-    /// Hands back those of the callers' jobs that are held or blocked.
+    /// Hands back the callers' jobs that are queued, deferred or blocked, with [`Status::NotRun`].
     fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
         let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
         let mut is_kept = |(_, task): &(Nanos, Task)| match task {
@@ -277,6 +300,7 @@ impl Owner {
         self.outbox.retain(|(to, _)| *to != node);
     }
 
+    /// Ends the waits that are due, removes expired keys and copies, and retries the deferred tasks.
     pub(crate) fn wake(&mut self, time: &Reading) {
         let may_be_asleep = self.group != FIRST && !self.needs_lease();
         if self.keeps_lease(time) || may_be_asleep {
@@ -285,11 +309,13 @@ impl Owner {
         if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
             self.absent.clear();
         }
+
         while let Some(caller) = self.waiters.pop_due(time.now) {
             if let Some((_, job)) = self.unblock(caller) {
                 self.reply(caller, Reply::timed_out(job.batch.resp3));
             }
         }
+
         self.end_surveys(time.now);
         self.remove_outdated(time);
         self.expire_copies(time);
@@ -310,18 +336,18 @@ impl Owner {
     pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();
-        if self.may_keep_awake && mem::take(&mut self.is_used) {
+        if self.may_keep_awake && self.is_used {
+            self.is_used = false;
             self.may_keep_awake = false;
             effects.push(Effect::KeepAwake(self.group));
         }
+
         if !self.queue.is_empty() {
             let time = clock.read();
             self.keyspace.set_day_offset(time.unix_ms, time.day_offset_ms);
             while let Some((arrived, task)) = self.queue.pop_front() {
                 if let Some(task) = self.start(&time, arrived, task, effects) {
-                    let waits_elsewhere = matches!(&task, Task::Job(node, job) if self.scripts.delays(job) || self.backlogs.is_full(*node));
-                    self.txns_wait |= matches!(task, Task::Prepare(..))
-                        || !waits_elsewhere && self.serves(&time) && time.now.since(arrived) >= STARVATION_WAIT;
+                    self.txns_wait |= self.must_not_be_overtaken(&time, arrived, &task);
                     self.held.push_back((arrived, task));
                 }
             }
@@ -330,6 +356,7 @@ impl Owner {
         } else if self.transfer.stage == Stage::Frozen {
             self.resign_if_stuck(&clock.read(), effects);
         }
+
         if !self.coherence.borrows.is_empty() {
             self.serve_borrows(&clock.read());
         }
@@ -339,82 +366,118 @@ impl Owner {
         if self.keyspace.has_notices() {
             self.publish_notices();
         }
+
         self.outbox.append(&mut self.coherence.directory.outbox);
-        if (!self.unconfirmed.is_empty() || self.coherence.has_changes()) && self.serves(&clock.read()) {
+        let has_unconfirmed = !self.unconfirmed.is_empty() || self.coherence.has_changes();
+        if has_unconfirmed && self.serves(&clock.read()) {
             self.coherence.send_changes(&mut self.outbox);
             self.outbox.append(&mut self.unconfirmed);
         }
         mem::take(&mut self.outbox)
     }
 
-    /// Returns the task if it has to be held.
+    /// Whether new transactions must wait behind this deferred task. Otherwise their locks could starve it.
+    fn must_not_be_overtaken(&self, time: &Reading, arrived: Nanos, task: &Task) -> bool {
+        match task {
+            Task::Prepare(..) => true,
+            Task::Job(node, job) => {
+                let waits_elsewhere = self.scripts.delays(job) || self.backlogs.is_full(*node) || !self.serves(time);
+                !waits_elsewhere && time.now.since(arrived) >= STARVATION_WAIT
+            }
+        }
+    }
+
+    /// Tries a task, and returns it if it has to be deferred.
     fn start(&mut self, time: &Reading, arrived: Nanos, task: Task, effects: &mut Vec<Effect>) -> Option<Task> {
         match task {
+            // A job with scripts joins the next round.
             Task::Job(node, job) if job.context.is_some() => {
-                return self.gather(time, arrived, node, job).map(|job| Task::Job(node, job));
+                self.gather(time, arrived, node, job).map(|job| Task::Job(node, job))
             }
-            // Without an evaluation the log refuses it, and its coordinator tries again.
-            Task::Prepare(id, txn) if !txn.may_wait() && self.must_queue(&txn) => {
-                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
-            }
-            Task::Prepare(..) if self.scripts.claims_keyspace() => return Some(task),
-            _ if self.scripts.lent.is_some() => return Some(task),
-            task if self.transfer.stage != Stage::Serving => return Some(task),
-            // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
-            Task::Prepare(id, txn) if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) => {
-                effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }))
-            }
-            // This needs no lease: if the entry commits, it precedes everything that a later owner does.
-            Task::Prepare(id, mut txn) if !self.must_queue(&txn) => {
-                self.keyspace.make_room();
-                if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
-                    return Some(Task::Prepare(id, txn));
-                }
-                txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
-                self.fences.insert(id, txn.clone());
-                effects.push(Effect::Prepared(id, txn));
-            }
-            Task::Job(node, mut job) if self.serves(time) && !self.backlogs.is_full(node) => {
-                let caller = (node, job.call);
-                match self.divert(node, &job).unwrap_or_else(|| self.attempt(time, &job)) {
-                    Attempt::Done(reply) => self.reply(caller, reply),
-                    Attempt::Blocked { lines, timeout_ms } => {
-                        self.waiters.insert(caller, lines);
-                        self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
-                        job.batch.has_blocked = true;
-                        self.blocked.insert(caller, (arrived, job));
-                        self.keyspace.track_ready(true);
-                    }
-                    Attempt::Held => return Some(Task::Job(node, job)),
-                }
-                self.drain_changes(None);
-                self.serve_waiters(time);
-            }
-            task => return Some(task),
+            Task::Job(node, job) => self.start_job(time, arrived, node, job).map(|job| Task::Job(node, job)),
+            Task::Prepare(id, txn) => self.start_txn(time, id, txn, effects).map(|txn| Task::Prepare(id, txn)),
         }
+    }
+
+    /// Locks a transaction's keys and evaluates it. Returns it if it has to be deferred.
+    fn start_txn(&mut self, time: &Reading, id: TxnId, mut txn: Txn, effects: &mut Vec<Effect>) -> Option<Txn> {
+        if !txn.may_wait() && self.must_queue(&txn) {
+            // Without an evaluation the log refuses it, and its coordinator tries again.
+            effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
+            return None;
+        }
+        let scripts_go_first = self.scripts.claims_keyspace() || self.scripts.lent.is_some();
+        if scripts_go_first || self.transfer.stage != Stage::Serving {
+            return Some(txn);
+        }
+        if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.holds_key(key)) {
+            // Without an evaluation the log refuses it, even if the slot arrives meanwhile.
+            effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
+            return None;
+        }
+        if self.must_queue(&txn) {
+            return Some(txn);
+        }
+
+        // This needs no lease: if the entry commits, it precedes everything that a later owner does.
+        self.keyspace.make_room();
+        if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
+            return Some(txn);
+        }
+        txn.memory = Some(self.keyspace.evaluate(&txn, self.group, self.epoch, time.unix_ms));
+        self.fences.insert(id, txn.clone());
+        effects.push(Effect::Prepared(id, txn));
         None
     }
 
+    /// Runs a job without scripts. Returns it if it has to be deferred.
+    fn start_job(&mut self, time: &Reading, arrived: Nanos, node: NodeId, mut job: Job) -> Option<Job> {
+        if self.scripts.lent.is_some() || !self.serves(time) || self.backlogs.is_full(node) {
+            return Some(job);
+        }
+
+        let caller = (node, job.call);
+        let attempt = match self.divert(node, &job) {
+            Some(diverted) => diverted,
+            None => self.attempt(time, &job),
+        };
+        match attempt {
+            Attempt::Done(reply) => self.reply(caller, reply),
+            Attempt::Blocked { lines, timeout_ms } => {
+                self.waiters.insert(caller, lines);
+                self.waiters.set_timeout(caller, arrived.since(Nanos::from_millis(job.waited_ms)), timeout_ms);
+                job.batch.has_blocked = true;
+                self.blocked.insert(caller, (arrived, job));
+                self.keyspace.track_ready(true);
+            }
+            Attempt::Held => return Some(job),
+        }
+        self.drain_changes(None);
+        self.serve_waiters(time);
+        None
+    }
+
+    /// Checks a job's watches and, for a transaction, all its commands. Then runs it.
     fn attempt(&mut self, time: &Reading, job: &Job) -> Attempt {
         let batch = &job.batch;
-        if batch
-            .watches
-            .iter()
-            .any(|watch| self.fences.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key))
-        {
-            return Attempt::Held;
+        for watch in &batch.watches {
+            if self.fences.blocks_key(&watch.key) || self.awaits_load(database(watch.db.into()), &watch.key) {
+                return Attempt::Held;
+            }
         }
         if job.action() == Action::Versions {
             let versions = batch.watches.iter().map(|watch| self.version(time, watch)).collect();
             return Attempt::Done(Reply { versions, ..Reply::default() });
         }
+
+        // A `MULTI` cannot stop halfway, so everything that could stop it is checked first.
         if batch.multi {
             let mut grows = false;
-            let held = for_each_command(batch, |command, args| {
+            let stopped = for_each_command(batch, |command, args| {
                 grows |= command.flags.contains(Flags::DENYOOM);
                 if self.must_hold(command, args) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            if held.is_some() {
+            if stopped.is_some() {
                 return Attempt::Held;
             }
             if grows && !self.keyspace.make_room() {
@@ -432,11 +495,15 @@ impl Owner {
         self.run_batch(time, batch)
     }
 
+    /// Runs the commands in order. Outside `MULTI` it may stop early, and the reply then covers only the first ones.
     fn run_batch(&mut self, time: &Reading, batch: &Batch) -> Attempt {
         let protocol = if batch.resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let (mut db, mut bytes, mut ends) = (database(batch.db.into()), Vec::new(), Vec::new());
+        let mut db = database(batch.db.into());
+        let mut bytes = Vec::new();
+        let mut ends = Vec::new();
         self.keyspace.has_blocked = batch.has_blocked;
         let mut is_too_large = false;
+
         let stopped = for_each_command(batch, |command, args| {
             if !batch.multi {
                 // As in Redis, blocked clients are served between the commands of a pipeline.
@@ -450,6 +517,7 @@ impl Owner {
                     return ControlFlow::Break(Attempt::Held);
                 }
             }
+
             let mut out = Writer::new(&mut bytes, protocol);
             let call = Call { command, args, db, now_ms: time.unix_ms, in_multi: batch.multi };
             if let ("select", [_, index]) = (command.name, args) {
@@ -459,15 +527,21 @@ impl Owner {
                 return ControlFlow::Break(Attempt::Blocked { lines: lines_of(db, command, args), timeout_ms });
             }
             self.drain_changes(batch.tracker);
+
             // A transaction must run to its end, even if no connection can take its replies.
             is_too_large |= batch.multi && bytes.len() as u64 > self.reply_bytes_max;
-            bytes.truncate(if is_too_large { 0 } else { bytes.len() });
+            if is_too_large {
+                bytes.clear();
+            }
             ends.push(bytes.len() as u64);
             ControlFlow::Continue(())
         });
-        (self.keyspace.has_blocked, self.keyspace.no_touch) = (false, false);
+        self.keyspace.has_blocked = false;
+        self.keyspace.no_touch = false;
+
         match stopped {
             _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
+            // The command has rewritten itself for its later attempts. Its member must learn that, and sends it again.
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
                 Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
             }
@@ -476,13 +550,16 @@ impl Owner {
         }
     }
 
+    /// Runs one command: on the keyspace, or on the subscriptions.
     fn execute(&mut self, call: Call<'_>, batch: &Batch, out: &mut Writer<'_>) -> Outcome {
         self.keyspace.no_touch = batch.no_touch;
         match (call.command.name, call.args) {
             _ if call.command.is_data() => return self.keyspace.execute(call, out),
             (name @ ("publish" | "spublish"), [_, channel, payload]) => {
+                // The notifications of earlier commands go first.
                 self.publish_notices();
-                let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
+                let channel = Bytes::copy_from_slice(channel);
+                let payload = Bytes::copy_from_slice(payload);
                 let publication = Publication { sharded: name == "spublish", channel, payload };
                 let (nodes, count) = self.interests.audience(&publication);
                 self.unconfirmed
@@ -498,6 +575,7 @@ impl Owner {
         Outcome::Done
     }
 
+    /// Whether a command must wait: for a key lock, or `PUBLISH` for subscribers that could not get the message now.
     fn must_hold(&self, command: &Command, args: &[&[u8]]) -> bool {
         match command.name {
             "select" => false,
@@ -515,24 +593,26 @@ impl Owner {
                 None => self.waiters.all_lines(),
             };
             for line in lines {
-                while self.serve_first_waiter(time, &line).is_some() {}
+                self.serve_waiters_of(time, &line);
             }
         }
     }
 
-    /// Returns `None` if nobody is in the line or nothing is left for it.
-    fn serve_first_waiter(&mut self, time: &Reading, line: &Line) -> Option<()> {
-        let caller = self.waiters.first(line)?;
-        let (arrived, job) = self.blocked.get(&caller)?.clone();
-        // A read takes nothing away, so one element can cause any number of replies.
-        let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
-        let attempt = if must_wait { Attempt::Held } else { self.run_batch(time, &job.batch) };
-        match attempt {
-            Attempt::Blocked { .. } => return None,
-            Attempt::Done(reply) => self.reply(caller, reply),
-            Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),
+    /// Serves the commands that are blocked at one key, until nobody waits or nothing is left.
+    fn serve_waiters_of(&mut self, time: &Reading, line: &Line) {
+        while let Some(caller) = self.waiters.first(line)
+            && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
+        {
+            // A read takes nothing away, so one element can cause any number of replies.
+            let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
+            let attempt = if must_wait { Attempt::Held } else { self.run_batch(time, &job.batch) };
+            match attempt {
+                Attempt::Blocked { .. } => return,
+                Attempt::Done(reply) => self.reply(caller, reply),
+                Attempt::Held => self.queue.push_back((arrived, Task::Job(caller.0, job))),
+            }
+            self.unblock(caller);
         }
-        self.unblock(caller).map(drop)
     }
 
     fn unblock(&mut self, caller: Caller) -> Option<(Nanos, Job)> {
@@ -548,11 +628,12 @@ impl Owner {
         self.keyspace.version(database(watch.db.into()), &watch.key, time.unix_ms)
     }
 
-    /// A frozen owner also blocks the slots that move in or out, so it cannot wait for a command.
+    /// Whether work waits for the lease. A frozen owner also blocks the slots that move in or out, so it always counts.
     fn needs_lease(&self) -> bool {
         !self.held.is_empty() || self.transfer.stage == Stage::Frozen
     }
 
+    /// Asks for a new term if work waits for a lease that this leader has given up.
     fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
         if self.begun
             && self.needs_lease()
@@ -570,11 +651,12 @@ impl Owner {
         }
     }
 
-    /// Even an expired one counts. A frozen owner has given its lease up.
+    /// Whether this member has not given up its lease. Even an expired one counts. A frozen owner has given it up.
     fn keeps_lease(&self, time: &Reading) -> bool {
         time.lease(self.group).is_some() && self.transfer.stage != Stage::Frozen
     }
 
+    /// Puts the deferred tasks back at the front of the queue.
     fn retry_held(&mut self) {
         self.txns_wait = false;
         if !self.held.is_empty() {
@@ -583,20 +665,20 @@ impl Owner {
         }
     }
 
-    /// For replies that reveal no value.
+    /// Sends a reply without a check of the lease. This is only for replies that reveal no value.
     fn reply_now(&mut self, (node, call): Caller, reply: Reply) {
         self.outbox.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 }
 
-/// Members send only valid numbers. A faulty one must not make the owner panic.
+/// Clamps a database number. Members send only valid ones, but a faulty one must not make the owner panic.
 fn database(index: i64) -> u8 {
     index.clamp(0, i64::from(DATABASES) - 1) as u8
 }
 
-/// How long a new owner holds `PUBLISH` for a member that may be down.
+/// How long a new owner defers `PUBLISH` for a member that may be down.
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
-/// After a command has waited for fences this long, new transactions wait behind it.
+/// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
 /// A leadership transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

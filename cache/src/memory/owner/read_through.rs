@@ -1,6 +1,8 @@
-//! The owner's side of read-through: one load for all misses of a bound key. `messages/source.rs` has the protocol.
+//! The owner's side of read-through: one load for all misses of a *bound* key, which shows a key of another store, the
+//! *source*. `messages/source.rs` has the protocol.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use triune_transport::NodeId;
@@ -12,8 +14,9 @@ use crate::store::txn::Txn;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadThrough {
-    /// By cache key. `None` is the read of the source's revision.
+    /// The loads in progress, by cache key. `None` is the read of the source's revision.
     loads: BTreeMap<Option<Bytes>, Race>,
+    /// The loads that have no [`Effect::Load`] yet.
     unsent: Vec<Option<Bytes>>,
     /// All changes up to this revision have been seen.
     revision: u64,
@@ -25,8 +28,9 @@ pub(super) struct ReadThrough {
 #[derive(Debug)]
 enum Race {
     None,
-    /// The newer of this and the load's result wins. Loading again instead would never end for a busy key.
+    /// The key has changed. The newer of this and the load's result wins: loading again would never end for a busy key.
     Changed(SourceValue),
+    /// Any key may have changed, so the load's result is dropped.
     Reset,
 }
 
@@ -40,10 +44,10 @@ impl ReadThrough {
     }
 
     fn start_load(&mut self, key: Option<Bytes>) {
-        self.loads.entry(key).or_insert_with_key(|key| {
-            self.unsent.push(key.clone());
-            Race::None
-        });
+        if let Entry::Vacant(entry) = self.loads.entry(key) {
+            self.unsent.push(entry.key().clone());
+            entry.insert(Race::None);
+        }
     }
 }
 
@@ -63,8 +67,14 @@ impl Owner {
 
     /// Like [`Self::awaits_load`], for the commands and watches of a transaction.
     pub(super) fn txn_awaits_load(&mut self, txn: &Txn) -> bool {
-        !self.keyspace.bindings().is_empty()
-            && txn.keys_to_load().fold(false, |waits, (db, key)| waits | self.awaits_load(db, key))
+        if self.keyspace.bindings().is_empty() {
+            return false;
+        }
+        let mut waits = false;
+        for (db, key) in txn.keys_to_load() {
+            waits |= self.awaits_load(db, key);
+        }
+        waits
     }
 
     pub(crate) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {
@@ -80,7 +90,9 @@ impl Owner {
             SourceEvent::Reset => {
                 self.keyspace.unload_all(time.unix_ms);
                 self.scripts.note_bound_key(None);
-                self.read_through.loads.values_mut().for_each(|race| *race = Race::Reset);
+                for race in self.read_through.loads.values_mut() {
+                    *race = Race::Reset;
+                }
                 self.coherence.on_change(None, None);
             }
             SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {
@@ -96,7 +108,9 @@ impl Owner {
         let ReadThrough { syncs, revision, .. } = &mut self.read_through;
         syncs.retain(|node, (wanted, told)| {
             // Earlier writers at that member may wait for less.
-            if std::mem::replace(told, *revision) < *revision {
+            let is_newer = *told < *revision;
+            *told = *revision;
+            if is_newer {
                 self.unconfirmed.push((*node, ToClients::Synced(*revision)));
             }
             *revision < *wanted
@@ -139,5 +153,5 @@ impl Owner {
     }
 }
 
-/// Their values can exceed `maxmemory`.
+/// The most loads in progress. Their values can exceed `maxmemory`.
 const LOADS_MAX: usize = 64;

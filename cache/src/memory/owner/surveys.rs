@@ -10,6 +10,7 @@ use triune_transport::{Nanos, NodeId};
 use super::{Caller, Owner};
 use crate::memory::messages::{Answer, Reply, Survey, ToClients};
 
+/// The queries that wait for the answers of members.
 #[derive(Debug, Default)]
 pub(super) struct Surveys {
     /// The members whose link is open.
@@ -35,12 +36,13 @@ impl Owner {
         let mut awaited: BTreeSet<_> = linked.iter().copied().chain([self.node]).collect();
         awaited.remove(&caller.0);
         self.outbox.extend(awaited.iter().map(|node| (*node, ToClients::Survey(survey.clone()))));
-        // After an election, these are asked as soon as they have a link.
+        // After an election, the members that have not registered are asked as soon as they have a link.
         awaited.extend(&self.absent);
         open.insert(*last_number, OpenSurvey { caller, survey, awaited, lines: Vec::new(), until: now.after(WAIT) });
         self.end_surveys(now);
     }
 
+    /// Records that `node` has a link, and asks it the queries that wait for it.
     pub(super) fn add_to_surveys(&mut self, node: NodeId) {
         if node != self.node && self.surveys.linked.insert(node) {
             let missed = self.surveys.open.values().filter(|open| open.awaited.contains(&node));
@@ -62,7 +64,7 @@ impl Owner {
         }
     }
 
-    /// Replies to those that are complete or out of time.
+    /// Replies to the queries that are complete or out of time.
     pub(super) fn end_surveys(&mut self, now: Nanos) {
         let ended = self.surveys.open.extract_if(.., |_, open| open.awaited.is_empty() || open.until <= now);
         for (_, open) in ended.collect::<Vec<_>>() {
@@ -71,5 +73,5 @@ impl Owner {
     }
 }
 
-/// It is shorter than the time for which the caller waits, so one silent member does not hide the others.
+/// How long a query waits for answers. The caller waits longer, so one silent member does not hide the others.
 const WAIT: Nanos = Nanos::from_millis(500);

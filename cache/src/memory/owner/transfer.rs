@@ -1,4 +1,7 @@
 //! How values reach an owner and leave it. `memory/transfer/` decides when.
+//!
+//! Values change their owner in two ways: all of them with the leadership, or those of some slots in a *move* to
+//! another group. A *stray* is a key of a slot that this group no longer has.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +14,21 @@ use crate::memory::messages::{Job, Reading, Reply, Settings, Status, ToClients, 
 use crate::model::partition::{Chunk, Layout, Phase, SlotSet, StepResult};
 use crate::store::txn::Txn;
 
+/// An owner's state in both kinds of transfer.
 #[derive(Debug, Default)]
 pub(crate) struct TransferState {
     pub(crate) stage: Stage,
     /// This owner's number in its group, once the log has assigned it.
     pub(crate) owner_number: Option<u64>,
-    /// The last one in this group's log.
+    /// The last layout of slots in this group's log.
     pub(crate) layout: Layout,
-    /// This owner has the newest values of the released slots, and has not given them away.
+    /// Whether this owner has the newest values of the released slots, and has not given them away.
     pub(crate) owes_values: bool,
-    /// The values of the incoming slots are complete and in use, although the log does not say so yet.
+    /// Whether the values of the incoming slots are complete and in use, although the log does not say so yet.
     pub(crate) has_received: bool,
     pub(crate) unanswered: Unanswered,
-    /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its time.
+    /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its
+    /// time.
     pub(crate) early_commits: Vec<(Txn, bool, u64)>,
     /// Set while strays are being deleted.
     pub(crate) next_sweep: Option<Nanos>,
@@ -39,6 +44,7 @@ pub(crate) struct RetainedValues {
     pub(crate) epoch: u64,
 }
 
+/// Where an owner is in its term. It only moves forward.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The values of the previous owner may still arrive.
@@ -70,7 +76,7 @@ impl Unanswered {
 }
 
 impl Owner {
-    /// Returns `None` before the term has begun, and while scripts have the values.
+    /// The keyspace, or `None` before the term has begun and while scripts have the values.
     pub(crate) fn values(&mut self) -> Option<&mut Keyspace> {
         (self.begun && self.scripts.lent.is_none()).then_some(&mut self.keyspace)
     }
@@ -81,12 +87,16 @@ impl Owner {
 
     /// Adopts a new layout from this group's log.
     pub(crate) fn follow(&mut self, layout: &Layout) {
-        let (before, slots) = (self.keyspace.slots(), layout.map.slots_of(self.group));
+        let before = self.keyspace.slots();
+        let slots = layout.map.slots_of(self.group);
         let has_lost = !slots.includes(&before);
         self.transfer.owes_values =
             has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
-        (self.transfer.layout, self.transfer.has_received) = (layout.clone(), false);
-        (self.keyspace.share.intake, self.keyspace.classes) = (None, layout.classes());
+        self.transfer.layout = layout.clone();
+        self.transfer.has_received = false;
+        self.keyspace.share.intake = None;
+        self.keyspace.classes = layout.classes();
+
         if before.includes(&slots) {
             self.keyspace.set_slots(slots);
         } else {
@@ -112,7 +122,7 @@ impl Owner {
         self.retry_held();
     }
 
-    /// Ends [`Stage::Starting`].
+    /// Ends [`Stage::Starting`], with the values of the previous owner if they are `retained`.
     pub(crate) fn inherit(&mut self, settings: &Settings, retained: Option<RetainedValues>) {
         debug!(
             node = self.node.0,
@@ -124,12 +134,15 @@ impl Owner {
         );
         let early_commits = std::mem::take(&mut self.transfer.early_commits);
         if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
-            (self.keyspace, self.transfer.unanswered) = (keyspace, unanswered);
+            self.keyspace = keyspace;
+            self.transfer.unanswered = unanswered;
             self.keyspace.end_export();
             self.keyspace.reset_stats();
             set_up(&mut self.keyspace, settings, self.group, self.epoch);
-            // They have written to the keyspace that was just replaced, and nothing has run since.
-            early_commits.iter().for_each(|(txn, held, now_ms)| self.keyspace.commit(txn, *held, *now_ms));
+            // These transactions have written to the keyspace that was just replaced, and nothing has run since.
+            for (txn, held, now_ms) in &early_commits {
+                self.keyspace.commit(txn, *held, *now_ms);
+            }
             self.update_reporting();
             self.follow(&self.transfer.layout.clone());
         }
@@ -137,6 +150,7 @@ impl Owner {
         self.retry_held();
     }
 
+    /// Stops serving for the rest of the term, so that the last changes can go to the successor.
     pub(crate) fn freeze(&mut self, time: &Reading) {
         if self.values().is_some() {
             if self.transfer.stage != Stage::Frozen {
@@ -147,7 +161,8 @@ impl Owner {
                     "the cache owner stops serving, because its successor has caught up"
                 );
             }
-            (self.transfer.stage, self.had_lease_at) = (Stage::Frozen, time.now);
+            self.transfer.stage = Stage::Frozen;
+            self.had_lease_at = time.now;
         }
     }
 
@@ -155,8 +170,10 @@ impl Owner {
     pub(crate) fn retain_values(&mut self) -> Option<RetainedValues> {
         let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
-        // Their transactions may still commit.
-        self.fences.keys().for_each(|key| keyspace.remove_everywhere(key));
+        // The transactions that have locked these keys may still commit, so the values may become outdated.
+        for key in self.fences.keys() {
+            keyspace.remove_everywhere(key);
+        }
         keyspace.track_ready(false);
         Some(RetainedValues { keyspace, unanswered: self.transfer.unanswered.clone(), owner_number, epoch: self.epoch })
     }
@@ -173,6 +190,7 @@ impl Owner {
         if *has_received {
             return Some(StepResult::Done);
         }
+
         self.is_used = true;
         self.keyspace.make_room();
         let result = self.keyspace.import(chunk);
@@ -206,7 +224,7 @@ impl Owner {
         self.transfer.unanswered.add(time, waiting.chain(sent));
     }
 
-    /// Returns what becomes of a job that must not run here now.
+    /// Returns what becomes of a job that must not run here now: it has run before, or its slots are elsewhere.
     pub(super) fn divert(&self, node: NodeId, job: &Job) -> Option<Attempt> {
         let TransferState { layout, has_received, unanswered, .. } = &self.transfer;
         let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
@@ -214,6 +232,7 @@ impl Owner {
         } else if job.batch.belongs_to(&self.keyspace) {
             return None;
         } else if layout.phase() == Phase::Importing && !has_received && job.layout_version > layout.version {
+            // The job's member knows already that the slots are coming here.
             return Some(Attempt::Held);
         } else {
             Status::Moved
@@ -260,8 +279,8 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
     );
 }
 
-/// Far longer than a member holds a write whose outcome it does not know.
+/// How long an unanswered call is remembered: far longer than a member repeats a write whose outcome it does not know.
 const UNANSWERED_KEPT_MS: u64 = 120_000;
 const EXPIRY_SLICE_KEYS: usize = 2000;
-/// Leaves most of the time after a move to the clients.
+/// The pause between two slices of deleting strays. It leaves most of the time after a move to the clients.
 const SWEEP_PAUSE: Nanos = Nanos::from_millis(4);

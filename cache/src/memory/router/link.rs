@@ -14,10 +14,13 @@ use triune_transport::{GroupId, Nanos};
 
 use crate::memory::messages::{ChunkMessage, Envelope, Receipt, Status, ToClients};
 
+/// What the servers of two members send each other: a piece of a link's stream, or a message of a transfer.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Frame {
+    /// The term of the owner.
     #[prost(uint64, tag = "1")]
     pub(crate) epoch: u64,
+    /// The ID of the link.
     #[prost(fixed64, tag = "2")]
     pub(crate) link: u64,
     /// The position of `bytes` in the sender's stream.
@@ -52,14 +55,17 @@ impl Frame {
         Self { receipt: Some(receipt), ..Self::default() }.encode_to_vec().into()
     }
 
+    /// The answer to this frame if its link is closed.
     pub(crate) fn refusal(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
 }
 
+/// One end of the connection between a member and an owner, for one term.
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     pub(crate) id: u64,
+    /// When the last frame arrived.
     pub(crate) heard_at: Nanos,
     group: GroupId,
     epoch: u64,
@@ -76,11 +82,15 @@ pub(crate) struct Link {
     /// The end position and the call of each reply in `outgoing` whose commands have run.
     replies: VecDeque<(u64, u64)>,
 
+    /// Received bytes that are not a whole message yet.
     incoming: BytesMut,
+    /// The length of the incoming stream so far.
     received: u64,
     /// The value of `received` in the last frame sent.
     reported: u64,
+    /// Whether to send a frame even without bytes, as an acknowledgement.
     owes_frame: bool,
+    /// Whether the next frame asks for one in return.
     probe: bool,
 }
 
@@ -102,6 +112,7 @@ impl Link {
         }
     }
 
+    /// The calls that have run, and whose replies the other end has not acknowledged.
     pub(super) fn unconfirmed_calls(&self) -> impl Iterator<Item = u64> {
         self.replies.iter().map(|(_, call)| *call)
     }
@@ -128,6 +139,7 @@ impl Link {
         (self.outgoing.len() + self.incoming.len()) as u64
     }
 
+    /// Returns the next frame to send, if there is one and the window allows it.
     pub(super) fn next_frame(&mut self) -> Option<Bytes> {
         // After a loss, one frame at a time is enough to find out whether the peer is back.
         let window = if self.is_stalled() { FRAME_BYTES_MAX } else { WINDOW_BYTES };
@@ -147,7 +159,9 @@ impl Link {
             ..Frame::default()
         };
         self.in_flight += bytes.len();
-        (self.reported, self.owes_frame, self.probe) = (self.received, false, false);
+        self.reported = self.received;
+        self.owes_frame = false;
+        self.probe = false;
         Some(frame.encode_to_vec().into())
     }
 
@@ -155,16 +169,25 @@ impl Link {
     pub(crate) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
         self.heard_at = now;
         self.acknowledge(frame.received);
+        // Only the part that continues the stream is taken. What follows a gap is dropped, and will come again.
         let known = self.received.checked_sub(frame.offset);
         let fresh = known.and_then(|known| frame.bytes.get(known as usize..)).unwrap_or_default();
         self.incoming.extend_from_slice(fresh);
         self.received += fresh.len() as u64;
+
         // Otherwise the acknowledgement travels with the next message or tick.
-        self.owes_frame |=
-            frame.probe || fresh.len() < frame.bytes.len() || self.received - self.reported >= FRAME_BYTES_MAX as u64;
-        std::iter::from_fn(|| self.next_message()).collect()
+        let has_dropped_bytes = fresh.len() < frame.bytes.len();
+        let has_much_unreported = self.received - self.reported >= FRAME_BYTES_MAX as u64;
+        self.owes_frame |= frame.probe || has_dropped_bytes || has_much_unreported;
+
+        let mut messages = Vec::new();
+        while let Some(message) = self.next_message() {
+            messages.push(message);
+        }
+        messages
     }
 
+    /// Acknowledges what has arrived, and goes back to the first unacknowledged byte after a silence.
     pub(crate) fn tick(&mut self) {
         self.owes_frame |= self.received > self.reported;
         if self.in_flight > 0 {
@@ -204,7 +227,8 @@ impl Link {
 
 const FRAME_BYTES_MAX: usize = 256 << 10;
 const WINDOW_BYTES: usize = 4 << 20;
-/// An acknowledgement can be delayed by one of the peer's ticks, which is up to two of ours.
+/// The ticks without an acknowledgement before bytes are sent again. One can be delayed by a tick of the peer, which is
+/// up to two of ours.
 const RESEND_TICKS: u32 = 3;
 
 #[cfg(test)]
@@ -217,9 +241,11 @@ mod tests {
         let message =
             |size| Envelope { to_owner: None, to_clients: Some(ToClients::Reply(Reply::single(vec![7; size]))) };
         let sent = [1, WINDOW_BYTES + 5, 0, FRAME_BYTES_MAX].map(message);
-        let (mut sender, mut receiver) = (Link::default(), Link::default());
+        let mut sender = Link::default();
+        let mut receiver = Link::default();
         sent.iter().for_each(|envelope| sender.send(envelope));
-        let (mut delivered, mut copies) = (Vec::new(), [1, 2, 1, 0, 1, 1, 1].into_iter().cycle());
+        let mut delivered = Vec::new();
+        let mut copies = [1, 2, 1, 0, 1, 1, 1].into_iter().cycle();
         let mut carry = |from: &mut Link, to: &mut Link| {
             from.tick();
             while let Some(frame) = from.next_frame() {

@@ -16,6 +16,7 @@ pub(crate) struct Node<'a> {
 }
 
 impl Router {
+    /// The members whose port for `mode` is open.
     pub(crate) fn nodes(&self, mode: Mode) -> impl Iterator<Item = Node<'_>> {
         self.members.iter().filter_map(move |member| {
             let addr = if mode == Mode::Cluster { &member.cluster_addr } else { &member.standalone_addr };
@@ -29,8 +30,15 @@ impl Router {
         let lower: BTreeSet<_> = self.members.iter().map(|member| member.node).filter(|node| *node < own).collect();
         // If two members would get the same block, the one with the higher ID takes the next free one.
         let mut taken = BTreeSet::new();
-        let take = |node: NodeId| (node.0 % ID_BLOCKS..).map(|at| at % ID_BLOCKS).find(|block| taken.insert(*block));
-        lower.into_iter().chain([own]).map(take).fold(0, |_, block| block.unwrap_or(0) * IDS_PER_BLOCK)
+        let mut block = 0;
+        for node in lower.into_iter().chain([own]) {
+            block = node.0 % ID_BLOCKS;
+            while taken.contains(&block) {
+                block = (block + 1) % ID_BLOCKS;
+            }
+            taken.insert(block);
+        }
+        block * IDS_PER_BLOCK
     }
 
     pub(crate) fn is_replica(&self, mode: Mode) -> bool {
@@ -45,23 +53,25 @@ impl Router {
 
     /// The groups that commands without keys cover. A cluster client sends such a command to each master.
     pub(crate) fn groups_shown(&self, mode: Mode) -> Vec<GroupId> {
-        let (mut groups, master) =
-            (self.layout.map.groups(), self.remote_master().map_or(self.settings.node, |node| node.id));
+        let mut groups = self.layout.map.groups();
+        let master = self.remote_master().map_or(self.settings.node, |node| node.id);
         groups.retain(|group| mode == Mode::Standalone || self.master_of(*group) == master);
         groups
     }
 
+    /// The group's owner, if it is another member that is reachable and has a cluster port.
     pub(crate) fn remote_owner(&self, group: GroupId) -> Option<Node<'_>> {
         let leader = self.reachable_leader(group).filter(|leader| *leader != self.settings.node)?;
         self.nodes(Mode::Cluster).find(|node| node.id == leader)
     }
 
-    /// If clients cannot go to the owner, this member presents itself as the master, and holds or forwards commands.
+    /// The member that cluster clients should use for the group. If they cannot go to the owner, this member presents
+    /// itself as the master, and forwards commands or makes them wait.
     pub(crate) fn master_of(&self, group: GroupId) -> NodeId {
         self.remote_owner(group).map_or(self.settings.node, |node| node.id)
     }
 
-    /// During an election this member names itself, because it holds commands until there is an owner.
+    /// The master that `SENTINEL` names. During an election this member names itself, because commands can wait here.
     pub(crate) fn sentinel_master(&self) -> Option<Node<'_>> {
         let find = |id| self.nodes(Mode::Standalone).find(|node| node.id == id);
         self.reachable_leader(FIRST).and_then(find).or_else(|| find(self.settings.node))

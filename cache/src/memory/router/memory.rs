@@ -1,10 +1,9 @@
-//! Divides `maxmemory` among the groups, and measures what their owners and links hold.
+//! Divides `maxmemory` among the groups by their share of the slots, and measures the memory of the links.
 
 use triune_transport::GroupId;
 
 use super::link::Link;
 use super::{Router, Shard};
-use crate::Keyspace;
 use crate::memory::owner::Owner;
 
 impl Router {
@@ -12,12 +11,16 @@ impl Router {
     pub(crate) fn share_memory(&mut self) {
         for group in self.groups() {
             let incoming = self.layout.moving.filter(|span| span.group() == group);
-            self.shards[group].weight =
-                incoming.map_or_else(|| self.layout.map.weight(group), |span| self.layout.map.with(span).weight(group));
+            self.shards[group].weight = match incoming {
+                // The target of a move needs room for the slots before it has them.
+                Some(span) => self.layout.map.with(span).weight(group),
+                None => self.layout.map.weight(group),
+            };
         }
         self.configure_owners();
     }
 
+    /// Gives each owner on this member the current settings and its share of the memory.
     pub(crate) fn configure_owners(&mut self) {
         for group in self.groups() {
             let bytes_max = self.memory_share(group, |shard| shard.owner.is_some());
@@ -36,12 +39,18 @@ impl Router {
         self.link_bytes = self.groups().flat_map(|group| self.shards[group].links()).map(Link::held_bytes).sum();
     }
 
+    /// Does one slice of defragmentation at the first owner that needs it. Returns whether there was one.
     pub(crate) fn defragment(&mut self) -> bool {
-        self.groups()
-            .any(|group| self.shards[group].owner.as_mut().and_then(Owner::values).is_some_and(Keyspace::defragment))
+        for group in self.groups() {
+            let Some(values) = self.shards[group].owner.as_mut().and_then(Owner::values) else { continue };
+            if values.defragment() {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns false if the policy leaves too little to evict.
+    /// Evicts values to make room for connections and links. Returns false if the policy leaves too little to evict.
     pub(crate) fn evict_for_buffers(&mut self, client_bytes: u64) -> bool {
         let limit = self.settings.maxmemory;
         let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);

@@ -4,7 +4,7 @@
 //! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
 //!                    └─ Link ─▶ frames  another member leads it
 //! ```
-//! The router knows no connection. It also holds what all parts of a server need in a step: the settings, the time
+//! The router knows no connection. It also has what all parts of a server need in a step: the settings, the time
 //! and the effects, whose order is that of the calls.
 //!
 //! 1. A group has a local owner or a link to a remote one, never both.
@@ -31,24 +31,26 @@ use crate::memory::owner::{Effect, Owner};
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership, Phase};
 use crate::slot;
 
+/// This member's view of the groups: their leaders, their slots, and the owner or the link for each.
 #[derive(Debug)]
 pub(crate) struct Router {
     pub(crate) settings: Settings,
     /// The last reading of the clock.
     pub(crate) time: Reading,
     pub(crate) effects: Vec<Effect>,
-    /// A link has something to send, or a deadline has moved.
+    /// Whether a link has something to send, or a deadline has moved.
     pub(crate) needs_flush: bool,
     /// The last number given to a call, a link or a stream.
     pub(crate) sequence: u64,
 
     pub(crate) members: Vec<Member>,
-    /// The user table may be outdated. No leader counts as reachable then, so commands wait instead of being refused.
+    /// Whether the user table may be outdated. No leader counts as reachable then, so commands wait instead of being
+    /// refused.
     pub(crate) awaits_users: bool,
     pub(crate) shards: PerGroup<Shard>,
-    /// The newest in any group's log on this member. A group refuses keys that it does not hold.
+    /// The newest layout of slots in any group's log on this member. A group refuses keys that it does not have.
     pub(crate) layout: Layout,
-    /// Rises whenever this member learns something about slots.
+    /// A count that rises whenever this member learns something about slots.
     pub(crate) slot_updates: u64,
     /// See [`MemoryUsage::links`](crate::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
@@ -65,12 +67,13 @@ pub(crate) struct Shard {
     /// At most one of `uplink` and `owner` is set.
     pub(crate) uplink: Option<Uplink>,
     pub(crate) owner: Option<Owner>,
+    /// The owner's links to the other members.
     pub(crate) downlinks: BTreeMap<NodeId, Link>,
     /// The last revision of the source that an owner has confirmed.
     synced_revision: u64,
     /// Links that the owner closed in this term. Reopening one would run its jobs twice.
     closed_links: BTreeSet<(NodeId, u64)>,
-    /// The state of this member's replica.
+    /// The slots and owners according to this member's replica.
     pub(crate) ownership: Ownership,
     /// This group's weight when memory is divided.
     weight: u64,
@@ -81,7 +84,7 @@ pub(crate) struct Shard {
 pub(crate) struct Uplink {
     pub(crate) node: NodeId,
     pub(crate) link: Link,
-    /// The owner has answered since the link opened or the connection last broke.
+    /// Whether the owner has answered since the link opened or the connection last broke.
     pub(crate) connected: bool,
 }
 
@@ -141,11 +144,13 @@ impl Router {
     }
 
     pub(crate) fn for_each_owner(&mut self, mut work: impl FnMut(&mut Owner, &Reading)) {
-        self.groups().for_each(|group| self.with_owner(group, &mut work));
+        for group in self.groups() {
+            self.with_owner(group, &mut work);
+        }
     }
 
-    /// The source has applied this layout. If it is `Released`, commands need not wait until this member has it on
-    /// disk.
+    /// Learns from a reply that the group that gives slots away has applied layout `version`. If that releases them,
+    /// commands need not wait until this member has applied it too.
     pub(crate) fn infer_release(&mut self, version: u64) {
         if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {
             debug!(node = self.settings.node.0, version, "a reply shows that the source has released the moving slots");
@@ -154,15 +159,18 @@ impl Router {
         }
     }
 
-    /// The first owner chooses the classes, so no command can be routed before it.
+    /// Whether group 0 has had no owner yet. The first one chooses the classes, so no command can be routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
         self.settings.keeps_values && self.shards[FIRST].ownership.owner_number == 0
     }
 
+    /// Asks all owners to confirm that their bound keys are as new as this revision of the read-through source.
     pub(crate) fn sync(&mut self, revision: u64) {
         if revision > self.sync_revision {
             self.sync_revision = revision;
-            self.groups().for_each(|group| self.request_sync(group));
+            for group in self.groups() {
+                self.request_sync(group);
+            }
         }
     }
 
@@ -172,10 +180,13 @@ impl Router {
         }
     }
 
+    /// Records an owner's confirmation, and reports the revision that all owners have confirmed.
     pub(crate) fn on_synced(&mut self, group: GroupId, revision: u64) {
         self.shards[group].synced_revision = revision.max(self.shards[group].synced_revision);
         let by_all = self.groups().map(|group| self.shards[group].synced_revision).min();
-        self.effects.extend(by_all.map(Effect::Synced));
+        if let Some(revision) = by_all {
+            self.effects.push(Effect::Synced(revision));
+        }
     }
 
     pub(crate) fn check_invariants(&self) {

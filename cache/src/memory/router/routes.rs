@@ -1,4 +1,6 @@
 //! Sends messages to owners and members, and watches the links that carry them.
+//!
+//! An *uplink* leads from this member to an owner elsewhere, and a *downlink* from an owner here to another member.
 
 use prost::Message as _;
 use tracing::debug;
@@ -10,11 +12,11 @@ use crate::memory::messages::{Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients
 use crate::memory::owner::Effect;
 
 impl Router {
-    /// The leader, if it is worth sending it a command. A command that is held instead has a definite outcome.
+    /// The leader, if it is worth sending it a command. A command that waits here instead has a definite outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
-        self.shards[group]
-            .leader
-            .filter(|_| !self.awaits_users && self.shards[group].uplink.as_ref().is_none_or(|uplink| uplink.connected))
+        let Shard { leader, uplink, .. } = &self.shards[group];
+        let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);
+        if is_connected && !self.awaits_users { *leader } else { None }
     }
 
     pub(crate) fn is_uplink_full(&self, group: GroupId) -> bool {
@@ -35,6 +37,7 @@ impl Router {
         }
     }
 
+    /// Sends a message to the group's owner, here or elsewhere. Without an owner it is dropped.
     pub(crate) fn send_to_owner(&mut self, group: GroupId, message: ToOwner) {
         self.needs_flush = true;
         if let Some(owner) = &mut self.shards[group].owner {
@@ -70,7 +73,9 @@ impl Router {
         if self.shards[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
             self.close_downlink(group, from, "it has opened another");
         }
-        let (downlinks, now) = (&mut self.shards[group].downlinks, self.time.now);
+
+        let downlinks = &mut self.shards[group].downlinks;
+        let now = self.time.now;
         let is_new = !downlinks.contains_key(&from);
         let link = downlinks.entry(from).or_insert_with(|| Link::new(group, frame.epoch, frame.link, now));
         Some((link.receive(now, frame), is_new))
@@ -90,7 +95,8 @@ impl Router {
         self.shards[group].closed_links.clear();
     }
 
-    /// `is_listening` is true while clients wait for anything from an owner.
+    /// Does the periodic work on a group's links: resends, probes, and closing those of dead members. `is_listening` is
+    /// true while clients wait for anything from an owner.
     pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.shards[group].uplink {
@@ -100,6 +106,7 @@ impl Router {
                 link.probe();
             }
         }
+
         let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
         let mut dead = Vec::new();
         for (node, link) in downlinks {
@@ -113,10 +120,13 @@ impl Router {
                 dead.push(*node);
             }
         }
-        dead.into_iter().for_each(|node| self.close_downlink(group, node, "it has been silent for too long"));
+        for node in dead {
+            self.close_downlink(group, node, "it has been silent for too long");
+        }
         self.pace_owner(group);
     }
 
+    /// Turns what the group's links have to send into effects.
     pub(crate) fn flush_links(&mut self, group: GroupId) {
         let Shard { uplink, downlinks, .. } = &mut self.shards[group];
         let uplink = uplink.iter_mut().map(|uplink| (&uplink.node, &mut uplink.link));
@@ -127,14 +137,17 @@ impl Router {
         }
     }
 
-    /// Neither replies nor publishers may outrun the link to a living member. A dead member must not stop a publisher.
+    /// Tells the owner how full its links are. Neither replies nor publishers may outrun the link to a living member. A
+    /// dead member must not stop a publisher.
     pub(crate) fn pace_owner(&mut self, group: GroupId) {
         let mut living =
             self.shards[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
         let Shard { owner: Some(owner), downlinks, .. } = &mut self.shards[group] else { return };
         owner.set_congested(congested);
-        downlinks.iter().for_each(|(node, link)| owner.set_backlog(*node, link.call_bytes()));
+        for (node, link) in downlinks {
+            owner.set_backlog(*node, link.call_bytes());
+        }
     }
 
     /// Records the replies that the members have not confirmed. Call it before values leave the owner.
@@ -163,8 +176,11 @@ impl Router {
 /// The silence after which the owner frees what it keeps for a member.
 pub(crate) const CLOSE_AFTER: Nanos = Nanos::from_secs(15);
 
+/// With more publications waiting in a link, the owner closes it.
 const BACKLOG_BYTES_MAX: usize = 256 << 20;
 
+/// With more publications waiting in a link, `PUBLISH` waits.
 const CONGESTION_BYTES: usize = 8 << 20;
 
+/// The silence after which a member probes an owner that it needs nothing from.
 const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);

@@ -1,7 +1,7 @@
 //! Copies an owner's values to the member that is about to get the leadership.
 //!
 //! ```text
-//! Input::HandOver ─ copy, while serving ─ freeze ─ fences lifted ─ the rest ─ receipt ─ Effect::HandedOver
+//! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ receipt ─ Effect::HandedOver
 //! ```
 //! The successor retains them until it leads. A frozen owner never serves again: if the transfer of the
 //! leadership fails, it asks for another.
@@ -12,26 +12,39 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::stream::{Address, Sender, State, new_stream};
 use super::{STALL_TIMEOUT, Transfers};
 use crate::memory::messages::{ChunkMessage, Departure};
-use crate::memory::owner::{Effect, Stage};
+use crate::memory::owner::{Effect, Owner, Stage};
 use crate::memory::router::Router;
 use crate::model::partition::Phase;
 
+/// A handover in progress, at the owner that gives its values away.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// The first is being tried.
+    /// The members that may take the values. The first is being tried.
     candidates: Vec<NodeId>,
     requested_at: Nanos,
     pub(super) sender: Option<Sender>,
 }
 
+/// How far the copy to a successor has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Copying {
+    GoesOn,
+    Complete,
+    /// The owner never had values.
+    NoValues,
+    /// This member is stopping, and a script that does not end has the values.
+    BusyScript,
+}
+
 impl Handover {
-    /// The owner's slots have changed.
+    /// Starts the copy again, because the owner's slots have changed.
     pub(super) fn restart(&mut self) {
         self.sender = None;
     }
 }
 
 impl Transfers {
+    /// What a member that is stopping still has to wait for.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
         let has_owner = |group| router.shards[group].owner.is_some();
         let has_failed = |group| matches!(self.successions[group].handed_over, Some((_, false)));
@@ -43,21 +56,27 @@ impl Transfers {
             Some((_, false)) => false,
             _ => self.successions[group].handover.is_some(),
         };
+        let has_only_failed_owners = router.groups().all(|group| !has_owner(group) || has_failed(group));
         if router.groups().any(is_needed) {
             Departure::Busy
-        } else if router.groups().any(has_failed) && router.groups().all(|group| !has_owner(group) || has_failed(group))
-        {
+        } else if router.groups().any(has_failed) && has_only_failed_owners {
             Departure::Stranded
         } else {
             Departure::Idle
         }
     }
 
+    /// Records that this member is stopping. Handovers that failed earlier say nothing about the coming ones.
     pub(crate) fn begin_stop(&mut self) {
         self.is_stopping = true;
-        self.successions.iter_mut().for_each(|succession| _ = succession.handed_over.take_if(|(_, found)| !*found));
+        for succession in self.successions.iter_mut() {
+            if matches!(succession.handed_over, Some((_, false))) {
+                succession.handed_over = None;
+            }
+        }
     }
 
+    /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done at once.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
         if router.shards.has(group) && router.shards[group].epoch == epoch && router.shards[group].owner.is_some() {
             debug!(
@@ -74,10 +93,12 @@ impl Transfers {
         }
     }
 
+    /// Takes the next step of the group's handover, if it has one.
     pub(super) fn advance_handover(&mut self, router: &mut Router, group: GroupId) {
         let Some(mut handover) = self.successions[group].handover.take() else { return };
         let now = router.time.now;
-        if handover.sender.take_if(|sender| sender.state == State::Failed || sender.has_stalled(now)).is_some() {
+        if handover.sender.as_ref().is_some_and(|sender| sender.state == State::Failed || sender.has_stalled(now)) {
+            handover.sender = None;
             let candidate = handover.candidates.remove(0).0;
             debug!(
                 node = router.settings.node.0,
@@ -85,37 +106,44 @@ impl Transfers {
                 candidate,
                 "giving up on a successor, because it has refused the values or is silent"
             );
-            router.with_owner(group, |owner, _| owner.values().into_iter().for_each(|values| values.end_export()));
-        }
-        let successor = handover.candidates.first().copied();
-        if handover.sender.is_some() || !self.must_wait(router, group, now.since(handover.requested_at)) {
-            let is_copying =
-                successor.and_then(|node| self.copy_to_successor(router, group, node, &mut handover.sender));
-            if is_copying != Some(true) {
-                let reason = match (successor, is_copying, &handover.sender) {
-                    (None, ..) => "no candidate is left",
-                    (_, None, _) => "this owner never had values",
-                    (.., Some(Sender { state: State::Complete, .. })) => "the successor has all values",
-                    _ => "a busy script has the values",
-                };
-                debug!(
-                    node = router.settings.node.0,
-                    group = group.0,
-                    successor = successor.map(|node| node.0),
-                    reason,
-                    "the handover of the cache has ended"
-                );
-                self.successions[group].handed_over = Some((now, successor.is_some()));
-                return router.effects.push(Effect::HandedOver(group, router.shards[group].epoch, successor));
+            if let Some(values) = router.shards[group].owner.as_mut().and_then(Owner::values) {
+                values.end_export();
             }
         }
-        self.successions[group].handover = Some(handover);
+
+        let successor = handover.candidates.first().copied();
+        let must_wait = handover.sender.is_none() && self.must_wait(router, group, now.since(handover.requested_at));
+        let reason_to_end = match successor {
+            _ if must_wait => None,
+            None => Some("no candidate is left"),
+            Some(node) => match self.copy_to_successor(router, group, node, &mut handover.sender) {
+                Copying::GoesOn => None,
+                Copying::Complete => Some("the successor has all values"),
+                Copying::NoValues => Some("this owner never had values"),
+                Copying::BusyScript => Some("a busy script has the values"),
+            },
+        };
+        let Some(reason) = reason_to_end else {
+            self.successions[group].handover = Some(handover);
+            return;
+        };
+
+        debug!(
+            node = router.settings.node.0,
+            group = group.0,
+            successor = successor.map(|node| node.0),
+            reason,
+            "the handover of the cache has ended"
+        );
+        self.successions[group].handed_over = Some((now, successor.is_some()));
+        router.effects.push(Effect::HandedOver(group, router.shards[group].epoch, successor));
     }
 
     /// Whether values are on their way to or from this owner.
     fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
         let Some(owner) = &router.shards[group].owner else { return false };
-        let (transfer, succession) = (&owner.transfer, &self.successions[group]);
+        let transfer = &owner.transfer;
+        let succession = &self.successions[group];
         let is_importing = transfer.layout.phase() == Phase::Importing
             && (transfer.has_received
                 || succession.imported_at.is_some_and(|at| router.time.now.since(at) < STALL_TIMEOUT));
@@ -124,35 +152,43 @@ impl Transfers {
         waited < PATIENCE && (is_importing || is_releasing || is_starting || transfer.owes_values)
     }
 
-    /// Returns whether the copy goes on, or `None` if this owner never had values.
+    /// Starts the stream to `node`, or sends its next chunk. Freezes the owner once the stream has caught up.
     fn copy_to_successor(
         &mut self,
         router: &mut Router,
         group: GroupId,
         node: NodeId,
         sender: &mut Option<Sender>,
-    ) -> Option<bool> {
-        if sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up)
-        {
+    ) -> Copying {
+        let has_caught_up = |sender: &Sender| sender.state == State::Confirmed && sender.message.chunk.has_caught_up;
+        if sender.as_ref().is_some_and(has_caught_up) {
             router.with_owner(group, |owner, time| owner.freeze(time));
         }
-        let is_frozen = router.shards[group].owner.as_ref()?.transfer.stage == Stage::Frozen;
+        let Some(owner) = &router.shards[group].owner else { return Copying::NoValues };
+        let is_frozen = owner.transfer.stage == Stage::Frozen;
         if is_frozen {
             router.note_unanswered(group);
         }
-        let (to, stream) = (Address { node, group, epoch: router.shards[group].epoch }, new_stream(router));
-        let owner = router.shards[group].owner.as_mut().filter(|owner| owner.transfer.stage != Stage::Starting)?;
-        let owner_number = owner.transfer.owner_number?;
+
+        let to = Address { node, group, epoch: router.shards[group].epoch };
+        let stream = new_stream(router);
+        let Some(owner) = &mut router.shards[group].owner else { return Copying::NoValues };
+        let owner_number = match owner.transfer.owner_number {
+            Some(owner_number) if owner.transfer.stage != Stage::Starting => owner_number,
+            _ => return Copying::NoValues,
+        };
+        // A transaction that has locked keys may still change them, so the last chunk waits for it.
         let ending = (is_frozen && !owner.has_fences()).then(|| owner.transfer.unanswered.clone());
         let Some(values) = owner.values() else {
-            return Some(!(self.is_stopping && owner.has_busy_script()));
+            return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
         };
+
         let sender = sender.get_or_insert_with(|| {
             Sender::new(router.time.now, to, ChunkMessage::of_all(stream, values, owner_number))
         });
         sender.fill(&router.time, values, ending.as_ref());
         self.transmit(router, sender);
-        Some(sender.state != State::Complete)
+        if sender.state == State::Complete { Copying::Complete } else { Copying::GoesOn }
     }
 }
 

@@ -34,16 +34,20 @@ pub(crate) struct Transfers {
     postponed: Option<(Address, ChunkMessage)>,
 }
 
-/// The part that concerns one group.
+/// How one group's values pass from one leader to the next, as far as this member takes part.
 #[derive(Debug, Default)]
 struct Succession {
+    /// Set while this member's new owner waits to serve.
     start: Option<Start>,
+    /// Set while this member's owner copies its values to a successor.
     handover: Option<Handover>,
     /// When the last handover ended, and whether it found a successor.
     handed_over: Option<(Nanos, bool)>,
+    /// The values of an earlier owner, kept for the next one.
     retained: Option<RetainedValues>,
     /// Sends `retained` to the leader.
     offer: Option<Sender>,
+    /// Values that another member is sending here.
     arrival: Option<Arrival>,
     /// When the owner last took a chunk of moving slots.
     imported_at: Option<Nanos>,
@@ -72,6 +76,7 @@ impl Transfers {
         self.plan = layout.plan(goal);
     }
 
+    /// Takes the next step of every transfer. The server calls it after each event.
     pub(crate) fn advance(&mut self, router: &mut Router) {
         for group in router.groups() {
             let Shard { owner, ownership, .. } = &mut router.shards[group];
@@ -80,12 +85,15 @@ impl Transfers {
                 && owner.values().is_some()
             {
                 owner.follow(&ownership.layout);
-                self.successions[group].handover.iter_mut().for_each(Handover::restart);
+                if let Some(handover) = &mut self.successions[group].handover {
+                    handover.restart();
+                }
             }
             self.advance_start(router, group);
             self.advance_handover(router, group);
             self.advance_offer(router, group);
         }
+
         if let Some((from, message)) = self.postponed.take()
             && from.epoch == router.shards[from.group].epoch
         {
@@ -103,7 +111,9 @@ impl Transfers {
     /// Takes the result of a request that no connection has made.
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
         let result = if let DurableResult::Step(result) = result { result } else { StepResult::Refused };
-        router.groups().for_each(|group| self.on_succession_result(router, group, call, &result));
+        for group in router.groups() {
+            self.on_succession_result(router, group, call, &result);
+        }
         if let Some(mover) = &mut self.mover {
             mover.on_result(router.time.now, call, result);
         }
@@ -113,16 +123,20 @@ impl Transfers {
         self.for_each_sender(|sender| sender.on_receipt(now, receipt));
     }
 
-    /// A member that is stopping must not wait for a successor that has stopped too.
+    /// Fails a handover to `node`. A member that is stopping must not wait for a successor that has stopped too.
     pub(crate) fn on_successor_down(&mut self, group: GroupId, node: NodeId) {
-        let sender = self.successions[group].handover.as_mut().and_then(|handover| handover.sender.as_mut());
-        sender.into_iter().filter(|sender| sender.to.node == node).for_each(Sender::fail);
+        if let Some(handover) = &mut self.successions[group].handover
+            && let Some(sender) = &mut handover.sender
+            && sender.to.node == node
+        {
+            sender.fail();
+        }
     }
 
     pub(crate) fn check_invariants(&self, router: &Router) {
         for group in router.groups() {
-            let (Succession { start, handover, retained, .. }, shard) =
-                (&self.successions[group], &router.shards[group]);
+            let Succession { start, handover, retained, .. } = &self.successions[group];
+            let shard = &router.shards[group];
             let stage = shard.owner.as_ref().map(|owner| owner.transfer.stage);
             assert_eq!(start.is_some(), stage == Some(Stage::Starting), "an owner starts outside its succession");
             assert!(handover.is_none() || stage.is_some(), "a handover has outlived its owner");
@@ -132,9 +146,16 @@ impl Transfers {
     }
 
     fn for_each_sender(&mut self, mut work: impl FnMut(&mut Sender)) {
-        self.mover.iter_mut().flat_map(|mover| &mut mover.sender).for_each(&mut work);
-        for Succession { handover, offer, .. } in self.successions.iter_mut() {
-            handover.iter_mut().flat_map(|handover| &mut handover.sender).chain(offer).for_each(&mut work);
+        if let Some(Mover { sender: Some(sender), .. }) = &mut self.mover {
+            work(sender);
+        }
+        for succession in self.successions.iter_mut() {
+            if let Some(Handover { sender: Some(sender), .. }) = &mut succession.handover {
+                work(sender);
+            }
+            if let Some(offer) = &mut succession.offer {
+                work(offer);
+            }
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Takes the steps of a move. The owner of group 0 plans it, and the owner of the source does the rest.
+//! Takes the steps of a *move*, in which slots pass from one group, the *source*, to another, the *target*.
+//!
+//! The owner of group 0 plans the move, and the owner of the source does the rest. Each step is a new [`Layout`] in a
+//! log, whose phase goes from `Planned` over `Importing`, `Released` and `Acquired` back to `Settled`.
 //!
 //! ```text
 //! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ sweep ─ Settled
@@ -24,17 +27,20 @@ use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, 
 /// What one owner knows about its attempt at one move.
 #[derive(Debug, Default)]
 pub(super) struct Mover {
-    /// The move's number, and the owner's group and term.
-    id: (u64, GroupId, u64),
+    id: MoveId,
+    /// The step that is on its way through a log, with the number of its call.
     call: Option<(u64, Pending)>,
+    /// When the next step may be taken after a failure.
     resume_at: Nanos,
     /// The newest layout that this mover has written. The server may not have heard of it yet.
     written_version: u64,
+    /// Whether the source has deleted the durable keys that it gave away.
     is_swept: bool,
 
     /// The stream of the durable class, and its chunk between export and import.
     stream: Option<u64>,
     chunk: Option<Chunk>,
+    /// Whether the last durable chunk left nothing to copy.
     has_caught_up: bool,
     copied_at: Nanos,
     /// The stream of the memory class.
@@ -43,10 +49,30 @@ pub(super) struct Mover {
     pub(super) rests_until: Option<Nanos>,
 }
 
+/// Names one owner's attempt at one move.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct MoveId {
+    number: u64,
+    /// The group and the term of the owner.
+    group: GroupId,
+    epoch: u64,
+}
+
+/// A step to take through a group's log.
+struct NextStep {
+    group: GroupId,
+    step: Step,
+    pending: Pending,
+}
+
+/// What a step achieves.
 #[derive(Clone, Copy, Debug)]
 enum Pending {
+    /// It writes the layout with this version.
     Layout(u64),
+    /// It exports or imports a durable chunk.
     Copy,
+    /// It deletes durable keys at the source.
     Sweep,
 }
 
@@ -69,9 +95,10 @@ impl Mover {
     pub(super) fn is_releasing(&self, group: GroupId, layout: &Layout) -> bool {
         let is_writing = matches!(self.call, Some((_, Pending::Layout(_)))) || self.written_version > layout.version;
         let is_ending = |sender: &Sender| sender.message.chunk.is_last && sender.state == State::InFlight;
-        self.id.1 == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
+        self.id.group == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
     }
 
+    /// Takes the result of a call, which may be another one than this mover's.
     pub(super) fn on_result(&mut self, now: Nanos, call: u64, result: StepResult) {
         let Some((_, pending)) = self.call.take_if(|(id, _)| *id == call) else { return };
         match (pending, result) {
@@ -85,52 +112,60 @@ impl Mover {
             }
             _ => {
                 debug!(
-                    move_number = self.id.0,
+                    move_number = self.id.number,
                     ?pending,
                     "a step of a slot move has failed; the durable copy starts again"
                 );
-                (self.stream, self.chunk, self.has_caught_up, self.resume_at) = (None, None, false, now.after(TICK));
+                self.stream = None;
+                self.chunk = None;
+                self.has_caught_up = false;
+                self.resume_at = now.after(TICK);
             }
         }
     }
 }
 
 impl Transfers {
+    /// Takes the next step of the current move, if this member's owner is the one to take it.
     pub(super) fn advance_move(&mut self, router: &mut Router) {
         let layout = &router.layout;
-        let (moving, group) = (layout.moving, if layout.moving.is_some() { layout.source() } else { FIRST });
-        let id = (layout.move_number(), group, router.shards[group].epoch);
+        let moving = layout.moving;
+        let group = if layout.moving.is_some() { layout.source() } else { FIRST };
+        let id = MoveId { number: layout.move_number(), group, epoch: router.shards[group].epoch };
         let is_serving =
             router.shards[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);
         let is_needed = is_serving && (moving.is_some() || self.plan.is_some());
+
         if let Some(old) = self.mover.take_if(|mover| mover.id != id || !is_needed) {
-            let reason = if old.id.0 != id.0 || is_serving && !is_needed {
-                "it is complete"
-            } else {
-                "another owner takes its next step"
-            };
-            debug!(node = router.settings.node.0, move_number = old.id.0, reason, "no longer driving a slot move");
-            router.effects.extend(old.call.map(|(call, _)| Effect::Cancel(call)));
+            let is_complete = old.id.number != id.number || (is_serving && !is_needed);
+            let reason = if is_complete { "it is complete" } else { "another owner takes its next step" };
+            debug!(node = router.settings.node.0, move_number = old.id.number, reason, "no longer driving a slot move");
+            if let Some((call, _)) = old.call {
+                router.effects.push(Effect::Cancel(call));
+            }
         }
         if !is_needed {
             return;
         }
+
         let mut mover = self.mover.take().unwrap_or_else(|| Mover { id, ..Mover::default() });
         mover.rests_until = None;
         if let (Some(span), Phase::Importing | Phase::Released) = (moving, layout.phase()) {
             self.copy_memory(router, &mut mover, span);
         }
-        if mover.call.is_none()
+
+        // The next step follows from the layout, so the server must first have heard of the last one.
+        let is_due = mover.call.is_none()
             && mover.resume_at <= router.time.now
-            && mover.written_version <= router.layout.version
-            && let Some((group, step, pending)) = self.next_step(router, &mut mover)
-        {
+            && mover.written_version <= router.layout.version;
+        if is_due && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover) {
             // Chunks of the durable class are too many to report one by one.
             if !matches!(pending, Pending::Copy) {
-                let (phase, reason) = (router.layout.phase(), pending.reason(router.layout.phase()));
+                let phase = router.layout.phase();
+                let reason = pending.reason(router.layout.phase());
                 debug!(
                     node = router.settings.node.0,
-                    move_number = id.0,
+                    move_number = id.number,
                     group = group.0,
                     ?phase,
                     reason,
@@ -142,6 +177,7 @@ impl Transfers {
         self.mover = Some(mover);
     }
 
+    /// Takes a chunk of memory-class keys at the target. Returns `None` if it must come again later.
     pub(super) fn import_slots(
         &mut self,
         router: &mut Router,
@@ -149,7 +185,8 @@ impl Transfers {
         move_number: u64,
         message: &ChunkMessage,
     ) -> Option<StepResult> {
-        let (owner, succession) = (router.shards[group].owner.as_mut()?, &mut self.successions[group]);
+        let owner = router.shards[group].owner.as_mut()?;
+        let succession = &mut self.successions[group];
         if owner.transfer.layout.move_number() > move_number
             || owner.transfer.layout.is_at(move_number, Phase::Acquired)
         {
@@ -167,15 +204,24 @@ impl Transfers {
         Some(result)
     }
 
-    fn next_step(&mut self, router: &mut Router, mover: &mut Mover) -> Option<(GroupId, Step, Pending)> {
-        let advance = |next: Layout| (next.home(), Step::Advance(next.clone()), Pending::Layout(next.version));
-        let (layout, (move_number, source, _)) = (&router.layout, mover.id);
+    /// The step that the current phase needs, or `None` if the mover has to wait.
+    fn next_step(&mut self, router: &mut Router, mover: &mut Mover) -> Option<NextStep> {
+        let advance = |next: Layout| NextStep {
+            group: next.home(),
+            pending: Pending::Layout(next.version),
+            step: Step::Advance(next),
+        };
+        let layout = &router.layout;
+        let MoveId { number: move_number, group: source, .. } = mover.id;
         let is_leaving = self.successions[source].handover.is_some();
         let is_copied = |sender: &Sender| sender.message.chunk.has_caught_up && !sender.has_stalled(router.time.now);
         match layout.phase() {
+            // A handover waits for released slots to arrive. In any other phase, the move waits for the next owner.
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
-            Phase::Acquired if !mover.is_swept => Some((source, Step::Sweep(move_number), Pending::Sweep)),
+            Phase::Acquired if !mover.is_swept => {
+                Some(NextStep { group: source, step: Step::Sweep(move_number), pending: Pending::Sweep })
+            }
             Phase::Planned | Phase::Acquired => Some(advance(layout.next())),
             Phase::Importing if mover.has_caught_up && mover.sender.as_ref().is_some_and(is_copied) => {
                 Some(advance(layout.next()))
@@ -185,9 +231,13 @@ impl Transfers {
         }
     }
 
-    fn copy_durable(&mut self, router: &mut Router, mover: &mut Mover) -> Option<(GroupId, Step, Pending)> {
-        let (layout, (move_number, source, _)) = (&router.layout, mover.id);
-        let (span, is_urgent, version) = (layout.moving?, layout.phase() == Phase::Released, layout.version);
+    /// The next step of the durable copy, which alternates between an export at the source and an import at the target.
+    fn copy_durable(&mut self, router: &mut Router, mover: &mut Mover) -> Option<NextStep> {
+        let layout = &router.layout;
+        let MoveId { number: move_number, group: source, .. } = mover.id;
+        let span = layout.moving?;
+        let is_urgent = layout.phase() == Phase::Released;
+        let version = layout.version;
         let Some(chunk) = mover.chunk.clone() else {
             let slots = mover.stream.is_none().then_some(span);
             if slots.is_some() {
@@ -199,35 +249,47 @@ impl Transfers {
                 );
             }
             let stream = *mover.stream.get_or_insert_with(|| new_stream(router));
-            return Some((source, Step::Export(Export { stream, slots, move_number }), Pending::Copy));
+            let step = Step::Export(Export { stream, slots, move_number });
+            return Some(NextStep { group: source, step, pending: Pending::Copy });
         };
+        // Importing the last chunk acquires the slots, so the memory class must have arrived first (invariant 2).
         if chunk.is_last && mover.sender.as_ref()?.state != State::Complete {
             return None;
         }
         let pending = if chunk.is_last { Pending::Layout(version + 1) } else { Pending::Copy };
-        Some((span.group(), Step::Import(Import { move_number, chunk, is_urgent }), pending))
+        Some(NextStep { group: span.group(), step: Step::Import(Import { move_number, chunk, is_urgent }), pending })
     }
 
-    fn copy_memory(&mut self, router: &mut Router, mover: &mut Mover, span: Span) -> Option<()> {
-        let (move_number, source, _) = mover.id;
-        let (to, stream) = (leader_address(router, span.group())?, new_stream(router));
-        let is_released = router.shards[source].owner.as_ref()?.transfer.layout.is_at(move_number, Phase::Released);
+    /// Starts the stream of the memory class to the target's owner, or sends its next chunk.
+    fn copy_memory(&mut self, router: &mut Router, mover: &mut Mover, span: Span) {
+        let MoveId { number: move_number, group: source, .. } = mover.id;
+        let Some(to) = leader_address(router, span.group()) else { return };
+        let stream = new_stream(router);
+        let Some(owner) = &router.shards[source].owner else { return };
+        let is_released = owner.transfer.layout.is_at(move_number, Phase::Released);
         if is_released && mover.sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed) {
             router.note_unanswered(source);
         }
-        let (owner, succession) = (router.shards[source].owner.as_mut()?, &self.successions[source]);
-        // A keyspace has one outgoing stream.
-        if succession.handover.as_ref().is_some_and(|handover| handover.sender.is_some()) {
+
+        let Some(owner) = &mut router.shards[source].owner else { return };
+        // A keyspace has one outgoing stream, and a handover is using it.
+        if self.successions[source].handover.as_ref().is_some_and(|handover| handover.sender.is_some()) {
             mover.sender = None;
-            return None;
+            return;
         }
         owner.is_used = true;
-        mover
-            .sender
-            .take_if(|sender| sender.state == State::Failed || sender.state != State::Complete && sender.to != to);
+
+        // An unfinished stream starts again if the target has a new owner.
+        let is_broken =
+            |sender: &Sender| sender.state == State::Failed || (sender.state != State::Complete && sender.to != to);
+        if mover.sender.as_ref().is_some_and(is_broken) {
+            mover.sender = None;
+        }
         let slots = owner.exportable(span.into());
-        if mover.sender.is_none() && (is_released || mover.has_caught_up && slots.count() > 0) {
-            let chunk = owner.values()?.begin_export(stream, slots);
+        let is_due = is_released || (mover.has_caught_up && slots.count() > 0);
+        if mover.sender.is_none() && is_due {
+            let Some(values) = owner.values() else { return };
+            let chunk = values.begin_export(stream, slots);
             debug!(
                 node = router.settings.node.0,
                 move_number,
@@ -238,17 +300,20 @@ impl Transfers {
             let message = ChunkMessage { chunk, move_number: Some(move_number), ..ChunkMessage::default() };
             mover.sender = Some(Sender::new(router.time.now, to, message));
         }
-        let sender = mover.sender.as_mut()?;
+
+        let Some(sender) = &mut mover.sender else { return };
         let ending = (is_released && owner.serves(&router.time)).then(|| owner.transfer.unanswered.clone());
+        let Some(values) = owner.values() else { return };
         // After the release, commands wait for the stream.
-        let may_rest = !is_released && !owner.values()?.is_export_behind();
+        let may_rest = !is_released && !values.is_export_behind();
         mover.rests_until = sender.end_of_rest().filter(|end| may_rest && router.time.now < *end);
         if mover.rests_until.is_none() {
-            sender.fill(&router.time, owner.values()?, ending.as_ref());
+            sender.fill(&router.time, values, ending.as_ref());
         }
-        owner.transfer.owes_values &= !sender.message.chunk.is_last;
+        if sender.message.chunk.is_last {
+            owner.transfer.owes_values = false;
+        }
         self.transmit(router, sender);
-        Some(())
     }
 }
 

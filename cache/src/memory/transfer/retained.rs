@@ -5,7 +5,7 @@
 //! handover ──────┼─▶ retained ┼─ another member is: they are offered to it
 //! file ──────────┘            └─ this member stops: file
 //! ```
-//! 1. Every owner logs a claim before it serves, and the log numbers the claims.
+//! 1. Every owner logs a *claim* before it serves, and the log numbers the claims.
 //! 2. Owner *n* + 1 inherits only from owner *n*. Nobody has served in between, so the values are the newest.
 //! 3. Classes change between the claim and the first command, when the owner knows which memory databases are empty.
 
@@ -27,7 +27,7 @@ use crate::{Class, Classes, Keyspace};
 pub(super) struct Arrival {
     from: NodeId,
     stream: u64,
-    /// `None` once it is complete.
+    /// The values so far. `None` once they are complete, and have moved to [`Succession`].
     retained: Option<RetainedValues>,
     heard_at: Nanos,
     /// The read that shows that this member is up to date, and so can take the leadership without delay.
@@ -44,15 +44,20 @@ pub(super) struct Start {
     pub(super) retry_at: Option<Nanos>,
     /// The members that may have retained values. Each offers them before it opens its link.
     awaited: Vec<NodeId>,
+    /// Until when the owner waits for an offer to begin.
     offer_by: Nanos,
+    /// Until when it waits for an offer that has begun.
     complete_by: Nanos,
 }
 
+/// What a starting owner does next, after its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
+    /// Wait for the values of the previous owner.
     Inherit,
-    /// No further offer is accepted.
+    /// Change the classes of empty databases, if the settings ask for that. No further offer is accepted.
     Reclassify,
+    /// Begin to serve.
     Serve,
 }
 
@@ -77,13 +82,15 @@ impl Transfers {
         Ok(())
     }
 
+    /// Takes a record of [`Self::save`]. Returns false if it is invalid.
     pub(crate) fn load(&mut self, router: &Router, record: Bytes) -> bool {
         let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
         router.shards.has(GroupId(group))
             && self.store_chunk(router, GroupId(group), router.settings.node, &message) == StepResult::Done
     }
 
-    /// `lost` is the previous leader if its connection broke. `is_cold` is true in the first term since the start.
+    /// Makes a new owner wait for the values of the previous one. `lost` is the previous leader if its connection
+    /// broke. `is_cold` is true in the first term since the start.
     pub(crate) fn begin_succession(
         &mut self,
         router: &mut Router,
@@ -106,25 +113,34 @@ impl Transfers {
         succession.handed_over = None;
     }
 
+    /// Retains the values of an owner whose term ends, and drops all transfers of that term.
     pub(crate) fn end_succession(&mut self, router: &mut Router, group: GroupId) {
         router.note_unanswered(group);
-        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        let owner = &mut router.shards[group].owner;
+        let succession = &mut self.successions[group];
         if let Some(retained) = owner.as_mut().and_then(Owner::retain_values) {
             succession.retained = Some(retained);
         }
-        router.effects.extend(succession.start.take().and_then(|start| start.call).map(Effect::Cancel));
-        (succession.handover, succession.offer, succession.arrival, succession.imported_at) = (None, None, None, None);
+        if let Some(Start { call: Some(call), .. }) = succession.start.take() {
+            router.effects.push(Effect::Cancel(call));
+        }
+        succession.handover = None;
+        succession.offer = None;
+        succession.arrival = None;
+        succession.imported_at = None;
     }
 
-    pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) -> Option<()> {
-        let Shard { owner, downlinks, epoch, .. } = &mut router.shards[group];
+    /// Takes the next step of a starting owner: its claim, the wait for values, the classes, and the start of service.
+    pub(super) fn advance_start(&mut self, router: &mut Router, group: GroupId) {
+        let Shard { owner: Some(owner), downlinks, epoch, .. } = &mut router.shards[group] else { return };
         let succession = &mut self.successions[group];
-
-        let (start, owner, now) = (succession.start.as_mut()?, owner.as_mut()?, router.time.now);
-        owner.values()?;
-        if start.call.is_some() || start.retry_at.is_some_and(|at| now < at) {
-            return None;
+        let Some(start) = &mut succession.start else { return };
+        let now = router.time.now;
+        let awaits_log = start.call.is_some() || start.retry_at.is_some_and(|at| now < at);
+        if owner.values().is_none() || awaits_log {
+            return;
         }
+
         let Some(owner_number) = owner.transfer.owner_number else {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
@@ -137,16 +153,20 @@ impl Transfers {
             );
             return self.take_start_step(router, group, Step::Claim(claim));
         };
+
         let is_newest = |retained: &RetainedValues| retained.owner_number.checked_add(1) == Some(owner_number);
         let is_arriving = succession.arrival.iter().flat_map(|arrival| &arrival.retained).any(is_newest);
         let may_be_offered = owner_number > 1 && start.awaited.iter().any(|node| !downlinks.contains_key(node));
-        succession.retained.take_if(|retained| !is_newest(retained));
+        if succession.retained.as_ref().is_some_and(|retained| !is_newest(retained)) {
+            succession.retained = None;
+        }
         if start.task == Task::Inherit {
-            let may_come = is_arriving && now < start.complete_by || may_be_offered && now < start.offer_by;
+            let may_come = (is_arriving && now < start.complete_by) || (may_be_offered && now < start.offer_by);
             if succession.retained.is_none() && may_come {
-                return None;
+                return;
             }
-            (start.task, succession.arrival) = (Task::Reclassify, None);
+            start.task = Task::Reclassify;
+            succession.arrival = None;
             if succession.retained.is_none() && owner_number > 1 {
                 let reason = if is_arriving { "they have not arrived in time" } else { "no member has offered them" };
                 debug!(
@@ -159,29 +179,34 @@ impl Transfers {
                 self.report_loss(router, group);
             }
         }
+
         if let Some(change) = self.wanted_change(router, group, owner_number) {
             return self.take_start_step(router, group, Step::Reclassify(change));
         }
         report_kept_classes(router, group);
-        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        let succession = &mut self.successions[group];
         succession.start = None;
-        owner.as_mut()?.inherit(&router.settings, succession.retained.take());
+        if let Some(owner) = &mut router.shards[group].owner {
+            owner.inherit(&router.settings, succession.retained.take());
+        }
         router.share_memory();
-        Some(())
     }
 
-    fn take_start_step(&mut self, router: &mut Router, group: GroupId, step: Step) -> Option<()> {
+    /// Sends a step of the starting owner to the log.
+    fn take_start_step(&mut self, router: &mut Router, group: GroupId, step: Step) {
         let call = router.request(group, DurableRequest::Step(step));
-        let start = self.successions[group].start.as_mut()?;
-        (start.call, start.retry_at) = (Some(call), None);
-        None
+        if let Some(start) = &mut self.successions[group].start {
+            start.call = Some(call);
+            start.retry_at = None;
+        }
     }
 
-    /// The log checks the durable databases, and this checks the others.
+    /// The change of classes that the settings ask for, if one is possible now. Only empty databases can change: the
+    /// log checks the durable ones, and this checks the others.
     fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
         let Succession { start, retained, .. } = &self.successions[group];
-        let (layout, is_due) =
-            (&router.shards[group].ownership.layout, start.as_ref()?.task == Task::Reclassify && group == FIRST);
+        let layout = &router.shards[group].ownership.layout;
+        let is_due = start.as_ref()?.task == Task::Reclassify && group == FIRST;
         let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
         let classes = layout.classes().changed_to(router.settings.classes?, has_keys);
         (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
@@ -204,19 +229,25 @@ impl Transfers {
     }
 
     /// Offers the retained values to a later leader, and drops them once that one has them or has begun without them.
-    pub(super) fn advance_offer(&mut self, router: &mut Router, group: GroupId) -> Option<()> {
-        let (now, succession) = (router.time.now, &mut self.successions[group]);
-        succession.arrival.take_if(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT);
-        let epoch = succession.retained.as_ref()?.epoch;
-        let is_heir = |to: &Address| to.epoch > epoch && to.node != router.settings.node;
-        let (to, stream) = (leader_address(router, group).filter(is_heir)?, new_stream(router));
+    pub(super) fn advance_offer(&mut self, router: &mut Router, group: GroupId) {
+        let now = router.time.now;
         let succession = &mut self.successions[group];
-        let RetainedValues { keyspace, unanswered, owner_number, .. } = succession.retained.as_mut()?;
+        if succession.arrival.as_ref().is_some_and(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT) {
+            succession.arrival = None;
+        }
+
+        let Some(RetainedValues { keyspace, unanswered, owner_number, epoch }) = &mut succession.retained else {
+            return;
+        };
+        let is_successor = |to: &Address| to.epoch > *epoch && to.node != router.settings.node;
+        let Some(to) = leader_address(router, group).filter(is_successor) else { return };
+        let stream = new_stream(router);
         let mut offer = succession
             .offer
             .take()
             .unwrap_or_else(|| Sender::new(now, to, ChunkMessage::of_all(stream, keyspace, *owner_number)));
         offer.fill(&router.time, keyspace, Some(unanswered));
+
         if matches!(offer.state, State::Complete | State::Failed) {
             let reason = if offer.state == State::Complete {
                 "the new owner has them"
@@ -235,10 +266,10 @@ impl Transfers {
             self.transmit(router, &mut offer);
             self.successions[group].offer = Some(offer);
         }
-        Some(())
     }
 
-    /// Takes a chunk of a handover at a follower, or of an offer at the leader.
+    /// Takes a chunk of a handover at a follower, or of an offer at the leader. Returns `None` if it gets no receipt
+    /// now.
     pub(super) fn import_retained(
         &mut self,
         router: &mut Router,
@@ -248,8 +279,8 @@ impl Transfers {
     ) -> Option<StepResult> {
         let Shard { owner, leader, .. } = &router.shards[group];
         let Succession { start, arrival, retained, .. } = &self.successions[group];
-        let (is_offer, is_new) =
-            (owner.is_some(), arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream));
+        let is_offer = owner.is_some();
+        let is_new = arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream);
         if !is_offer && *leader != Some(from) {
             return None;
         }
@@ -258,14 +289,17 @@ impl Transfers {
         if is_too_late {
             return Some(StepResult::Refused);
         }
+        // Of several offers, only the one from the latest owner matters.
         let mut known = arrival.iter().flat_map(|arrival| &arrival.retained).chain(retained);
         if is_offer && is_new && known.any(|known| known.owner_number >= message.owner_number) {
             return None;
         }
+
         let result = self.store_chunk(router, group, from, message);
         if result != StepResult::Done {
             return Some(result);
         }
+        // The first receipt of a handover waits until this member has caught up. See `on_succession_result`.
         if is_new && !is_offer {
             let call = router.request(group, DurableRequest::CatchUp);
             self.successions[group].arrival.as_mut()?.check = Some(call);
@@ -273,11 +307,14 @@ impl Transfers {
         self.successions[group].arrival.as_ref()?.check.is_none().then_some(result)
     }
 
+    /// Takes the result of a starting owner's step, or of a successor's catching up.
     pub(super) fn on_succession_result(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
-        let (owner, succession) = (&mut router.shards[group].owner, &mut self.successions[group]);
+        let owner = &mut router.shards[group].owner;
+        let succession = &mut self.successions[group];
         if let (Some(start), Some(owner)) = (&mut succession.start, owner)
-            && start.call.take_if(|pending| *pending == call).is_some()
+            && start.call == Some(call)
         {
+            start.call = None;
             start.retry_at = None;
             match result {
                 StepResult::OwnerNumber(owner_number) => owner.transfer.owner_number = Some(*owner_number),
@@ -286,15 +323,18 @@ impl Transfers {
             }
         }
         if let Some(&mut Arrival { from, stream, ref mut check, .. }) = succession.arrival.as_mut()
-            && check.take_if(|check| *check == call).is_some()
+            && *check == Some(call)
         {
+            *check = None;
             self.send_receipt(router, from, stream, (*result == StepResult::Done).then_some(1));
         }
     }
 
+    /// Adds a chunk to the arriving values. The first chunk of a stream replaces any other arrival.
     fn store_chunk(&mut self, router: &Router, group: GroupId, from: NodeId, message: &ChunkMessage) -> StepResult {
-        let (succession, epoch, stream) =
-            (&mut self.successions[group], &router.shards[group].epoch, message.chunk.stream);
+        let succession = &mut self.successions[group];
+        let epoch = &router.shards[group].epoch;
+        let stream = message.chunk.stream;
         let arrival = match &mut succession.arrival {
             Some(arrival) if arrival.stream == stream => arrival,
             arrival if message.chunk.number == 0 => {
@@ -316,6 +356,7 @@ impl Transfers {
             }
             _ => return StepResult::Refused,
         };
+
         arrival.heard_at = router.time.now;
         let Some(retained) = &mut arrival.retained else { return StepResult::Done };
         retained.keyspace.make_room();
@@ -323,7 +364,8 @@ impl Transfers {
         let result = retained.keyspace.import(&message.chunk);
         if result == StepResult::Done && message.chunk.is_last {
             retained.keyspace.acquire(retained.keyspace.slots());
-            (succession.retained, succession.offer) = (arrival.retained.take(), None);
+            succession.retained = arrival.retained.take();
+            succession.offer = None;
         }
         result
     }
@@ -338,6 +380,7 @@ fn has_memory_class(router: &Router, group: GroupId) -> bool {
     layout.classes().has(Class::Memory) && (is_involved || layout.map.slots_of(group).count() > 0)
 }
 
+/// Warns if the classes still differ from the settings, and says what to do.
 fn report_kept_classes(router: &mut Router, group: GroupId) {
     let layout = &router.shards[group].ownership.layout;
     if let Some(wanted) = router.settings.classes.filter(|wanted| group == FIRST && *wanted != layout.classes()) {
@@ -356,7 +399,7 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
     }
 }
 
-/// How long a new owner waits for an offer, and for its end. Clients are held meanwhile.
+/// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
-/// The same after a start of the cluster, when clients expect `LOADING`.
+/// The same two waits after a start of the cluster, when clients expect `LOADING`.
 const COLD_WAITS: [Nanos; 2] = [Nanos::from_secs(1), Nanos::from_secs(300)];

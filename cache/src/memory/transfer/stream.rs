@@ -11,6 +11,7 @@ use crate::memory::owner::{Effect, Unanswered};
 use crate::memory::router::{Frame, Router};
 use crate::model::partition::StepResult;
 
+/// The receiver of a stream: a member, in one term of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Address {
     pub(super) node: NodeId,
@@ -18,23 +19,27 @@ pub(super) struct Address {
     pub(super) epoch: u64,
 }
 
+/// The sending end of a stream. It has one chunk in flight, and repeats it until its receipt arrives.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) to: Address,
-    /// The newest one.
+    /// The newest chunk.
     pub(super) message: ChunkMessage,
     pub(super) state: State,
-    /// `None` if the chunk is due at once.
+    /// When the chunk was last sent. `None` if it is due at once.
     sent_at: Option<Nanos>,
     heard_at: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
+    /// The chunk has no receipt yet.
     InFlight,
     /// The next chunk may follow.
     Confirmed,
+    /// The last chunk has its receipt.
     Complete,
+    /// The receiver has refused the stream or is down, or the keyspace has ended the export.
     Failed,
 }
 
@@ -89,7 +94,10 @@ impl Sender {
             return self.fail();
         };
         self.message.unanswered = ending.filter(|_| chunk.is_last).map(Unanswered::encode).unwrap_or_default();
-        (self.message.chunk, self.state, self.sent_at, self.heard_at) = (chunk, State::InFlight, None, time.now);
+        self.message.chunk = chunk;
+        self.state = State::InFlight;
+        self.sent_at = None;
+        self.heard_at = time.now;
     }
 
     /// When a paced stream may continue. A slow receipt means that either end is busy, so the rest grows with it.
@@ -117,7 +125,7 @@ impl Transfers {
         router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
     }
 
-    /// Without a receipt, the chunk comes again.
+    /// Takes a chunk from `from`, and answers with a receipt. Without a receipt, the chunk comes again.
     pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
         let result = match message.move_number {
             Some(move_number) => {
@@ -142,7 +150,8 @@ impl Transfers {
 
     pub(super) fn send_receipt(&mut self, router: &mut Router, to: NodeId, stream: u64, next: Option<u64>) {
         if to == router.settings.node {
-            (self.local_receipt, router.needs_flush) = (Some(Receipt { stream, next }), true);
+            self.local_receipt = Some(Receipt { stream, next });
+            router.needs_flush = true;
         } else {
             router.effects.push(Effect::Send(to, Frame::with_receipt(Receipt { stream, next })));
         }
@@ -159,6 +168,7 @@ pub(super) fn new_stream(router: &mut Router) -> u64 {
     router.settings.seed.wrapping_add(router.next_number()) ^ router.settings.node.0.rotate_left(32)
 }
 
+/// A paced stream rests for this many round trips after each chunk.
 const REST_PER_ROUND_TRIP: u64 = 4;
-/// Longer round trips are the network's doing.
+/// The longest rest. Longer round trips are the network's doing.
 const REST_MAX: Nanos = Nanos::from_millis(10);

@@ -9,8 +9,10 @@ use crate::api::clients::progress::Stop;
 use crate::memory::router::Router;
 use crate::{Command, Flags, Writer};
 
+/// The commands that reached `latency-monitor-threshold`, by the name of their event.
 pub(super) type Spikes = BTreeMap<&'static str, Series>;
 
+/// The spikes of one event.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     /// Seconds since 1970, and the longest duration in that second in ms. Oldest first.
@@ -19,6 +21,7 @@ pub(super) struct Series {
 }
 
 impl Activity {
+    /// Runs the subcommand `name` of `LATENCY`.
     pub(crate) fn latency(
         &mut self,
         router: &Router,
@@ -50,7 +53,11 @@ impl Activity {
                 let (event, series) = named.ok_or_else(missing)?;
                 out.verbatim((series.summary(event) + &series.graph(router.time.day_ms() / 1000)).as_bytes());
             }
-            "reset" => out.count(spikes.extract_if(.., |event, _| is_named(event)).count()),
+            "reset" => {
+                let before = spikes.len();
+                spikes.retain(|event, _| !is_named(event));
+                out.count(before - spikes.len());
+            }
             "doctor" => {
                 let summaries: String = spikes.iter().map(|(event, series)| series.summary(event)).collect();
                 let advice = match router.settings.tuning.latency_threshold_ms {
@@ -66,8 +73,10 @@ impl Activity {
     }
 
     pub(super) fn note_if_spike(&mut self, router: &Router, command: &Command, duration: Nanos) {
-        let (second, ms) = (router.time.day_ms() / 1000, duration.as_millis());
-        if !(1..=ms).contains(&router.settings.tuning.latency_threshold_ms) {
+        let second = router.time.day_ms() / 1000;
+        let ms = duration.as_millis();
+        let threshold_ms = router.settings.tuning.latency_threshold_ms;
+        if threshold_ms == 0 || ms < threshold_ms {
             return;
         }
         let event = if command.flags.contains(Flags::FAST) { "fast-command" } else { "command" };
@@ -102,7 +111,9 @@ impl Activity {
 
 impl Series {
     fn summary(&self, event: &str) -> String {
-        let (low, high) = self.samples.iter().fold((u64::MAX, 0), |(low, high), [_, ms]| (low.min(*ms), high.max(*ms)));
+        let durations = || self.samples.iter().map(|[_, ms]| *ms);
+        let low = durations().min().unwrap_or(u64::MAX);
+        let high = durations().max().unwrap_or(0);
         format!("{event} - high {high} ms, low {low} ms (all time high {} ms)\n", self.ms_max)
     }
 
@@ -116,8 +127,10 @@ impl Series {
 }
 
 fn integers(out: &mut Writer, numbers: impl IntoIterator<Item = u64>) {
-    numbers.into_iter().for_each(|number| out.int(number.cast_signed()));
+    for number in numbers {
+        out.int(number.cast_signed());
+    }
 }
 
-/// As in Redis.
+/// The samples kept for each event, as in Redis.
 const SAMPLES_MAX: usize = 160;

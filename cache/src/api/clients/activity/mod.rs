@@ -24,6 +24,7 @@ use super::progress::Stage;
 use crate::memory::messages::{ConnectionId, Reply, Status};
 use crate::{Command, Parser, Protocol};
 
+/// What this member has recorded about commands.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     pub(super) statistics: Statistics,
@@ -49,9 +50,11 @@ impl Clients {
         !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.router.settings.tuning.slowlog_threshold_us)
     }
 
+    /// Counts a command. Unless it was refused, it also goes to the slow log, the latency monitor and `MONITOR`.
     pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
         let Answered { command, args, error, duration } = answered;
-        if !self.activity.statistics.count(command, error, duration) {
+        let has_run = self.activity.statistics.count(command, error, duration);
+        if !has_run {
             return;
         }
         self.activity.note_if_slow(&self.router, conn, answered);
@@ -68,7 +71,7 @@ impl Clients {
         }
     }
 
-    /// Records the first `count` commands of the input. Those that can be slow share the time of their batch.
+    /// Records the first `count` commands of the input. The commands that can be slow share the time of their batch.
     pub(super) fn record_pipeline(&mut self, conn: &Connection, count: usize, reply: &Reply) {
         let pending = &conn.pending;
         if matches!(pending.stage, Stage::Recorded) {
@@ -76,7 +79,8 @@ impl Clients {
         }
         let total =
             pending.started_at.filter(|_| !pending.is_blocking()).map_or(0, |at| self.router.time.now.since(at).0);
-        let (mut parser, mut rest) = (Parser::default(), &*conn.input);
+        let mut parser = Parser::default();
+        let mut rest = &*conn.input;
         for index in 0..count {
             let Ok(Some(args)) = parser.parse(rest) else { return };
             let Ok(command) = Command::lookup(&args) else { return };
@@ -107,8 +111,10 @@ impl Clients {
         ];
         let flags: String = "OPxbreT".chars().zip(flags).filter_map(|(flag, set)| set.then_some(flag)).collect();
         let flags = flags + self.tracking.flags(conn);
-        let (qbuf, free) = (conn.input.len().max(conn.pending.input_bytes), conn.input.capacity() - conn.input.len());
-        let (queued, rbs) = (conn.multi.as_ref().map_or(0, |multi| multi.bytes), conn.output.capacity());
+        let qbuf = conn.input.len().max(conn.pending.input_bytes);
+        let free = conn.input.capacity() - conn.input.len();
+        let queued = conn.multi.as_ref().map_or(0, |multi| multi.bytes);
+        let rbs = conn.output.capacity();
         format!(
             "id={id} addr={remote} laddr={local} fd=-1 name={name} age={age} idle={idle} flags={flags} db={db} \
              sub={sub} psub={psub} ssub={ssub} multi={multi} qbuf={qbuf} qbuf-free={free} argv-mem=0 multi-mem={queued} \
@@ -133,12 +139,13 @@ impl Clients {
     }
 }
 
+/// The text of the reply that begins at `start`, if it is an error.
 #[inline]
 pub(super) fn error_at(output: &[u8], start: usize) -> Option<&[u8]> {
     output.get(start..)?.strip_prefix(b"-")
 }
 
-/// Hides what may be a password.
+/// The arguments for the slow log and `MONITOR`, without what may be a password.
 fn redacted<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
     let is_secret =
         |arg: &&[u8]| [b"requirepass".as_slice(), b"masterauth"].iter().any(|s| arg.eq_ignore_ascii_case(s));

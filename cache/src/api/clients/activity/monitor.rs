@@ -1,4 +1,4 @@
-//! `MONITOR`.
+//! `MONITOR`: sends a line to the monitoring connections for each command that this member's clients run.
 
 use super::redacted;
 use crate::api::clients::connection::Connection;
@@ -19,21 +19,27 @@ impl Clients {
         Ok(())
     }
 
-    /// `origin` is the database, and the client's address or `lua`.
+    /// Sends a command to all monitors. `origin` is the database, and the client's address or `lua`.
     pub(crate) fn show_to_monitors(&mut self, origin: (u8, &str), command: &Command, args: &[&[u8]]) {
         if self.activity.monitors.is_empty() || command.flags.contains(Flags::ADMIN) {
             return;
         }
-        let ((db, client), ms) = (origin, self.router.time.day_ms());
+
+        let (db, client) = origin;
+        let ms = self.router.time.day_ms();
         let mut line = format!("+{}.{:03}000 [{db} {client}]", ms / 1000, ms % 1000).into_bytes();
-        redacted(command, args).for_each(|arg| quote(arg, &mut line));
+        for arg in redacted(command, args) {
+            quote(arg, &mut line);
+        }
         line.extend(b"\r\n");
+
         for id in self.activity.monitors.clone() {
             self.with_connection(id, |clients, conn| {
                 if conn.output.len() + line.len() > SUBSCRIBER_BYTES_MAX {
                     clients.counters.overflows += 1;
                     return clients.close(conn, Flow::Abort);
                 }
+                // The user may have lost the right since it ran `MONITOR`.
                 if !Command::find(b"monitor").is_some_and(|monitor| conn.may_run(monitor, &[b"monitor"])) {
                     return clients.close(conn, Flow::Finish);
                 }
@@ -46,7 +52,7 @@ impl Clients {
     }
 }
 
-/// Stops early in a line that no monitor can take.
+/// Appends an argument in quotes, with Redis' escapes. Stops early in a line that no monitor can take.
 fn quote(arg: &[u8], line: &mut Vec<u8>) {
     line.extend(b" \"");
     for byte in arg.iter().take(SUBSCRIBER_BYTES_MAX.saturating_sub(line.len())) {

@@ -1,4 +1,4 @@
-//! `SLOWLOG`.
+//! `SLOWLOG`: the latest commands of this member's clients that took longer than `slowlog-log-slower-than`.
 
 use std::collections::VecDeque;
 
@@ -16,6 +16,7 @@ pub(super) struct Slowlog {
 }
 
 impl Activity {
+    /// Runs the subcommand `name` of `SLOWLOG`.
     pub(crate) fn slowlog(
         &mut self,
         router: &Router,
@@ -36,7 +37,9 @@ impl Activity {
                 let count = count.ok_or("ERR count should be greater than or equal to -1")?;
                 let newest = entries.iter().take(count.try_into().unwrap_or(usize::MAX));
                 out.array(newest.len());
-                newest.for_each(|entry| out.raw(entry));
+                for entry in newest {
+                    out.raw(entry);
+                }
             }
             _ => return Err("ERR unknown subcommand or wrong number of arguments for 'get'. Try SLOWLOG HELP.".into()),
         }
@@ -49,16 +52,20 @@ impl Activity {
         conn: &Connection,
         Answered { command, args, duration, .. }: Answered<'_>,
     ) {
-        let (tuning, us) = (&router.settings.tuning, (duration.0 / 1000).cast_signed());
+        let tuning = &router.settings.tuning;
+        let us = (duration.0 / 1000).cast_signed();
         // The commands of a transaction are not timed one by one, so a slow `EXEC` stands for them.
         let is_skipped = command.flags.contains(Flags::SKIP_SLOWLOG) && tuning.slowlog_threshold_us == 0;
         if !(0..=us).contains(&tuning.slowlog_threshold_us) || is_skipped {
             return;
         }
-        let (Slowlog { entries, next_id }, mut entry) = (&mut self.slowlog, Vec::new());
+        let Slowlog { entries, next_id } = &mut self.slowlog;
+        let mut entry = Vec::new();
         let out = &mut Writer::new(&mut entry, Protocol::Resp2);
         out.array(6);
-        [*next_id, (router.time.day_ms() / 1000).cast_signed(), us].into_iter().for_each(|number| out.int(number));
+        out.int(*next_id);
+        out.int((router.time.day_ms() / 1000).cast_signed());
+        out.int(us);
         out.array(args.len().min(ARGS_MAX));
         for (at, arg) in redacted(command, args).take(ARGS_MAX).enumerate() {
             match arg.split_at_checked(ARG_BYTES_MAX) {
@@ -73,6 +80,7 @@ impl Activity {
         }
         out.bulk(conn.client.remote.as_bytes());
         out.bulk(conn.name.as_bytes());
+
         *next_id += 1;
         entries.push_front(entry);
         entries.truncate(tuning.slowlog_entries_max);

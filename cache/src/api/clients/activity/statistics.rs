@@ -1,4 +1,6 @@
-//! Counts calls, durations and errors by command.
+//! Counts calls, durations and errors by command, for `INFO` and `LATENCY HISTOGRAM`.
+//!
+//! A command is *rejected* if it did not run, and has *failed* if it ran and answered with an error.
 
 use std::collections::BTreeMap;
 use std::ptr;
@@ -10,11 +12,11 @@ use crate::memory::messages::Tally;
 
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
-    /// Sorted by the address of the command.
+    /// The figures of each command, sorted by the address of its row in the command table.
     rows: Vec<(&'static Command, Box<Row>)>,
     /// Calls whose duration is not known yet. Each command is listed once.
     tallies: Vec<(&'static Command, u64)>,
-    /// By the first word of the reply.
+    /// The number of error replies, by their first word.
     errors: BTreeMap<String, u64>,
     pub(crate) error_replies: u64,
 }
@@ -43,6 +45,7 @@ impl Statistics {
         !self.tallies.is_empty()
     }
 
+    /// Divides `time` evenly among the tallied calls, and adds them to their rows.
     pub(crate) fn share_time(&mut self, time: Nanos) {
         let all: u64 = self.tallies.iter().map(|(_, calls)| calls).sum();
         while let Some((command, calls)) = self.tallies.pop() {
@@ -50,7 +53,7 @@ impl Statistics {
         }
     }
 
-    /// Returns false if the error means that the command did not run.
+    /// Counts a call that has its reply. Returns false if the error means that the command did not run.
     pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
             // A script passes on the errors of its commands.
@@ -96,7 +99,8 @@ impl Statistics {
 
     pub(crate) fn command_lines(&self) -> String {
         let line = |(name, Row { calls, total, rejected, failed, .. }): (_, &Row)| {
-            let (us, each) = (total.0 / 1000, total.0 as f64 / 1000.0 / (*calls).max(1) as f64);
+            let us = total.0 / 1000;
+            let each = total.0 as f64 / 1000.0 / (*calls).max(1) as f64;
             format!(
                 "cmdstat_{name}:calls={calls},usec={us},usec_per_call={each:.2},rejected_calls={rejected},\
                  failed_calls={failed}\r\n"
@@ -112,7 +116,9 @@ impl Statistics {
     pub(crate) fn percentile_lines(&self) -> String {
         let line = |(name, row): (_, &Row)| {
             let at = |permille| Some(row.cumulative().find(|(_, calls)| calls * 1000 >= row.calls * permille)?.0);
-            let (p50, p99, p999) = (at(500)?, at(990)?, at(999)?);
+            let p50 = at(500)?;
+            let p99 = at(990)?;
+            let p999 = at(999)?;
             Some(format!("latency_percentiles_usec_{name}:p50={p50}.000,p99={p99}.000,p99.9={p999}.000\r\n"))
         };
         self.by_name().into_iter().filter_map(line).collect()
@@ -131,7 +137,10 @@ impl Statistics {
 
     fn row(&mut self, command: &'static Command) -> &mut Row {
         let found = self.rows.binary_search_by_key(&ptr::from_ref(command), |(listed, _)| ptr::from_ref(*listed));
-        let (Ok(at) | Err(at)) = found.inspect_err(|at| self.rows.insert(*at, (command, Box::default())));
+        let (Ok(at) | Err(at)) = found;
+        if found.is_err() {
+            self.rows.insert(at, (command, Box::default()));
+        }
         &mut self.rows.get_mut(at).expect("it was found or inserted").1
     }
 }
@@ -149,10 +158,13 @@ impl Row {
         self.calls += calls;
         self.total = self.total.after(Nanos(each.0 * calls));
         let bucket = (each.0 / 1000).next_power_of_two().ilog2().min(31);
-        self.histogram.get_mut(bucket as usize).into_iter().for_each(|count| *count += calls);
+        if let Some(count) = self.histogram.get_mut(bucket as usize) {
+            *count += calls;
+        }
     }
 }
 
+/// The first word of an error, or `ERR` if that is not a plausible code.
 fn code(error: &[u8]) -> &str {
     let length = error.iter().take(32).take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_').count();
     match error.split_at(length) {
@@ -161,8 +173,9 @@ fn code(error: &[u8]) -> &str {
     }
 }
 
+/// The codes that mean that a command did not run.
 const REFUSALS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
-/// A script can invent any number of them.
+/// The most error codes that are counted. A script can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ pub(super) fn run(
 ) -> Result<(), Stop> {
     match (subcommand, operands) {
         ("setuser", [name, modifiers @ ..]) => {
-            // The modifiers may be invalid for the user that they have produced.
+            // The handler runs again after the change. The modifiers may then be invalid for the user that they have
+            // produced.
             if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
                 let update = Box::new(Update::parse(&clients.users, name, modifiers)?);
                 clients.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
@@ -79,6 +80,7 @@ fn generate_password(clients: &mut Clients, conn: &mut Connection, bits: i64) ->
     Ok(())
 }
 
+/// `ACL DRYRUN`: says whether the user `name` may run the command in `args`.
 fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
     let user = users.get(name).ok_or(format!("ERR User '{}' not found", printable(name)))?;
     let first = args.first().ok_or(SYNTAX)?;
@@ -103,7 +105,9 @@ fn write_user(users: &Users, user: &User, out: &mut Writer<'_>) {
     out.map(6);
     out.bulk(b"flags");
     out.set(flags.len());
-    flags.iter().for_each(|flag| out.bulk(flag.as_bytes()));
+    for flag in &flags {
+        out.bulk(flag.as_bytes());
+    }
     out.bulk(b"passwords");
     out.bulks(vec![HIDDEN_HASH; user.passwords]);
     write_selector(&user.rules.get().main, out);
@@ -116,14 +120,18 @@ fn write_user(users: &Users, user: &User, out: &mut Writer<'_>) {
 }
 
 fn user_line(users: &Users, user: &User) -> String {
-    let (flags, passwords) = (user_flags(users, user).join(" "), format!(" #{HIDDEN_HASH}").repeat(user.passwords));
+    let flags = user_flags(users, user).join(" ");
+    let passwords = format!(" #{HIDDEN_HASH}").repeat(user.passwords);
     let others: String = user.rules.get().others.iter().map(|selector| format!(" ({selector})")).collect();
     format!("user {} {flags}{passwords} {}{others}", user.name, user.rules.get().main)
 }
 
 fn user_flags(users: &Users, user: &User) -> Vec<&'static str> {
-    let nopass = (!users.needs_password(user)).then_some("nopass");
-    [if user.enabled { "on" } else { "off" }].into_iter().chain(nopass).collect()
+    let mut flags = vec![if user.enabled { "on" } else { "off" }];
+    if !users.needs_password(user) {
+        flags.push("nopass");
+    }
+    flags
 }
 
 fn write_selector(selector: &Selector, out: &mut Writer<'_>) {

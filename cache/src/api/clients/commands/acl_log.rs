@@ -23,6 +23,7 @@ struct Entry {
     client: String,
 }
 
+/// What was refused, in the fields that `ACL LOG` shows.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Refusal {
     pub(crate) reason: String,
@@ -32,6 +33,7 @@ pub(crate) struct Refusal {
 }
 
 impl AclLog {
+    /// Runs `ACL LOG [count | RESET]`.
     pub(super) fn run(&mut self, operand: Option<&[u8]>, now: Nanos, out: &mut Writer<'_>) -> Result<(), Stop> {
         if operand.is_some_and(|operand| keyword(operand) == "reset") {
             self.entries.clear();
@@ -54,10 +56,15 @@ impl AclLog {
         Ok(())
     }
 
+    /// Records a refusal. `client` is the connection's line in `CLIENT LIST`.
     pub(crate) fn add(&mut self, refusal: Refusal, client: String, now: Nanos, entries_max: usize) {
         let mut recent = self.entries.iter().take_while(|entry| now.since(entry.last_at) <= GROUP_WITHIN);
-        let earlier = recent.position(|entry| entry.refusal == refusal).and_then(|at| self.entries.remove(at));
-        let count = earlier.map_or(0, |entry| entry.count) + 1;
+        let mut count = 1;
+        if let Some(at) = recent.position(|entry| entry.refusal == refusal)
+            && let Some(earlier) = self.entries.remove(at)
+        {
+            count += earlier.count;
+        }
         self.entries.push_front(Entry { refusal, count, last_at: now, client });
         self.entries.truncate(entries_max);
     }

@@ -20,6 +20,7 @@ enum Filter<'a> {
     Remote(&'a [u8]),
     Local(&'a [u8]),
     User(&'a [u8]),
+    /// The connection was opened at or before this time. `None` matches nothing.
     OpenedBy(Option<Nanos>),
 }
 
@@ -101,6 +102,7 @@ pub(crate) fn answer_survey(clients: &mut Clients, Survey { number, request }: &
     Answer { number: *number, lines: lines.into() }
 }
 
+/// Runs `CLIENT LIST` or `CLIENT KILL` for a client of this member.
 fn list_or_kill(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
     let filters = parse_filters(clients, Some(conn.id), name, operands)?;
     let is_here = |id: &u64| clients.connections.contains_key(&ConnectionId(*id));
@@ -118,6 +120,7 @@ fn list_or_kill(clients: &mut Clients, conn: &mut Connection, name: &str, operan
     if ids.contains(&conn.id) {
         clients.close(conn, Flow::Finish);
     }
+    // The old form, `CLIENT KILL addr`, has other replies than the form with filters.
     match (operands, ids.len() + elsewhere.split_inclusive(|byte| *byte == b'\n').count()) {
         ([_], 0) => return Err("ERR No such client".into()),
         ([_], _) => conn.reply().ok(),
@@ -148,6 +151,7 @@ fn ask_other_members(
     }
 }
 
+/// The connections that match all filters, by ID. `caller` is the one that runs the command, if it is on this member.
 fn select_clients<'a>(
     clients: &'a Clients,
     caller: Option<&'a Connection>,
@@ -159,9 +163,11 @@ fn select_clients<'a>(
     selected
 }
 
-/// It does not reach the connection that is running a command.
+/// Closes connections. This does not reach the one that is running a command.
 fn kill(clients: &mut Clients, ids: &[ConnectionId]) {
-    ids.iter().for_each(|id| clients.with_connection(*id, |clients, conn| clients.close(conn, Flow::Abort)));
+    for id in ids {
+        clients.with_connection(*id, |clients, conn| clients.close(conn, Flow::Abort));
+    }
 }
 
 fn parse_filters<'a>(
@@ -214,7 +220,8 @@ fn kill_filters<'a>(
     operands: &[&'a [u8]],
 ) -> Result<Vec<Filter<'a>>, Stop> {
     let (pairs, []) = operands.as_chunks() else { return Err(SYNTAX.into()) };
-    let (mut filters, mut skip_me) = (Vec::new(), true);
+    let mut filters = Vec::new();
+    let mut skip_me = true;
     for [option, value] in pairs {
         match (keyword(option).as_str(), keyword(value).as_str()) {
             ("id", _) => filters.push(Filter::of_ids(&[value]).ok_or("ERR client-id should be greater than 0")?),
@@ -234,7 +241,9 @@ fn kill_filters<'a>(
             _ => return Err(SYNTAX.into()),
         }
     }
-    filters.extend(caller.filter(|_| skip_me).map(Filter::Not));
+    if skip_me && let Some(caller) = caller {
+        filters.push(Filter::Not(caller));
+    }
     Ok(filters)
 }
 
@@ -249,5 +258,5 @@ pub(super) fn client_name(what: &str, name: &[u8]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(name).into_owned())
 }
 
-/// Every entry of `ACL LOG` holds a copy.
+/// The longest name of a client or a library. Every entry of `ACL LOG` has a copy.
 const NAME_BYTES_MAX: usize = 4096;

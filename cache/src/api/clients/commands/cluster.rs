@@ -1,5 +1,6 @@
-//! The rules of Redis Cluster. Each member that owns slots appears as a master, and the others as replicas of the
-//! master of slot 0. There is no `ASK`: all keys of a slot change their owner at the same moment.
+//! `CLUSTER`: the topology as Redis Cluster clients see it. Each member that owns slots appears as a master, and the
+//! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their owner at the same
+//! moment.
 
 use triune_transport::NodeId;
 
@@ -24,12 +25,11 @@ pub(super) fn run(router: &Router, conn: &mut Connection, subcommand: &str, oper
     match (subcommand, operands) {
         ("keyslot", [key]) => out.int(slot(key).into()),
         ("myid", _) => out.bulk(name(router.settings.node).as_bytes()),
-        // A shard is named after its master.
+        // Redis calls a master with its replicas a shard. It is named after the master.
         ("myshardid", _) => {
             let is_own = |master: &Master<'_>| master.nodes.iter().any(|node| node.id == router.settings.node);
-            out.bulk(
-                name(masters(router).into_iter().find(is_own).map_or(router.settings.node, |it| it.id)).as_bytes(),
-            );
+            let master = masters(router).into_iter().find(is_own).map_or(router.settings.node, |master| master.id);
+            out.bulk(name(master).as_bytes());
         }
         ("replicas", [id]) => {
             let is_named = |node: NodeId| name(node).as_bytes() == *id;
@@ -46,15 +46,19 @@ pub(super) fn run(router: &Router, conn: &mut Connection, subcommand: &str, oper
             out.verbatim(masters(router).iter().map(|master| node_lines(router, master)).collect::<String>().as_bytes())
         }
         ("slots", _) => write_slots(&masters(router), out),
+        // `CLUSTER SHARDS`.
         _ => {
             let masters = masters(router);
             out.array(masters.len());
-            masters.iter().for_each(|master| write_shard(master, out));
+            for master in &masters {
+                write_shard(master, out);
+            }
         }
     }
     Ok(())
 }
 
+/// The members that own slots, by their first slot. The first one has all other members as its replicas.
 fn masters(router: &Router) -> Vec<Master<'_>> {
     let spans_of =
         |id| router.layout.map.spans().iter().copied().filter(|span| router.master_of(span.group()) == id).collect();
@@ -68,14 +72,16 @@ fn masters(router: &Router) -> Vec<Master<'_>> {
     masters
 }
 
-/// Rises with every election and every move.
+/// The epoch that clients see. It rises with every election and every move.
 fn cluster_epoch(router: &Router) -> u64 {
     router.groups().map(|group| router.shards[group].epoch).fold(router.layout.generation(), u64::saturating_add)
 }
 
-/// The state stays `ok` during an election, because ioredis does not connect otherwise.
+/// The text of `CLUSTER INFO`. The state stays `ok` during an election, because ioredis does not connect otherwise.
 fn cluster_info(router: &Router) -> String {
-    let (nodes, size, epoch) = (router.nodes(Mode::Cluster).count(), masters(router).len(), cluster_epoch(router));
+    let nodes = router.nodes(Mode::Cluster).count();
+    let size = masters(router).len();
+    let epoch = cluster_epoch(router);
     let (state, slots) = if nodes == 0 { ("fail", 0) } else { ("ok", SLOTS) };
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
@@ -84,6 +90,7 @@ fn cluster_info(router: &Router) -> String {
     )
 }
 
+/// The lines of `CLUSTER NODES` for a master and its replicas.
 fn node_lines(router: &Router, master: &Master<'_>) -> String {
     let range = |span: &Span| match span.slots().into_inner() {
         (first, last) if first == last => format!(" {first}"),
@@ -128,7 +135,9 @@ fn write_shard(Master { nodes, spans, .. }: &Master<'_>, out: &mut Writer<'_>) {
     out.map(2);
     out.bulk(b"slots");
     out.array(2 * spans.len());
-    spans.iter().for_each(|span| write_bounds(span, out));
+    for span in spans {
+        write_bounds(span, out);
+    }
     out.bulk(b"nodes");
     out.array(nodes.len());
     for (index, node) in nodes.iter().enumerate() {
@@ -143,7 +152,7 @@ fn write_shard(Master { nodes, spans, .. }: &Master<'_>, out: &mut Writer<'_>) {
     }
 }
 
-/// Redis' node ids have 40 hex digits. Tools abbreviate them to the first few.
+/// A member's node ID in Redis' form of 40 hex digits. Tools abbreviate it to the first few, so those must differ.
 pub(super) fn name(node: NodeId) -> String {
     format!("{:016x}{:024}", node.0, 0)
 }

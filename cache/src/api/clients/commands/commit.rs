@@ -45,7 +45,8 @@ pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<Stri
     (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))
 }
 
-/// Like [`Clients::ask_log`]. The reply has a part for each command, or [`Status::WatchFailed`].
+/// Returns the result of the commit, or starts it and returns [`Stop::Wait`]. The reply has a part for each command, or
+/// [`Status::WatchFailed`].
 pub(super) fn ask_commit(
     clients: &mut Clients,
     conn: &mut Connection,
@@ -57,6 +58,7 @@ pub(super) fn ask_commit(
     }
     conn.pending.group = FIRST;
     clients.require_leader(conn)?;
+
     if conn.tracker.is_some() {
         for (db, args) in &commands {
             let mut request = Vec::new();
@@ -64,11 +66,13 @@ pub(super) fn ask_commit(
             clients.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
         }
     }
+
     let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
     let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
     let call = clients.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
     conn.pending.is_commit = true;
-    let (by, resp3) = (conn.proven_user(), conn.protocol == Protocol::Resp3);
+    let by = conn.proven_user();
+    let resp3 = conn.protocol == Protocol::Resp3;
     let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
     clients.router.effects.push(Effect::Commit(call, request));
     Err(Stop::Wait)

@@ -9,6 +9,7 @@ use crate::api::clients::progress::{Blocking, Progress, Stop};
 use crate::memory::messages::{ConnectionId, Reply, ToOwner};
 use crate::{Command, Protocol, parse_int};
 
+/// A `CLIENT PAUSE` in force.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pause {
     pub(crate) until: Nanos,
@@ -16,6 +17,7 @@ pub(crate) struct Pause {
 }
 
 impl Clients {
+    /// `CLIENT PAUSE`. A pause that is in force can only become longer and stricter.
     pub(super) fn pause_clients(&mut self, conn: &mut Connection, ms: &[u8], mode: &[u8]) -> Result<(), Stop> {
         let includes_reads = match keyword(mode).as_str() {
             mode @ ("all" | "write") => mode == "all",
@@ -39,14 +41,15 @@ impl Clients {
         });
     }
 
-    /// Holds the command if a pause applies to it.
+    /// Makes the command wait if a pause applies to it.
     pub(crate) fn obey_pause(&mut self, conn: &mut Connection, command: &Command) -> Result<(), Stop> {
         let Some(pause) = self.pause.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
         let writes = match &conn.multi {
             Some(multi) if command.name == "exec" => multi.commands.iter().any(|(queued, _)| may_replicate(queued)),
             _ => may_replicate(command),
         };
-        if writes || pause.includes_reads || conn.pending.script.as_ref().is_some_and(|script| script.may_write) {
+        let script_may_write = conn.pending.script.as_ref().is_some_and(|script| script.may_write);
+        if writes || pause.includes_reads || script_may_write {
             self.start_call(conn, Progress::Paused);
             return Err(Stop::Wait);
         }
@@ -55,22 +58,24 @@ impl Clients {
         Ok(())
     }
 
-    /// The command may still get an element that is on its way, because that must not be lost.
+    /// `CLIENT UNBLOCK`. The blocked command may still get an element that is on its way, because that must not be
+    /// lost.
     pub(super) fn unblock_client(&mut self, conn: &mut Connection, id: &[u8], reason: &[u8]) -> Result<(), Stop> {
         let fails = match keyword(reason).as_str() {
             reason @ ("error" | "timeout") => reason == "error",
             _ => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
         };
+
         let mut was_blocked = false;
         self.with_connection(ConnectionId(integer(id)?.cast_unsigned()), |clients, other| {
-            let is_waiting = !other.progress.is_ready();
-            let (true, Some(blocking @ Blocking { unblocked: None, .. })) = (is_waiting, &mut other.pending.blocking)
-            else {
+            let Some(blocking @ Blocking { unblocked: None, .. }) = &mut other.pending.blocking else { return };
+            if other.progress.is_ready() {
                 return;
-            };
+            }
             was_blocked = true;
             let timeout = Reply::timed_out(other.protocol == Protocol::Resp3).bytes;
             blocking.unblocked = Some(if fails { UNBLOCKED.into() } else { timeout });
+
             match other.progress {
                 Progress::AtOwner(sent) => {
                     clients.router.send_to_owner(other.pending.group, ToOwner::Cancel(sent.call))
@@ -111,7 +116,7 @@ impl Connection {
     }
 }
 
-/// For a script, its owner decides.
+/// Whether `CLIENT PAUSE WRITE` stops the command. For a script, its owner decides.
 fn may_replicate(command: &Command) -> bool {
     command.is_write() || matches!(command.name, "publish" | "spublish" | "pfcount")
 }

@@ -1,13 +1,14 @@
 //! `COMMAND DOCS`, from which `redis-cli` makes its hints.
 //!
-//! `syntax.txt` has a line for each command with arguments: `TOKEN`, `name`, `@key`, `[optional]`, `<one | other>`, and `...` after
-//! what can be repeated.
+//! `syntax.txt` has a line for each command with arguments: `TOKEN`, `name`, `@key`, `[optional]`, `<one | other>`, and
+//! `...` after what can be repeated.
 
 use super::{integer_field, text_field};
 use crate::{Command, Flags, Writer};
 
 const SYNTAX: &str = include_str!("syntax.txt");
 
+/// A node in the syntax of a command: a key, a string, a token, a sequence (`block`) or a choice (`oneof`).
 #[derive(Default)]
 struct Argument {
     /// Redis' name for the type.
@@ -17,6 +18,7 @@ struct Argument {
     parts: Vec<Self>,
 }
 
+/// Writes the reply for `commands` and their subcommands.
 pub(super) fn document(commands: &[&Command], out: &mut Writer<'_>) {
     out.map(commands.len());
     for command in commands {
@@ -27,7 +29,7 @@ pub(super) fn document(commands: &[&Command], out: &mut Writer<'_>) {
         out.map(2 + usize::from(!arguments.is_empty()) + usize::from(!command.subcommands.is_empty()));
         text_field(out, "summary", &summary(command));
         text_field(out, "group", command.group());
-        write_arguments(&arguments, &mut (0, command.key_specs().len()), out);
+        write_arguments(&arguments, &mut Keys { written: 0, specs: command.key_specs().len() }, out);
         if !command.subcommands.is_empty() {
             out.bulk(b"subcommands");
             document(&command.subcommands.iter().collect::<Vec<_>>(), out);
@@ -37,17 +39,17 @@ pub(super) fn document(commands: &[&Command], out: &mut Writer<'_>) {
 
 fn summary(command: &Command) -> String {
     let has = |flags| command.flags.contains(flags);
-    let effect = match () {
-        () if !command.subcommands.is_empty() => " It has subcommands.",
-        () if has(Flags::WRITE) => " It may change data.",
-        () if has(Flags::READONLY) => " It only reads.",
-        () => "",
+    let effect = if !command.subcommands.is_empty() {
+        " It has subcommands."
+    } else if has(Flags::WRITE) {
+        " It may change data."
+    } else if has(Flags::READONLY) {
+        " It only reads."
+    } else {
+        ""
     };
-    format!(
-        "A command of the {} group.{effect}{}",
-        command.group(),
-        if has(Flags::BLOCKING) { " It may block." } else { "" }
-    )
+    let blocking = if has(Flags::BLOCKING) { " It may block." } else { "" };
+    format!("A command of the {} group.{effect}{blocking}", command.group())
 }
 
 /// Reads up to the next `|` or closing bracket.
@@ -55,6 +57,7 @@ fn parse_sequence(text: &mut &'static str) -> Vec<Argument> {
     std::iter::from_fn(|| parse_argument(text)).collect()
 }
 
+/// Reads one argument from the start of `text`. Returns `None` at the end of a sequence.
 fn parse_argument(text: &mut &'static str) -> Option<Argument> {
     *text = text.trim_start();
     let mut argument = if let Some(inside) = text.strip_prefix(['[', '<']) {
@@ -67,11 +70,13 @@ fn parse_argument(text: &mut &'static str) -> Option<Argument> {
         }
         *text = text.strip_prefix([']', '>'])?;
         let mut argument = combine("oneof", choices);
-        argument.flags.extend(is_optional.then_some("optional"));
+        if is_optional {
+            argument.flags.push("optional");
+        }
         argument
     } else {
-        let word;
-        (word, *text) = text.split_at(text.find([' ', '|', ']', '>', '.']).unwrap_or(text.len()));
+        let (word, rest) = text.split_at(text.find([' ', '|', ']', '>', '.']).unwrap_or(text.len()));
+        *text = rest;
         let (kind, name) = match word.strip_prefix('@') {
             _ if word.is_empty() => return None,
             Some(name) => ("key", name),
@@ -87,6 +92,7 @@ fn parse_argument(text: &mut &'static str) -> Option<Argument> {
     Some(argument)
 }
 
+/// Makes one argument of several parts. A single part stands for itself.
 fn combine(kind: &'static str, parts: Vec<Argument>) -> Argument {
     match <[_; 1]>::try_from(parts) {
         Ok([only]) => only,
@@ -94,8 +100,13 @@ fn combine(kind: &'static str, parts: Vec<Argument>) -> Argument {
     }
 }
 
-/// `keys` holds the number of keys so far, and that of the command's key specifications.
-fn write_arguments(arguments: &[Argument], keys: &mut (usize, usize), out: &mut Writer<'_>) {
+/// Assigns a command's keys to its key specifications, in order. The last specification gets all further keys.
+struct Keys {
+    written: usize,
+    specs: usize,
+}
+
+fn write_arguments(arguments: &[Argument], keys: &mut Keys, out: &mut Writer<'_>) {
     if !arguments.is_empty() {
         out.bulk(b"arguments");
         out.array(arguments.len());
@@ -105,15 +116,17 @@ fn write_arguments(arguments: &[Argument], keys: &mut (usize, usize), out: &mut 
         text_field(out, "name", &name.to_lowercase());
         text_field(out, "type", kind);
         if *kind == "key" {
-            integer_field(out, "key_spec_index", keys.0.min(keys.1.saturating_sub(1)) as i64);
-            keys.0 += 1;
+            integer_field(out, "key_spec_index", keys.written.min(keys.specs.saturating_sub(1)) as i64);
+            keys.written += 1;
         } else if *kind == "pure-token" {
             text_field(out, "token", name);
         }
         if !flags.is_empty() {
             out.bulk(b"flags");
             out.set(flags.len());
-            flags.iter().for_each(|flag| out.simple(flag));
+            for flag in flags {
+                out.simple(flag);
+            }
         }
         write_arguments(parts, keys, out);
     }

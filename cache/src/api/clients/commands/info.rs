@@ -33,15 +33,18 @@ impl Figures {
         Self { started, rate_base: (started, 0), ..Self::default() }
     }
 
-    /// `own_bytes` is what this member holds apart from the durable class.
+    /// Updates the peak of memory and the rate of commands. `own_bytes` is this member's memory without the durable
+    /// class.
     pub(crate) fn sample(&mut self, now: Nanos, commands: u64, own_bytes: u64) {
         self.peak_bytes = self.peak_bytes.max(own_bytes);
         let (since, before) = self.rate_base;
         if let elapsed_ms @ 1000.. = now.since(since).as_millis() {
-            (self.commands_per_s, self.rate_base) = ((commands - before) * 1000 / elapsed_ms, (now, commands));
+            self.commands_per_s = (commands - before) * 1000 / elapsed_ms;
+            self.rate_base = (now, commands);
         }
     }
 
+    /// The sum of a figure over both classes.
     fn total(&self, figure: impl Fn(&Usage) -> u64) -> u64 {
         figure(&self.memory_usage).saturating_add(figure(&self.durable_usage))
     }
@@ -61,10 +64,13 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8
     Ok(())
 }
 
+/// Runs the subcommands of `MEMORY` that have no key.
 pub(super) fn describe_memory(clients: &mut Clients, conn: &mut Connection, subcommand: &str) -> Result<(), Stop> {
     refresh_usage(clients, conn)?;
-    let (memory, durable) = (clients.figures.memory_usage.used_bytes, clients.figures.durable_usage.used_bytes);
-    let (keys, total) = (clients.figures.total(|usage| usage.keys.iter().sum()), used_memory(clients));
+    let memory = clients.figures.memory_usage.used_bytes;
+    let durable = clients.figures.durable_usage.used_bytes;
+    let keys = clients.figures.total(|usage| usage.keys.iter().sum());
+    let total = used_memory(clients);
     let out = &mut conn.reply();
     match subcommand {
         "stats" => {
@@ -78,7 +84,9 @@ pub(super) fn describe_memory(clients: &mut Clients, conn: &mut Connection, subc
                 ("dataset.bytes", memory + durable),
             ];
             out.map(fields.len());
-            fields.into_iter().for_each(|(name, value)| integer_field(out, name, value.cast_signed()));
+            for (name, value) in fields {
+                integer_field(out, name, value.cast_signed());
+            }
         }
         "doctor" => {
             let [memory, durable, limit] = [memory, durable, clients.router.settings.maxmemory].map(megabytes);
@@ -92,6 +100,7 @@ pub(super) fn describe_memory(clients: &mut Clients, conn: &mut Connection, subc
     Ok(())
 }
 
+/// `CONFIG RESETSTAT`.
 pub(super) fn reset_statistics(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
     refresh_usage(clients, conn)?;
     clients.figures.reset_totals = totals(clients).map(|(_, total)| total);
@@ -124,34 +133,39 @@ fn used_memory(clients: &Clients) -> u64 {
     clients.figures.total(|usage| usage.used_bytes) + clients.client_bytes + clients.router.link_bytes
 }
 
-/// Clients need `INFO` to connect, so it uses the last known figures if there is no owner.
+/// Asks the groups for their figures. Clients need `INFO` to connect, so the last known figures stay if that fails.
 fn refresh_usage(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
+    // Inside a transaction no handler waits.
     if conn.multi.is_some() {
         return Ok(());
     }
-
-    let keep = |usage: &mut Usage, result: Result<Vec<Reply>, Stop>| {
-        match result {
-            Err(Stop::Wait) => return Err(Stop::Wait),
-            Ok(replies) => {
-                *usage =
-                    replies.into_iter().filter_map(|reply| Some(*reply.usage?)).reduce(Usage::plus).unwrap_or_default()
-            }
-            _ => {}
-        }
-        Ok(())
-    };
     conn.pending.optional = true;
     let groups = clients.router.groups_shown(conn.client.mode);
+
     let durable = clients
         .ask_each(conn, Class::Durable, groups.clone(), |clients, conn| clients.ask_log(conn, DurableRequest::Stats));
-    keep(&mut clients.figures.durable_usage, durable)?;
+    update_usage(&mut clients.figures.durable_usage, durable)?;
+
     let memory = clients.ask_each(conn, Class::Memory, groups, |clients, conn| {
         clients.ask_owner(conn, Action::Usage, Batch::default())
     });
-    keep(&mut clients.figures.memory_usage, memory)
+    update_usage(&mut clients.figures.memory_usage, memory)
 }
 
+/// Replaces `usage` with the sum of the groups' replies. An error leaves it as it is.
+fn update_usage(usage: &mut Usage, result: Result<Vec<Reply>, Stop>) -> Result<(), Stop> {
+    match result {
+        Ok(replies) => {
+            let parts = replies.into_iter().filter_map(|reply| Some(*reply.usage?));
+            *usage = parts.reduce(Usage::plus).unwrap_or_default();
+            Ok(())
+        }
+        Err(Stop::Wait) => Err(Stop::Wait),
+        Err(Stop::Error(_)) => Ok(()),
+    }
+}
+
+/// The lines of one section of `INFO`.
 fn section(clients: &Clients, conn: &Connection, name: &str) -> String {
     let cluster = conn.client.mode == Mode::Cluster;
     let uptime_s = clients.router.time.now.since(clients.figures.started).as_millis() / 1000;
@@ -255,5 +269,5 @@ fn megabytes(bytes: u64) -> String {
 
 const SECTIONS: [&str; 10] =
     ["Server", "Clients", "Memory", "Persistence", "Stats", "Replication", "CPU", "Errorstats", "Cluster", "Keyspace"];
-/// `INFO` leaves these out by default.
+/// The sections that `INFO` leaves out by default.
 const LONG_SECTIONS: [&str; 2] = ["Commandstats", "Latencystats"];

@@ -11,7 +11,9 @@ pub(super) fn command(subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>
         ("count", _) => out.count(Command::all().count()),
         ("" | "info", []) => {
             out.array(Command::all().count());
-            Command::all().for_each(|command| describe(command, out));
+            for command in Command::all() {
+                describe(command, out);
+            }
         }
         ("info", names) => {
             out.array(names.len());
@@ -47,6 +49,7 @@ pub(super) fn help(name: &str, out: &mut Writer<'_>) -> Result<(), Stop> {
     Ok(())
 }
 
+/// `COMMAND GETKEYS` and `GETKEYSANDFLAGS` for the command in `args`.
 fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), Stop> {
     let command = Command::lookup(args).or(Err("ERR Invalid command specified"))?;
     if !command.has_keys() || command.group() == "pubsub" {
@@ -68,32 +71,49 @@ fn keys(args: &[&[u8]], with_flags: bool, out: &mut Writer<'_>) -> Result<(), St
         out.array(2);
         out.bulk(key);
         out.set(flags.len());
-        flags.into_iter().for_each(|flag| out.simple(flag));
+        for flag in flags {
+            out.simple(flag);
+        }
     }
     Ok(())
 }
 
 fn list(out: &mut Writer<'_>, wanted: impl Fn(&&Command) -> bool) {
     out.array(Command::rows().filter(&wanted).count());
-    Command::rows().filter(&wanted).for_each(|command| out.bulk(command.name.as_bytes()));
+    for command in Command::rows().filter(&wanted) {
+        out.bulk(command.name.as_bytes());
+    }
 }
 
+/// Writes a command's entry in `COMMAND INFO`.
 fn describe(command: &Command, out: &mut Writer<'_>) {
     out.array(10);
     out.bulk(command.name.as_bytes());
     out.int(command.arity.into());
     out.set(command.flags.names().count());
-    command.flags.names().for_each(|flag| out.simple(flag));
-    <[i32; 3]>::from(command.key_range()).into_iter().for_each(|position| out.int(position.into()));
+    for flag in command.flags.names() {
+        out.simple(flag);
+    }
+    for position in <[i32; 3]>::from(command.key_range()) {
+        out.int(position.into());
+    }
+
     let categories = command.categories();
     out.set(categories.len());
-    categories.into_iter().for_each(|category| out.simple(category));
+    for category in categories {
+        out.simple(category);
+    }
     // No tips.
     out.set(0);
     out.set(command.key_specs().len());
-    command.key_specs().into_iter().for_each(|(spec, flags)| write_key_spec(spec, &flags, out));
+    for (spec, flags) in command.key_specs() {
+        write_key_spec(spec, &flags, out);
+    }
+
     out.array(command.subcommands.len());
-    command.subcommands.iter().for_each(|subcommand| describe(subcommand, out));
+    for subcommand in command.subcommands {
+        describe(subcommand, out);
+    }
 }
 
 fn write_key_spec(KeySpec { keyword, position, extent }: KeySpec, flags: &[&str], out: &mut Writer<'_>) {
@@ -103,13 +123,20 @@ fn write_key_spec(KeySpec { keyword, position, extent }: KeySpec, flags: &[&str]
         text_field(out, "type", kind);
         out.bulk(b"spec");
         out.map(numbers.len() + usize::from(keyword.is_some()));
-        keyword.into_iter().for_each(|word| text_field(out, "keyword", word));
-        numbers.iter().for_each(|(name, number)| integer_field(out, name, (*number).into()));
+        if let Some(word) = keyword {
+            text_field(out, "keyword", word);
+        }
+        for (name, number) in numbers {
+            integer_field(out, name, (*number).into());
+        }
     };
+
     out.map(3);
     out.bulk(b"flags");
     out.set(flags.len());
-    flags.iter().for_each(|flag| out.simple(flag));
+    for flag in flags {
+        out.simple(flag);
+    }
     match (keyword, extent) {
         (_, Extent::Unknown) => step(out, "begin_search", "unknown", None, &[]),
         (None, _) => step(out, "begin_search", "index", None, &[("index", position)]),

@@ -1,6 +1,8 @@
 //! The commands that the member of the connection answers, one family in each file.
 //!
-//! As in `families/`, a command is a function. It gets [`Clients`], or the part of it that it needs.
+//! A handler is a method of [`Clients`], or a function of the part that it needs. It writes its reply to the
+//! connection, or returns a [`Stop`]. After [`Stop::Wait`] it runs again from the start, so what it does before a wait
+//! must be safe to repeat.
 
 mod acl;
 mod acl_log;
@@ -30,6 +32,7 @@ use crate::memory::messages::{Kind, Mode};
 use crate::model::error::printable;
 use crate::{Command, Writer, parse_int};
 
+/// Calls the handler of a command whose route ends at this member.
 pub(super) fn run_here(
     clients: &mut Clients,
     conn: &mut Connection,
@@ -87,6 +90,6 @@ pub(super) fn keyword(arg: &[u8]) -> String {
     printable(arg).to_ascii_lowercase()
 }
 
-/// Clients choose their code paths by this number.
+/// The version of Redis that this server reports. Clients choose their code paths by it.
 const REDIS_VERSION: &str = "7.4.0";
 pub(super) const SYNTAX: &str = "ERR syntax error";

@@ -33,16 +33,20 @@ struct Plan {
     sources: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
-    /// The groups of all keys.
+    /// The groups of all keys. An error stands for a command whose keys are in several.
     groups: Vec<Result<GroupId, &'static str>>,
-    /// A command belongs to another store.
+    /// Whether a command belongs to another store.
     has_foreign: bool,
 }
 
+/// The batch of one class.
 #[derive(Default)]
 struct Part {
+    /// The requests in RESP, with a `SELECT` wherever the database changes.
     commands: Vec<u8>,
+    /// The number of requests.
     count: usize,
+    /// The database after the last request.
     db: u8,
     watches: Vec<Watch>,
     has_keys: bool,
@@ -75,7 +79,7 @@ impl Connection {
         discarded(reason.into())
     }
 
-    /// Returns false if the command must run now.
+    /// Queues the command if a transaction is open. Returns false if the command must run now.
     pub(crate) fn queue_in_multi(&mut self, command: &'static Command, args: &[&[u8]]) -> bool {
         let Some(multi) = &mut self.multi else { return false };
         if matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset") {
@@ -88,13 +92,18 @@ impl Connection {
     }
 }
 
+/// `WATCH`: asks the group of each key for its version, and keeps the versions for `EXEC`.
 pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
     if conn.multi.is_some() {
         return Err("ERR WATCH inside MULTI is not allowed".into());
     }
-    let (db, class, mut keys_of) = (conn.db, conn.class(), BTreeMap::<GroupId, Vec<Bytes>>::new());
-    keys.iter()
-        .for_each(|key| keys_of.entry(clients.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key)));
+    let db = conn.db;
+    let class = conn.class();
+    let mut keys_of = BTreeMap::<GroupId, Vec<Bytes>>::new();
+    for key in keys {
+        keys_of.entry(clients.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
+    }
+
     // If slots move while a reply is on its way, the keys are divided and asked again.
     conn.pending.generation = Some(clients.router.layout.generation());
     let replies = clients.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
@@ -105,6 +114,7 @@ pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]
         let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
         clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
     })?;
+
     for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
         let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
         conn.watch_epoch = conn.watch_epoch.or(epoch);
@@ -116,6 +126,7 @@ pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]
     Ok(())
 }
 
+/// `EXEC`. The transaction stays open while the handler waits, because each run plans it again.
 pub(super) fn exec(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
     authorize_queued(clients, conn);
     let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
@@ -132,12 +143,16 @@ pub(super) fn exec(clients: &mut Clients, conn: &mut Connection) -> Result<(), S
     result
 }
 
-/// Rights may have changed since the commands were queued. As in Redis, the other commands still run.
+/// Checks the queued commands again if the rights have changed. As in Redis, the allowed ones still run.
 fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
+    let (Some(multi), Some(login)) = (&conn.multi, &conn.login) else { return };
     // The plan must stay the same once a part of it has run.
-    let (Some(multi), Some(login), false) = (&conn.multi, &conn.login, conn.pending.has_run()) else { return };
+    if conn.pending.has_run() || !multi.rights_changed {
+        return;
+    }
+
     let mut denied = BTreeMap::new();
-    for (index, (command, args)) in multi.commands.iter().enumerate().filter(|_| multi.rights_changed) {
+    for (index, (command, args)) in multi.commands.iter().enumerate() {
         let Err(denial) = login.check(command, &slices(args)) else { continue };
         clients.log_denial(conn, command, denial);
         let action = match denial {
@@ -150,6 +165,7 @@ fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
     conn.multi.get_or_insert_default().denied = denied;
 }
 
+/// Runs the part that has the keys, and then the rest.
 fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
     clients.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
     let has_run = conn.pending.has_run();
@@ -157,9 +173,11 @@ fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Res
     if is_commit {
         return run_commit(clients, conn, &plan);
     }
+
     // The slots may have moved since the first part ran.
     conn.pending.group = plan.group().unwrap_or(FIRST);
     if !has_run && has_void_watch(&clients.router.layout.map, conn) {
+        // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
         if conn.doubts.calls.is_empty() {
             conn.reply().null_array()
         } else {
@@ -167,6 +185,7 @@ fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Res
         }
         return Ok(());
     }
+
     let (first, second) =
         if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
     run_part(clients, conn, first, plan.part(first)).map_err(discarded)?;
@@ -184,7 +203,9 @@ fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> R
         conn.pending.group = FIRST;
         clients.require_leader(conn).map_err(discarded)?;
     }
-    let (map, Some(multi)) = (&clients.router.layout.map, &conn.multi) else { return Ok(()) };
+
+    let Some(multi) = &conn.multi else { return Ok(()) };
+    let map = &clients.router.layout.map;
     let (mut plan, commands) = Plan::for_commit(map, conn, multi);
     if !conn.pending.has_run() {
         // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
@@ -205,7 +226,8 @@ fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> R
         for (db, args) in &commands {
             let args = slices(args);
             let command = Command::resolve(&args)?;
-            if crosses_groups(map, command, &args) || command.is_scripting() && divided.group().is_err() {
+            let is_script_across_groups = command.is_scripting() && divided.group().is_err();
+            if crosses_groups(map, command, &args) || is_script_across_groups {
                 return Err(CROSS_SLOT.into());
             }
             if let Some(reason) = misfit(command, *db, conn.classes) {
@@ -213,12 +235,13 @@ fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> R
             }
         }
     }
+
     plan.durable.reply = ask_commit(clients, conn, commands, conn.watches.clone()).map_err(discarded)?;
     if plan.durable.reply.status() == Status::WatchFailed {
         conn.reply().null_array();
         return Ok(());
     }
-    // The watches have held. The owner that publishes must not compare their term with its own.
+    // The watches have passed. The owner that publishes must not compare their term with its own.
     conn.unwatch();
     conn.pending.group = plan.group().unwrap_or(FIRST);
     finish(clients, conn, plan, Class::Memory)
@@ -231,11 +254,13 @@ fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
 
 /// Runs the part of the `second` class and the connection commands, and writes all replies.
 fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
+    // The first part has run, so a failure now is reported for each command that it leaves without a reply.
     let late_error = match run_part(clients, conn, second, plan.part(second)) {
         Err(Stop::Wait) => return Err(Stop::Wait),
         Err(Stop::Error(text)) => text,
         Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
     };
+
     // `multi` stays set, which tells the handlers that they must not wait.
     let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
     conn.reply().array(commands.len());
@@ -244,7 +269,8 @@ fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: 
             conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
             continue;
         }
-        let (start, args) = (conn.output.len(), &slices(args));
+        let start = conn.output.len();
+        let args = &slices(args);
         match source.map(|(class, index)| plan.part(class).reply.part(index)) {
             Some(Some(reply)) => conn.reply().raw(reply),
             Some(None) => conn.reply().error(&late_error),
@@ -263,9 +289,11 @@ fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: 
     Ok(())
 }
 
+/// Sends the batch of one class, unless it is empty, and stores its reply in `part`.
 fn run_part(clients: &mut Clients, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
     if part.count > 0 || part.has_keys {
-        let (db, watches) = (conn.any_database(class).into(), mem::take(&mut part.watches));
+        let db = conn.any_database(class).into();
+        let watches = mem::take(&mut part.watches);
         let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
         part.reply = if part.has_scripts {
             clients.ask_scripts(conn, class, batch)?
@@ -283,6 +311,7 @@ impl Plan {
         Self { memory, durable, sources: Vec::new(), slots: Vec::new(), groups: Vec::new(), has_foreign: false }
     }
 
+    /// Divides the watches and the queued commands by class.
     fn new(map: &SlotMap, conn: &Connection, multi: &Multi) -> Self {
         let mut plan = Self::empty(conn);
         for watch in &conn.watches {
@@ -291,7 +320,9 @@ impl Plan {
             part.has_keys = true;
             plan.groups.push(Ok(map.group_of(slot(&watch.key))));
         }
-        let (mut db, mode) = (conn.db, conn.client.mode);
+
+        let mut db = conn.db;
+        let mode = conn.client.mode;
         for (index, (command, args)) in multi.commands.iter().enumerate() {
             plan.has_foreign |= command.is_foreign();
             if multi.denied.contains_key(&index) {
@@ -301,13 +332,18 @@ impl Plan {
             let args = slices(args);
             db = selected(conn, command, &args).unwrap_or(db);
             if mode == Mode::Cluster {
-                plan.slots.extend(command.keys(&args).map(slot));
+                for key in command.keys(&args) {
+                    plan.slots.push(slot(key));
+                }
             }
-            plan.groups.extend(group_of_keys(map, command, &args).transpose());
+            if let Some(group) = group_of_keys(map, command, &args).transpose() {
+                plan.groups.push(group);
+            }
             let source = match Route::of(command, db, conn) {
                 Route::Here => None,
                 Route::To(class) => {
-                    if command.is_data() || command.is_scripting() && !command.changes_functions() {
+                    let uses_database = command.is_data() || (command.is_scripting() && !command.changes_functions());
+                    if uses_database {
                         plan.part(class).select(db);
                     }
                     Some((class, plan.part(class).push(command, &args)))
@@ -327,29 +363,37 @@ impl Plan {
 
     /// Returns the commands for the embedder, each with its database. Its reply takes the place of the durable part's.
     fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
-        let (mut plan, mut commands, mut db) = (Self::empty(conn), Vec::new(), conn.db);
+        let mut plan = Self::empty(conn);
+        let mut commands = Vec::new();
+        let mut db = conn.db;
         for (command, stored) in &multi.commands {
             let args = slices(stored);
             db = selected(conn, command, &args).unwrap_or(db);
-            plan.sources.push(match Route::of(command, db, conn) {
+            let source = match Route::of(command, db, conn) {
                 Route::Here if !command.is_foreign() => None,
                 _ if command.group() == "pubsub" => {
-                    plan.groups.extend(group_of_keys(map, command, &args).transpose());
+                    if let Some(group) = group_of_keys(map, command, &args).transpose() {
+                        plan.groups.push(group);
+                    }
                     Some((Class::Memory, plan.memory.push(command, &args)))
                 }
                 _ => {
                     commands.push((db, stored.clone()));
                     Some((Class::Durable, commands.len() - 1))
                 }
-            });
+            };
+            plan.sources.push(source);
         }
         (plan, commands)
     }
 
+    /// Whether the transaction is too wide for one batch, and must go to the embedder.
     fn needs_commit(&self) -> bool {
-        self.has_foreign || self.memory.has_keys && self.durable.has_keys || self.group().is_err()
+        let spans_classes = self.memory.has_keys && self.durable.has_keys;
+        self.has_foreign || spans_classes || self.group().is_err()
     }
 
+    /// The one group of all keys, or an error if there are several.
     fn group(&self) -> Result<GroupId, &'static str> {
         common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST))
     }
@@ -360,15 +404,17 @@ impl Plan {
 }
 
 impl Part {
+    /// Prepares for a command on the keys of `db`.
     fn select(&mut self, db: u8) {
         self.has_keys = true;
-        if mem::replace(&mut self.db, db) != db {
+        if self.db != db {
+            self.db = db;
             encode_request(&[b"select", db.to_string().as_bytes()], &mut self.commands);
             self.count += 1;
         }
     }
 
-    /// Returns the command's position.
+    /// Adds a command, and returns its position in the batch.
     fn push(&mut self, command: &Command, args: &[&[u8]]) -> usize {
         encode_request(args, &mut self.commands);
         self.writes |= has_effect(command);
@@ -384,6 +430,7 @@ fn selected(conn: &Connection, command: &Command, args: &[&[u8]]) -> Option<u8> 
     Some(conn.initial_db + conn.client.mode.database(index).ok()?)
 }
 
+/// Turns an error into the reply of an `EXEC` that has had no effect.
 fn discarded(stop: Stop) -> Stop {
     let Stop::Error(reason) = stop else { return stop };
     Stop::Error([b"EXECABORT Transaction discarded because of: ", &*reason].concat())

@@ -21,11 +21,14 @@ pub(super) fn run(router: &Router, subcommand: &str, operands: &[&[u8]], out: &m
         ("get-master-addr-by-name", None) => out.null_array(),
         ("masters", master) => {
             out.array(master.iter().len());
-            master.iter().for_each(|master| write_master(router, master, out));
+            if let Some(master) = &master {
+                write_master(router, master, out);
+            }
         }
         (_, None) => return Err("ERR No such master with that name".into()),
         ("master", Some(master)) => write_master(router, &master, out),
         ("sentinels", _) => write_others(router, router.settings.node, "sentinel", &[], out),
+        // `SENTINEL REPLICAS`.
         (_, Some(Node { id, host, port })) => {
             let link = [("master-link-status", "ok"), ("master-host", host), ("master-port", &port.to_string())];
             write_others(router, id, "slave", &link, out);
@@ -34,7 +37,7 @@ pub(super) fn run(router: &Router, subcommand: &str, operands: &[&[u8]], out: &m
     Ok(())
 }
 
-/// Agrees with `INFO`: a port that accepts writes is a master.
+/// `ROLE`. It agrees with `INFO`: a port that accepts writes is a master.
 pub(super) fn role(router: &Router, mode: Mode, out: &mut Writer<'_>) -> Result<(), Stop> {
     if let Some(Node { host, port, .. }) = router.remote_master().filter(|_| mode == Mode::Cluster) {
         out.array(5);
@@ -53,8 +56,8 @@ pub(super) fn role(router: &Router, mode: Mode, out: &mut Writer<'_>) -> Result<
 }
 
 fn write_master(router: &Router, master: &Node<'_>, out: &mut Writer<'_>) {
-    let (others, epoch) =
-        ((router.nodes(Mode::Standalone).count() - 1).to_string(), router.shards[FIRST].epoch.to_string());
+    let others = (router.nodes(Mode::Standalone).count() - 1).to_string();
+    let epoch = router.shards[FIRST].epoch.to_string();
     let counts = [("num-slaves", &*others), ("num-other-sentinels", &others), ("config-epoch", &epoch)];
     write_instance(SENTINEL_SERVICE, master, "master", &counts, out);
 }
@@ -62,12 +65,17 @@ fn write_master(router: &Router, master: &Node<'_>, out: &mut Writer<'_>) {
 fn write_others(router: &Router, except: NodeId, flags: &str, extra: &[(&str, &str)], out: &mut Writer<'_>) {
     let others: Vec<_> = router.nodes(Mode::Standalone).filter(|node| node.id != except).collect();
     out.array(others.len());
-    others.iter().for_each(|node| write_instance(&format!("{}:{}", node.host, node.port), node, flags, extra, out));
+    for node in &others {
+        write_instance(&format!("{}:{}", node.host, node.port), node, flags, extra, out);
+    }
 }
 
 fn write_instance(title: &str, node: &Node<'_>, flags: &str, extra: &[(&str, &str)], out: &mut Writer<'_>) {
-    let (port, id) = (node.port.to_string(), name(node.id));
+    let port = node.port.to_string();
+    let id = name(node.id);
     let fields = [("name", title), ("ip", node.host), ("port", &port), ("runid", &id), ("flags", flags)];
     out.map(fields.len() + extra.len());
-    fields.iter().chain(extra).for_each(|(name, value)| text_field(out, name, value));
+    for (name, value) in fields.iter().chain(extra) {
+        text_field(out, name, value);
+    }
 }

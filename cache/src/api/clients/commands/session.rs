@@ -32,12 +32,15 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, oper
         ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
         // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
         ("wait", [replicas, timeout_ms]) => {
-            integer(replicas).and(integer(timeout_ms))?;
+            integer(replicas)?;
+            integer(timeout_ms)?;
             conn.reply().int(0);
         }
         ("waitaof", [local, replicas, timeout_ms]) => {
-            let (wants_disk, is_durable) = (integer(local)? != 0, conn.class() == Class::Durable);
-            integer(replicas).and(integer(timeout_ms))?;
+            let wants_disk = integer(local)? != 0;
+            let is_durable = conn.class() == Class::Durable;
+            integer(replicas)?;
+            integer(timeout_ms)?;
             if wants_disk && !is_durable {
                 return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
             }
@@ -54,10 +57,15 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, oper
             clients.tracking.stop(conn);
             conn.unwatch();
             conn.name.clear();
-            (conn.reply_mode, conn.is_evicted_last, conn.no_touch) = (ReplyMode::On, false, false);
+            conn.reply_mode = ReplyMode::On;
+            conn.is_evicted_last = false;
+            conn.no_touch = false;
             clients.activity.monitors.remove(&conn.id);
             conn.login = Login::initial(&clients.users, &conn.client);
-            (conn.multi, conn.protocol, conn.db, conn.readonly) = (None, Protocol::Resp2, conn.initial_db, false);
+            conn.multi = None;
+            conn.protocol = Protocol::Resp2;
+            conn.db = conn.initial_db;
+            conn.readonly = false;
             conn.reply().simple("RESET");
         }
         _ => {
@@ -68,6 +76,7 @@ pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, oper
     Ok(())
 }
 
+/// Runs the commands whose only reply is `OK`.
 fn change_state(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
     match (name, operands) {
         ("select", [index]) => conn.db = conn.initial_db + conn.client.mode.database(index)?,
@@ -81,13 +90,14 @@ fn change_state(clients: &mut Clients, conn: &mut Connection, name: &str, operan
         ("quit", _) => clients.close(conn, Flow::Finish),
         ("unwatch", _) => conn.unwatch(),
         ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
-        // It matters only while a slot migrates.
+        // `ASKING` matters only after an `ASK`, which this server never sends.
         ("asking", _) => {}
         _ => return Err(SYNTAX.into()),
     }
     Ok(())
 }
 
+/// `HELLO [protocol [AUTH user password] [SETNAME name]]`. Nothing changes unless the login succeeds.
 fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
     let protocol = match operands.first().map(|version| parse_int(version)) {
         None => conn.protocol,
@@ -96,8 +106,10 @@ fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Re
         Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
         Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
     };
+
     let mut options = operands.get(1..).unwrap_or_default();
-    let (mut credentials, mut new_name) = (None, None);
+    let mut credentials = None;
+    let mut new_name = None;
     while let [option, values @ ..] = options {
         options = match (keyword(option).as_str(), values) {
             ("auth", [user, password, rest @ ..]) => {
@@ -111,6 +123,7 @@ fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Re
             _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
         };
     }
+
     match credentials {
         Some((user, password)) => clients.log_in(conn, user, password)?,
         None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
@@ -120,7 +133,9 @@ fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Re
         conn.name = name;
     }
     conn.protocol = protocol;
-    let (id, mode) = (conn.id, conn.client.mode);
+
+    let id = conn.id;
+    let mode = conn.client.mode;
     let out = &mut conn.reply();
     out.map(7);
     text_field(out, "server", "redis");

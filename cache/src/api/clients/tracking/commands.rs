@@ -11,6 +11,7 @@ use crate::model::families::args::keyword;
 use crate::model::hash::Hasher;
 use crate::{Error, parse_int};
 
+/// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Options {
     pub(super) redirect: Option<ConnectionId>,
@@ -18,16 +19,18 @@ pub(super) struct Options {
     pub(super) opt_in: bool,
     pub(super) opt_out: bool,
     pub(super) no_loop: bool,
-    /// Sorted once tracking is on.
+    /// The key prefixes of broadcast mode. They are sorted once tracking is on.
     pub(super) prefixes: Vec<Bytes>,
 }
 
+/// `CLIENT TRACKING`.
 pub(crate) fn set_tracking(
     clients: &mut Clients,
     conn: &mut Connection,
     switch: &[u8],
     options: &[&[u8]],
 ) -> Result<(), Stop> {
+    // The handler runs again after each owner's answer, and must not reply twice.
     if !conn.pending.withholds_output {
         let options = parse_tracking_options(clients, options)?;
         match &*keyword(switch) {
@@ -57,10 +60,13 @@ fn parse_tracking_options(clients: &Clients, mut args: &[&[u8]]) -> Result<Optio
             b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
             b"redirect" => {
                 let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
-                if options.redirect.replace(id).is_some() {
+                if options.redirect.is_some() {
                     return Err("ERR A client can only redirect to a single other client".into());
                 }
-                clients.connections.get(&id).ok_or("ERR The client ID you want redirect to does not exist")?;
+                if !clients.connections.contains_key(&id) {
+                    return Err("ERR The client ID you want redirect to does not exist".into());
+                }
+                options.redirect = Some(id);
             }
             _ => return Err(Error::SYNTAX.into()),
         }
@@ -72,13 +78,17 @@ fn start_tracking(clients: &mut Clients, conn: &mut Connection, mut options: Opt
     let before = clients.tracking.tracker(conn).map(|tracker| &tracker.options);
     options.check_mode(before.unwrap_or(&options))?;
     options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
+
     let number = clients.router.next_number();
     let id = *conn.tracker.get_or_insert(Hasher(clients.router.settings.seed).long(&number.to_le_bytes()));
     for prefix in &options.prefixes {
         clients.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
     }
     let tracker = clients.tracking.trackers.entry(id).or_default();
-    (tracker.conn, tracker.options, tracker.is_redirect_broken) = (Some(conn.id), options, false);
+    tracker.conn = Some(conn.id);
+    tracker.options = options;
+    tracker.is_redirect_broken = false;
+
     clients.follow_changes();
     clients.tracking.invalidate_multi(conn);
     Ok(())
@@ -91,6 +101,7 @@ impl Tracking {
         }
     }
 
+    /// `CLIENT CACHING`.
     pub(crate) fn set_caching(&mut self, conn: &mut Connection, answer: &[u8]) -> Result<(), Stop> {
         let tracker = self.of(conn).ok_or(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
@@ -129,8 +140,10 @@ impl Tracking {
         }
     }
 
+    /// `CLIENT TRACKINGINFO`.
     pub(crate) fn describe(&self, conn: &mut Connection) {
-        let (off, redirection) = (Tracker::default(), self.redirection(conn));
+        let off = Tracker::default();
+        let redirection = self.redirection(conn);
         let Tracker { options, caching, is_redirect_broken, .. } = self.tracker(conn).unwrap_or(&off);
         let mut flags = vec![
             (if conn.tracker.is_some() { "on" } else { "off" }, true),
@@ -143,20 +156,28 @@ impl Tracking {
             ("broken_redirect", *is_redirect_broken),
         ];
         flags.retain(|(_, is_set)| *is_set);
+
         let mut out = conn.reply();
         out.map(3);
         out.bulk(b"flags");
         out.set(flags.len());
-        flags.iter().for_each(|(name, _)| out.bulk(name.as_bytes()));
+        for (name, _) in &flags {
+            out.bulk(name.as_bytes());
+        }
         out.bulk(b"redirect");
         out.int(redirection);
         out.bulk(b"prefixes");
         out.bulks(&options.prefixes);
     }
 
-    /// Inside `MULTI`, connection commands run after the reads, too late to track them.
+    /// Tells a client inside `MULTI` to drop its cache. Connection commands run after the reads there, too late to
+    /// track them.
     fn invalidate_multi(&mut self, conn: &Connection) {
-        self.outbox.extend(conn.tracker.filter(|_| conn.multi.is_some()).map(|id| (id, Invalidation::All)));
+        if conn.multi.is_some()
+            && let Some(id) = conn.tracker
+        {
+            self.outbox.push((id, Invalidation::All));
+        }
     }
 
     fn tracker(&self, conn: &Connection) -> Option<&Tracker> {
@@ -165,6 +186,7 @@ impl Tracking {
 }
 
 impl Options {
+    /// Checks that the options fit each other, and the mode that was on `before`.
     fn check_mode(&self, before: &Self) -> Result<(), String> {
         const ADVICE: &str =
             "before disabling tracking for this client, and then re-enabling it with a different mode.";
@@ -183,6 +205,7 @@ impl Options {
         })
     }
 
+    /// Adds the tracker's `existing` prefixes to the new ones, and checks that none overlaps another.
     fn add_prefixes(&mut self, existing: &[Bytes]) -> Result<(), String> {
         if self.prefixes.iter().chain(existing).map(|prefix| prefix.len() + 64).sum::<usize>() > PREFIXES_BYTES_MAX {
             return Err("ERR too many tracking prefixes, or they are too long".into());

@@ -5,6 +5,9 @@
 //!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
 //! this member's durable replicas ────────┘
 //! ```
+//! A *tracker* is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of entries
+//! in the table.
+//!
 //! A member that has trackers follows the names of all changed keys. Owners and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
@@ -33,6 +36,7 @@ use super::connection::Connection;
 use crate::memory::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
+/// The trackers of this member, and what they have read.
 #[derive(Debug, Default)]
 pub(crate) struct Tracking {
     trackers: BTreeMap<TrackerId, Tracker>,
@@ -40,9 +44,9 @@ pub(crate) struct Tracking {
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
     /// Trackers without a connection, and since when.
     parked: VecDeque<(Nanos, TrackerId)>,
-    /// Delivered at the end of the step, when no reply is half written.
+    /// Invalidations that are delivered at the end of the step, when no reply is half written.
     outbox: Vec<(TrackerId, Invalidation)>,
-    /// What the owners were last told.
+    /// Whether the owners were last told to send their changes.
     is_following: bool,
     /// The last tick at which every owner was in contact. `None` once the clients have been told of the silence.
     contact_at: Option<Nanos>,
@@ -50,9 +54,10 @@ pub(crate) struct Tracking {
 
 #[derive(Debug, Default)]
 struct Tracker {
+    /// `None` while the tracker is parked.
     conn: Option<ConnectionId>,
     options: Options,
-    /// `CLIENT CACHING` applies to the next command.
+    /// Whether `CLIENT CACHING` applies to the next command.
     caching: bool,
     is_redirect_broken: bool,
     has_read: bool,
@@ -65,11 +70,14 @@ struct Tracker {
 /// A command that waits for its reply.
 #[derive(Debug, Default)]
 struct InFlight {
+    /// Whether the command reads a tracked key.
     reads: bool,
+    /// The invalidations that wait for the reply (invariant 2).
     deferred: Vec<Invalidation>,
     deferred_bytes: usize,
-    /// How many of `deferred` were there at the last tick, and how many have been sent ahead.
+    /// How many of `deferred` were there at the last tick.
     aged: usize,
+    /// How many of `deferred` have been sent ahead of the reply.
     sent: usize,
 }
 
@@ -104,12 +112,19 @@ impl Tracking {
     pub(super) fn begin_call(&mut self, batch: &Batch) {
         let Some((id, tracker)) = batch.tracker.and_then(|id| Some((id, self.trackers.get_mut(&id)?))) else { return };
         let Options { broadcast, opt_in, opt_out, .. } = tracker.options;
-        let (in_flight, mut caching) = (tracker.in_flight.get_or_insert_default(), tracker.caching);
+        let in_flight = tracker.in_flight.get_or_insert_default();
+        let mut caching = tracker.caching;
         for_each_command(batch, |command, args| {
-            if may_read(command) && if caching { !opt_out } else { !opt_in } {
+            let is_tracked = if caching { !opt_out } else { !opt_in };
+            if may_read(command) && is_tracked {
                 in_flight.reads = true;
-                command.keys(args).filter(|_| !broadcast).for_each(|key| self.table.insert(key, id));
+                if !broadcast {
+                    for key in command.keys(args) {
+                        self.table.insert(key, id);
+                    }
+                }
             }
+            // `CLIENT CACHING` covers one command, or a whole transaction.
             caching &= batch.multi;
             ControlFlow::<()>::Continue(())
         });
@@ -117,7 +132,7 @@ impl Tracking {
         tracker.has_read_memory_class |= in_flight.reads && batch.classes().of(batch.db as u8) == Class::Memory;
     }
 
-    /// The connection's command has its reply.
+    /// Releases the invalidations that have waited for the reply to the connection's command.
     pub(super) fn end_command(&mut self, conn: &Connection) {
         let Some((id, tracker)) = conn.tracker.zip(self.of(conn)) else { return };
         tracker.caching &= conn.multi.is_some() || conn.last_command.starts_with("client");
@@ -127,25 +142,41 @@ impl Tracking {
 
     pub(crate) fn on_durable_changes(&mut self, keys: ChangedKeys) {
         let mut list = Vec::new();
-        keys.into_changes().for_each(|(key, by)| Changes::append(&mut list, key, by));
-        list.into_iter().for_each(|changes| self.on_changes(changes));
+        for (key, by) in keys.into_changes() {
+            Changes::append(&mut list, key, by);
+        }
+        for changes in list {
+            self.on_changes(changes);
+        }
     }
 
+    /// Invalidates the changed keys for the trackers that have read them or have a prefix of them.
     pub(super) fn on_changes(&mut self, Changes { keys, all, by }: Changes) {
         if all {
             self.table = Table::default();
             return self.invalidate_all(by, |_| true);
         }
-        keys.iter().for_each(|key| self.invalidate_key(key, by));
+        for key in &keys {
+            self.invalidate_key(key, by);
+        }
+
         let mut broadcasts = Vec::new();
         for (prefix, ids) in &self.prefixes {
             let matches: BTreeSet<_> = keys.iter().filter(|key| key.starts_with(prefix)).collect();
+            if matches.is_empty() {
+                continue;
+            }
             // Copied, so that a history does not keep the link's buffer alive.
             let matches: Vec<_> = matches.into_iter().map(|key| Bytes::copy_from_slice(key)).collect();
-            let ids = ids.iter().take_while(|_| !matches.is_empty()).filter(|id| !self.ignores(**id, by));
-            broadcasts.extend(ids.map(|id| (*id, Invalidation::Keys(matches.clone()))));
+            for id in ids {
+                if !self.ignores(*id, by) {
+                    broadcasts.push((*id, Invalidation::Keys(matches.clone())));
+                }
+            }
         }
-        broadcasts.into_iter().for_each(|(id, invalidation)| self.send(id, invalidation, by));
+        for (id, invalidation) in broadcasts {
+            self.send(id, invalidation, by);
+        }
     }
 
     /// `tracker_of` returns the tracker that a connection names.
@@ -165,15 +196,19 @@ impl Tracking {
 
     fn remove(&mut self, id: TrackerId) {
         for prefix in self.trackers.remove(&id).unwrap_or_default().options.prefixes {
-            if self.prefixes.get_mut(&prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+            let Some(ids) = self.prefixes.get_mut(&prefix) else { continue };
+            ids.remove(&id);
+            if ids.is_empty() {
                 self.prefixes.remove(&prefix);
             }
         }
         if self.trackers.is_empty() {
-            (self.table, self.outbox) = Default::default();
+            self.table = Table::default();
+            self.outbox = Vec::new();
         }
     }
 
+    /// Whether the tracker has `NOLOOP` and has made the change itself.
     fn ignores(&self, id: TrackerId, by: Option<TrackerId>) -> bool {
         by == Some(id) && self.trackers.get(&id).is_some_and(|tracker| tracker.options.no_loop)
     }
@@ -193,9 +228,12 @@ impl Tracking {
     fn invalidate_all(&mut self, by: Option<TrackerId>, is_affected: fn(&Tracker) -> bool) {
         let ids: Vec<_> =
             self.trackers.iter().filter_map(|(id, tracker)| is_affected(tracker).then_some(*id)).collect();
-        ids.into_iter().for_each(|id| self.send(id, Invalidation::All, by));
+        for id in ids {
+            self.send(id, Invalidation::All, by);
+        }
     }
 
+    /// Queues an invalidation, or defers it until the tracker's command has its reply.
     fn send(&mut self, id: TrackerId, invalidation: Invalidation, by: Option<TrackerId>) {
         let Some(tracker) = self.trackers.get_mut(&id) else { return };
         // As in Redis, a client gets the reply to its own write first.
@@ -209,12 +247,14 @@ impl Tracking {
         }
     }
 
-    /// A read can be held or blocked for long. Its client then gets the invalidations now, and again after the reply.
+    /// Sends the invalidations that were deferred a tick ago. A read can wait or block for long. Its client then gets
+    /// them now, and again after the reply.
     fn send_overdue(&mut self) {
         for (id, tracker) in &mut self.trackers {
             let Some(InFlight { deferred, aged, sent, .. }) = &mut tracker.in_flight else { continue };
             self.outbox.extend(deferred.iter().take(*aged).skip(*sent).map(|invalidation| (*id, invalidation.clone())));
-            (*sent, *aged) = (*aged, deferred.len());
+            *sent = *aged;
+            *aged = deferred.len();
         }
     }
 }
@@ -225,7 +265,8 @@ impl Clients {
         !self.tracking.is_empty()
     }
 
-    /// This member has a new link to the group's owner, or has become the owner. Changes may have been lost.
+    /// Asks a new owner, or one behind a new link, for its changes. Some may have been lost, so clients drop their
+    /// caches.
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
             self.router.send_to_owner(group, ToOwner::Follow(true));
@@ -238,18 +279,25 @@ impl Clients {
         self.tracking.expire_parked(now);
         self.tracking.send_overdue();
         self.follow_changes();
+
+        // Clients drop their caches when a silence has become long, and again when it ends.
         let has_contact = self.tracking.is_empty() || self.router.groups().all(|group| self.router.has_contact(group));
-        let is_new_gap = if has_contact {
+        let is_new_gap = match self.tracking.contact_at {
             // Meanwhile, clients may have read through other members.
-            self.tracking.contact_at.replace(now).is_none()
-        } else {
-            self.tracking.contact_at.take_if(|at| now.since(*at) >= SILENCE_MAX).is_some()
+            None => has_contact,
+            Some(at) => !has_contact && now.since(at) >= SILENCE_MAX,
         };
+        if has_contact {
+            self.tracking.contact_at = Some(now);
+        } else if is_new_gap {
+            self.tracking.contact_at = None;
+        }
         if is_new_gap {
             self.tracking.invalidate_all(None, |_| true);
         }
     }
 
+    /// Shrinks the table to its limits, and writes all queued invalidations to their connections.
     pub(crate) fn deliver_invalidations(&mut self) {
         while let Some(key) = self.tracking.table.victim(
             self.router.settings.tracking_table_max_keys as usize,
@@ -262,12 +310,16 @@ impl Clients {
         }
     }
 
-    /// Tells the owners whether this member needs their changes, if that is news.
+    /// Tells the owners whether this member needs their changes, if that has changed.
     fn follow_changes(&mut self) {
         let is_needed = self.has_trackers();
-        if mem::replace(&mut self.tracking.is_following, is_needed) != is_needed {
-            self.tracking.contact_at = Some(self.router.time.now);
-            self.router.groups().for_each(|group| self.router.send_to_owner(group, ToOwner::Follow(is_needed)));
+        if self.tracking.is_following == is_needed {
+            return;
+        }
+        self.tracking.is_following = is_needed;
+        self.tracking.contact_at = Some(self.router.time.now);
+        for group in self.router.groups() {
+            self.router.send_to_owner(group, ToOwner::Follow(is_needed));
         }
     }
 
@@ -275,7 +327,10 @@ impl Clients {
         let Some(tracker) = self.tracking.trackers.get_mut(&id) else { return };
         let open = |id| self.connections.get(&id)?.as_deref().filter(|conn| conn.is_open());
         let source = tracker.conn.and_then(open);
-        if let (Invalidation::Keys(keys), Some(conn), true) = (&mut invalidation, source, tracker.options.broadcast) {
+        if tracker.options.broadcast
+            && let Invalidation::Keys(keys) = &mut invalidation
+            && let Some(conn) = source
+        {
             keys.retain(|key| may_see(conn, key));
             if keys.is_empty() {
                 return;
@@ -284,7 +339,8 @@ impl Clients {
         if let Some(history) = &mut tracker.history {
             history.push(invalidation.clone());
         }
-        let (Some(source), redirect) = (source.map(|conn| conn.id), tracker.options.redirect) else { return };
+        let Some(source) = source.map(|conn| conn.id) else { return };
+        let redirect = tracker.options.redirect;
         self.counters.invalidations += 1;
         if let Some(target) = redirect.filter(|target| open(*target).is_none()) {
             tracker.is_redirect_broken = true;
@@ -297,12 +353,12 @@ impl Clients {
     }
 }
 
-/// What a script will read is unknown, so its declared keys count as read.
+/// Whether the command's keys count as read. What a script will read is unknown, so its declared keys count.
 fn may_read(command: &Command) -> bool {
     command.flags.contains(Flags::READONLY) || command.group() == "scripting"
 }
 
-/// Unlike in Redis, a broadcast does not reveal the names of keys that the user has no right to.
+/// Whether the user may learn the name of `key`. Unlike in Redis, a broadcast does not reveal the others.
 fn may_see(conn: &Connection, key: &[u8]) -> bool {
     conn.login.as_ref().is_some_and(|login| login.may_know_key(key))
 }
@@ -315,7 +371,9 @@ fn write_invalidation(conn: &mut Connection, invalidation: &Invalidation, is_red
     };
     let mut out = Writer::new(&mut conn.output, conn.protocol);
     out.push(head.len() + 1);
-    head.iter().for_each(|part| out.bulk(part));
+    for part in head {
+        out.bulk(part);
+    }
     match invalidation {
         Invalidation::Keys(keys) => out.bulks(keys),
         Invalidation::All => out.null(),
@@ -331,6 +389,8 @@ fn write_broken_redirect(conn: &mut Connection, target: ConnectionId) {
     }
 }
 
+/// Above this size, the invalidations that wait for one reply are replaced by one for all keys.
 const DEFERRED_BYTES_MAX: usize = 256 << 10;
-/// Longer than an election, which does not interrupt the changes of durable keys.
+/// The silence of an owner after which clients drop their caches. It is longer than an election, which does not
+/// interrupt the changes of durable keys.
 const SILENCE_MAX: Nanos = Nanos::from_secs(2);

@@ -19,9 +19,10 @@ use crate::parse_int;
 /// The latest invalidations since a ticket was issued.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// Works once. Otherwise the client's count could refer to another connection.
+    /// The secret with which the client resumes. It works once: otherwise its count could refer to another connection.
     ticket: String,
     user: String,
+    /// The number of invalidations that have been dropped from `recent`.
     forgotten: usize,
     recent: VecDeque<Invalidation>,
     bytes: usize,
@@ -50,7 +51,7 @@ impl History {
 }
 
 impl Tracking {
-    /// The tracker's connection has closed.
+    /// Keeps the tracker of a closed connection for a while if it can be resumed, and removes it otherwise.
     pub(crate) fn park(&mut self, id: TrackerId, now: Nanos) {
         let Some(tracker) = self.trackers.get_mut(&id).filter(|tracker| tracker.history.is_some()) else {
             return self.remove(id);
@@ -72,7 +73,9 @@ impl Tracking {
 
 /// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
 pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-    conn.tracker.ok_or("ERR CLIENT RESUME can be called only when the client is in tracking mode")?;
+    if conn.tracker.is_none() {
+        return Err("ERR CLIENT RESUME can be called only when the client is in tracking mode".into());
+    }
     let missed = match operands {
         [] => None,
         [ticket, received] => {
@@ -81,10 +84,12 @@ pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, oper
         }
         _ => return Err(crate::Error::SYNTAX.into()),
     };
+
     let number = clients.router.next_number();
     let secret = Hasher(clients.router.settings.seed).long(&number.to_le_bytes());
     let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
     let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
+
     let mut out = conn.reply();
     out.array(2);
     out.bulk(ticket.as_bytes());
@@ -95,22 +100,30 @@ pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, oper
     Ok(())
 }
 
-/// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed.
+/// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed. Returns
+/// `None`, and changes nothing, if the ticket is not valid here or any key may have changed.
 fn take_over(clients: &mut Clients, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
     let ticket = str::from_utf8(ticket).ok()?;
-    let (old_id, new_id) = (TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?, conn.tracker?);
-    let (old, new) = (clients.tracking.trackers.get(&old_id)?, clients.tracking.trackers.get(&new_id)?);
+    let old_id = TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?;
+    let new_id = conn.tracker?;
+    let old = clients.tracking.trackers.get(&old_id)?;
+    let new = clients.tracking.trackers.get(&new_id)?;
+
     let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
     if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
         return None;
     }
-    let (missed, options) = (history.keys_after(received)?, new.options.clone());
+    let missed = history.keys_after(received)?;
+    let options = new.options.clone();
     // The client may have noticed the end of its old connection before the server has.
     if let Some(old_conn) = old.conn {
         clients.with_connection(old_conn, |clients, conn| clients.close(conn, Flow::Abort));
     }
+
     let tracker = clients.tracking.trackers.get_mut(&old_id)?;
-    (tracker.conn, tracker.options, conn.tracker) = (Some(conn.id), options, Some(old_id));
+    tracker.conn = Some(conn.id);
+    tracker.options = options;
+    conn.tracker = Some(old_id);
     clients.tracking.parked.retain(|(_, id)| *id != old_id);
     clients.tracking.remove(new_id);
     Some(missed)

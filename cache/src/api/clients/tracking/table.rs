@@ -10,6 +10,7 @@ use crate::memory::messages::TrackerId;
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) readers: BTreeMap<Bytes, BTreeSet<TrackerId>>,
+    /// The number of pairs of a key and a tracker.
     pub(super) items: usize,
     key_bytes: usize,
     /// Eviction goes round the table and continues here.
@@ -48,6 +49,7 @@ impl Table {
     }
 }
 
+// Estimates of the memory for one key without its name, and for one reader.
 const KEY_BYTES: usize = 192;
 const ITEM_BYTES: usize = 16;
 

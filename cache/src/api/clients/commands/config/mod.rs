@@ -24,10 +24,14 @@ use crate::model::error::printable;
 pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
 
 impl Assignments {
+    /// Applies an assignment and passes it on, unless this member has a newer one or the value is invalid.
     pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
         let Some(parameter) = Parameter::find(&assignment.name) else { return };
         let is_new = self.0.get(parameter.name()) < Some(&assignment);
-        if is_new && parameter.set(&mut router.settings, &assignment.value).is_ok() {
+        if !is_new {
+            return;
+        }
+        if parameter.set(&mut router.settings, &assignment.value).is_ok() {
             router.configure_owners();
             spread(router, &assignment);
             self.0.insert(parameter.name(), assignment);
@@ -35,7 +39,9 @@ impl Assignments {
     }
 
     pub(crate) fn spread_all(&self, router: &mut Router) {
-        self.0.values().for_each(|assignment| spread(router, assignment));
+        for assignment in self.0.values() {
+            spread(router, assignment);
+        }
     }
 }
 
@@ -65,11 +71,14 @@ fn config_get(clients: &Clients, conn: &mut Connection, patterns: &[&[u8]]) {
     }
     let out = &mut conn.reply();
     out.map(found.len());
-    found.iter().for_each(|(name, value)| text_field(out, name, value));
+    for (name, value) in &found {
+        text_field(out, name, value);
+    }
 }
 
-/// Like a subscription, it is confirmed once the owners that can be reached know of it.
+/// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
 fn config_set(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+    // The handler runs again after each owner's answer, and must not assign twice.
     if conn.multi.is_some() || !conn.pending.withholds_output {
         for (name, value) in validate(clients.router.settings.clone(), conn, operands)? {
             let next = clients.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
@@ -94,13 +103,16 @@ fn validate(
     conn: &Connection,
     operands: &[&[u8]],
 ) -> Result<BTreeMap<&'static str, String>, Stop> {
-    let ((pairs, []), mut valid) = (operands.as_chunks(), BTreeMap::new()) else { return Err(SYNTAX.into()) };
+    let (pairs, []) = operands.as_chunks() else { return Err(SYNTAX.into()) };
+    let mut valid = BTreeMap::new();
     for [name, value] in pairs {
-        let (shown, value) = (printable(name), printable(value));
+        let shown = printable(name);
+        let value = printable(value);
         let failed =
             |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
         let parameter = Parameter::find(&keyword(name)).ok_or_else(unknown)?;
+        // Setting a fixed parameter to the value that it has is no error.
         if value != parameter.get(&trial, conn) {
             parameter.set(&mut trial, &value).map_err(|reason| failed(&reason))?;
         }
@@ -111,6 +123,7 @@ fn validate(
     Ok(valid)
 }
 
+/// Sends an assignment over all of this member's links.
 fn spread(router: &mut Router, assignment: &Assignment) {
     for group in router.groups() {
         if router.shards[group].uplink.is_some() {

@@ -8,11 +8,13 @@ use crate::memory::messages::{Mode, Settings};
 use crate::model::resp::BULK_BYTES_MAX;
 use crate::{DATABASES, EventClasses, parse_int};
 
-/// Its names, separated by spaces, and its value.
+/// A parameter: its names, separated by spaces, and the way to its value.
 pub(super) struct Parameter(&'static str, Access);
 
 enum Access {
+    /// `CONFIG SET` can change it. The functions read and write the value.
     Mutable(fn(&Settings) -> String, fn(&mut Settings, &str) -> Result<(), String>),
+    /// The value can only be read.
     Fixed(fn(&Settings, &Connection) -> String),
     /// Tunes one of Redis' internal encodings, and has this default. The value is only stored, for tools that set it.
     Encoding(i64),
@@ -106,6 +108,7 @@ fn number<T: TryFrom<i64>>(text: &str, range: RangeInclusive<i64>) -> Result<T, 
     number.try_into().ok().filter(|_| range.contains(&number)).ok_or_else(error)
 }
 
+/// Parses a size with Redis' units: `k` is 1,000 bytes, and `kb` is 1,024.
 fn size(text: &str) -> Result<u64, String> {
     let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
     let units = [("", 1), ("b", 1), ("k", 1000), ("m", 1_000_000), ("g", 1_000_000_000)];

@@ -17,7 +17,6 @@ use triune_transport::Nanos;
 use super::Clients;
 use super::access::{asks_users, needs_current_users};
 use super::activity::{Answered, error_at};
-use super::commands::{flush_all, run_here, run_spanning};
 use super::connection::{Connection, ReplyMode};
 use super::progress::{Blocking, Progress, Sent, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
@@ -240,12 +239,12 @@ impl Clients {
         self.obey_pause(conn, command)?;
 
         let class = match Route::of(command, conn.db, conn) {
-            Route::Here => return run_here(self, conn, command, args),
-            Route::Both => return flush_all(self, conn, args),
+            Route::Here => return self.run_here(conn, command, args),
+            Route::Both => return self.flush_all(conn, args),
             Route::To(class) => class,
         };
         let group = match locate(&self.router.layout.map, command, args) {
-            Err(_) if command.spans_slots() => return run_spanning(self, conn, command, args),
+            Err(_) if command.spans_slots() => return self.run_spanning(conn, command, args),
             result => self.scripting_group(command).unwrap_or(result?),
         };
         conn.pending.group = group;

@@ -37,7 +37,7 @@ use std::mem;
 use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
-use self::commands::{AclLog, Assignments, Figures, Pause, answer_survey};
+use self::commands::{AclLog, Assignments, Figures, Pause};
 use self::connection::{Connection, Subscriptions};
 use self::login::Login;
 use self::near::Copies;
@@ -223,7 +223,7 @@ impl Clients {
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
             ToClients::Synced(revision) => self.router.on_synced(group, revision),
             ToClients::Survey(survey) => {
-                let answer = answer_survey(self, &survey);
+                let answer = self.answer_survey(&survey);
                 self.router.send_to_owner(group, ToOwner::Answer(answer));
             }
         }

@@ -12,7 +12,6 @@ use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
 use super::calls::accepted;
-use super::commands::run_here;
 use super::connection::{Connection, Multi};
 use super::progress::{Attempts, Progress, Sent, Stop};
 use super::route::Route;
@@ -45,7 +44,7 @@ impl Clients {
         conn.multi = Some(Multi::default());
         if Route::of(command, 0, &conn) != Route::Here {
             self.router.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
-        } else if let Err(Stop::Error(text)) = run_here(self, &mut conn, command, &args) {
+        } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
             conn.reply().error(text);
         }
         conn.output

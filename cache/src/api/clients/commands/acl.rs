@@ -11,73 +11,75 @@ use crate::model::command::Category;
 use crate::model::error::printable;
 use crate::{Command, Writer};
 
-pub(super) fn run(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    subcommand: &str,
-    operands: &[&[u8]],
-) -> Result<(), Stop> {
-    match (subcommand, operands) {
-        ("setuser", [name, modifiers @ ..]) => {
-            // The handler runs again after the change. The modifiers may then be invalid for the user that they have
-            // produced.
-            if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
-                let update = Box::new(Update::parse(&clients.users, name, modifiers)?);
-                clients.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
+impl Clients {
+    pub(super) fn acl_command(
+        &mut self,
+        conn: &mut Connection,
+        subcommand: &str,
+        operands: &[&[u8]],
+    ) -> Result<(), Stop> {
+        match (subcommand, operands) {
+            ("setuser", [name, modifiers @ ..]) => {
+                // The handler runs again after the change. The modifiers may then be invalid for the user that they
+                // have produced.
+                if !matches!(conn.pending.from_users, Some(UserResult::Changed(_))) {
+                    let update = Box::new(Update::parse(&self.users, name, modifiers)?);
+                    self.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
+                }
+                conn.reply().ok();
             }
-            conn.reply().ok();
+            ("deluser", names) => self.delete_users(conn, names)?,
+            ("getuser", [name]) => {
+                conn.reply().or_null(self.users.get(name), |out, user| write_user(&self.users, user, out))
+            }
+            ("list", _) => conn.reply().bulks(self.users.by_name.values().map(|user| user_line(&self.users, user))),
+            ("users", _) => conn.reply().bulks(self.users.by_name.keys()),
+            ("whoami", _) => {
+                let name = conn.user().to_owned();
+                conn.reply().bulk(name.as_bytes());
+            }
+            ("cat", []) => conn.reply().bulks(Category::ALL.map(Category::bare_name)),
+            ("cat", [name]) => {
+                let category = Category::find(name).ok_or(format!("ERR Unknown category '{}'", printable(name)))?;
+                let commands = Command::rows().filter(|command| category.contains(command));
+                conn.reply().bulks(commands.map(|command| command.name).collect::<Vec<_>>());
+            }
+            ("dryrun", [name, args @ ..]) => dry_run(&self.users, name, args, &mut conn.reply())?,
+            ("genpass", []) => self.generate_password(conn, 256)?,
+            ("genpass", [bits]) => self.generate_password(conn, integer(bits)?)?,
+            ("log", [] | [_]) => {
+                self.acl_log.run(operands.first().copied(), self.router.time.now, &mut conn.reply())?
+            }
+            ("load" | "save", _) => return Err(NO_FILE.into()),
+            _ => {
+                let error = "ERR unknown subcommand or wrong number of arguments";
+                return Err(format!("{error} for '{subcommand}'. Try ACL HELP.").into());
+            }
         }
-        ("deluser", names) => delete_users(clients, conn, names)?,
-        ("getuser", [name]) => {
-            conn.reply().or_null(clients.users.get(name), |out, user| write_user(&clients.users, user, out))
-        }
-        ("list", _) => conn.reply().bulks(clients.users.by_name.values().map(|user| user_line(&clients.users, user))),
-        ("users", _) => conn.reply().bulks(clients.users.by_name.keys()),
-        ("whoami", _) => {
-            let name = conn.user().to_owned();
-            conn.reply().bulk(name.as_bytes());
-        }
-        ("cat", []) => conn.reply().bulks(Category::ALL.map(Category::bare_name)),
-        ("cat", [name]) => {
-            let category = Category::find(name).ok_or(format!("ERR Unknown category '{}'", printable(name)))?;
-            let commands = Command::rows().filter(|command| category.contains(command));
-            conn.reply().bulks(commands.map(|command| command.name).collect::<Vec<_>>());
-        }
-        ("dryrun", [name, args @ ..]) => dry_run(&clients.users, name, args, &mut conn.reply())?,
-        ("genpass", []) => generate_password(clients, conn, 256)?,
-        ("genpass", [bits]) => generate_password(clients, conn, integer(bits)?)?,
-        ("log", [] | [_]) => {
-            clients.acl_log.run(operands.first().copied(), clients.router.time.now, &mut conn.reply())?
-        }
-        ("load" | "save", _) => return Err(NO_FILE.into()),
-        _ => {
-            let error = "ERR unknown subcommand or wrong number of arguments";
-            return Err(format!("{error} for '{subcommand}'. Try ACL HELP.").into());
-        }
+        Ok(())
     }
-    Ok(())
-}
 
-fn delete_users(clients: &mut Clients, conn: &mut Connection, names: &[&[u8]]) -> Result<(), Stop> {
-    if names.contains(&DEFAULT_USER.as_bytes()) {
-        return Err("ERR The 'default' user cannot be removed".into());
+    fn delete_users(&mut self, conn: &mut Connection, names: &[&[u8]]) -> Result<(), Stop> {
+        if names.contains(&DEFAULT_USER.as_bytes()) {
+            return Err("ERR The 'default' user cannot be removed".into());
+        }
+        let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
+        let request = UserRequest::Delete { names, by: conn.proven_user() };
+        let UserResult::Changed(count) = self.ask_users(conn, request)? else {
+            unreachable!("the result belongs to another request")
+        };
+        conn.reply().count(count);
+        Ok(())
     }
-    let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
-    let request = UserRequest::Delete { names, by: conn.proven_user() };
-    let UserResult::Changed(count) = clients.ask_users(conn, request)? else {
-        unreachable!("the result belongs to another request")
-    };
-    conn.reply().count(count);
-    Ok(())
-}
 
-fn generate_password(clients: &mut Clients, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
-    let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
-    let UserResult::Random(bytes) = clients.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
-        unreachable!("the result belongs to another request")
-    };
-    conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());
-    Ok(())
+    fn generate_password(&mut self, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
+        let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
+        let UserResult::Random(bytes) = self.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
+            unreachable!("the result belongs to another request")
+        };
+        conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());
+        Ok(())
+    }
 }
 
 /// `ACL DRYRUN`: says whether the user `name` may run the command in `args`.

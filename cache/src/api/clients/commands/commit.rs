@@ -17,16 +17,51 @@ use crate::model::partition::SlotMap;
 use crate::store::txn::{TxnError, Watched};
 use crate::{Batch, Class, Classes, Command, Protocol, encode_request};
 
-/// Runs a command outside `MULTI`. It leaves the connection's watches alone.
-pub(super) fn run_alone(clients: &mut Clients, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-    let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
-    let reply = ask_commit(clients, conn, vec![(conn.db, args)], Vec::new())?;
-    if reply.status() == Status::WatchFailed {
-        conn.reply().null()
-    } else {
-        conn.reply().raw(&reply.bytes)
+impl Clients {
+    /// Runs a command outside `MULTI`. It leaves the connection's watches alone.
+    pub(super) fn commit_alone(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
+        let reply = self.ask_commit(conn, vec![(conn.db, args)], Vec::new())?;
+        if reply.status() == Status::WatchFailed {
+            conn.reply().null()
+        } else {
+            conn.reply().raw(&reply.bytes)
+        }
+        Ok(())
     }
-    Ok(())
+
+    /// Returns the result of the commit, or starts it and returns [`Stop::Wait`]. The reply has a part for each
+    /// command, or [`Status::WatchFailed`].
+    pub(super) fn ask_commit(
+        &mut self,
+        conn: &mut Connection,
+        commands: Vec<(u8, Vec<Bytes>)>,
+        watches: Vec<Watched>,
+    ) -> Result<Reply, Stop> {
+        if let Some(reply) = conn.pending.reply(Class::Durable) {
+            return accepted(reply);
+        }
+        conn.pending.group = FIRST;
+        self.require_leader(conn)?;
+
+        if conn.tracker.is_some() {
+            for (db, args) in &commands {
+                let mut request = Vec::new();
+                encode_request(&slices(args), &mut request);
+                self.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
+            }
+        }
+
+        let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
+        let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
+        let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
+        conn.pending.is_commit = true;
+        let by = conn.proven_user();
+        let resp3 = conn.protocol == Protocol::Resp3;
+        let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
+        self.router.effects.push(Effect::Commit(call, request));
+        Err(Stop::Wait)
+    }
 }
 
 /// Whether a command of the cache can reach keys of other groups that it does not name.
@@ -43,37 +78,4 @@ pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<Stri
         return Some(format!("a transaction across stores, classes or groups cannot contain '{}'", command.name));
     }
     (!command.fits_transaction(db, classes)).then(|| format!("{}, not '{}'", TxnError::MemoryCommand, command.name))
-}
-
-/// Returns the result of the commit, or starts it and returns [`Stop::Wait`]. The reply has a part for each command, or
-/// [`Status::WatchFailed`].
-pub(super) fn ask_commit(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    commands: Vec<(u8, Vec<Bytes>)>,
-    watches: Vec<Watched>,
-) -> Result<Reply, Stop> {
-    if let Some(reply) = conn.pending.reply(Class::Durable) {
-        return accepted(reply);
-    }
-    conn.pending.group = FIRST;
-    clients.require_leader(conn)?;
-
-    if conn.tracker.is_some() {
-        for (db, args) in &commands {
-            let mut request = Vec::new();
-            encode_request(&slices(args), &mut request);
-            clients.tracking.begin_call(&Batch { db: (*db).into(), multi: true, ..conn.batch(request) });
-        }
-    }
-
-    let copied = commands.iter().flat_map(|(_, args)| args).chain(watches.iter().map(|watch| &watch.key));
-    let bytes = copied.map(|arg| arg.len() + size_of::<Bytes>()).sum();
-    let call = clients.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
-    conn.pending.is_commit = true;
-    let by = conn.proven_user();
-    let resp3 = conn.protocol == Protocol::Resp3;
-    let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands };
-    clients.router.effects.push(Effect::Commit(call, request));
-    Err(Stop::Wait)
 }

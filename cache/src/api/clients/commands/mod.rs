@@ -20,11 +20,9 @@ mod session;
 mod spanning;
 
 pub(crate) use self::acl_log::{AclLog, Refusal};
-pub(crate) use self::client::answer_survey;
 pub(crate) use self::config::Assignments;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::Figures;
-pub(crate) use self::spanning::{flush_all, run_spanning};
 use super::Clients;
 use super::connection::Connection;
 use super::progress::Stop;
@@ -32,41 +30,38 @@ use crate::memory::messages::{Kind, Mode};
 use crate::model::error::printable;
 use crate::{Command, Writer, parse_int};
 
-/// Calls the handler of a command whose route ends at this member.
-pub(super) fn run_here(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    command: &Command,
-    args: &[&[u8]],
-) -> Result<(), Stop> {
-    let (name, subcommand) = command.name.split_once('|').unwrap_or((command.name, ""));
-    let operands = args.get(if subcommand.is_empty() { 1 } else { 2 }..).unwrap_or_default();
-    match name {
-        "cluster" | "asking" | "readonly" | "readwrite" if conn.client.mode == Mode::Standalone => {
-            Err("ERR This instance has cluster support disabled".into())
+impl Clients {
+    /// Calls the handler of a command whose route ends at this member.
+    pub(super) fn run_here(&mut self, conn: &mut Connection, command: &Command, args: &[&[u8]]) -> Result<(), Stop> {
+        let (name, subcommand) = command.name.split_once('|').unwrap_or((command.name, ""));
+        let operands = args.get(if subcommand.is_empty() { 1 } else { 2 }..).unwrap_or_default();
+        match name {
+            "cluster" | "asking" | "readonly" | "readwrite" if conn.client.mode == Mode::Standalone => {
+                Err("ERR This instance has cluster support disabled".into())
+            }
+            _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
+            _ if command.is_foreign() => self.commit_alone(conn, args),
+            "acl" => self.acl_command(conn, subcommand, operands),
+            "client" => self.client_command(conn, subcommand, operands),
+            "cluster" => cluster::run(&self.router, conn, subcommand, operands),
+            "command" => introspection::command(subcommand, operands, &mut conn.reply()),
+            "config" => self.config_command(conn, subcommand, operands),
+            "latency" => self.activity.latency(&self.router, subcommand, operands, &mut conn.reply()),
+            "memory" => self.describe_memory(conn, subcommand),
+            "monitor" => self.monitor(conn),
+            "slowlog" => self.activity.slowlog(&self.router, subcommand, operands, &mut conn.reply()),
+            "info" => self.info(conn, operands),
+            "role" => sentinel::role(&self.router, conn.client.mode, &mut conn.reply()),
+            "sentinel" => sentinel::run(&self.router, subcommand, operands, &mut conn.reply()),
+            "multi" => multi::begin(conn),
+            "exec" => self.exec(conn),
+            "discard" => multi::discard(conn),
+            "watch" => self.watch(conn, operands),
+            "subscribe" | "unsubscribe" => self.change_subscriptions(conn, name, Kind::Channel, operands),
+            "psubscribe" | "punsubscribe" => self.change_subscriptions(conn, name, Kind::Pattern, operands),
+            "ssubscribe" | "sunsubscribe" => self.change_subscriptions(conn, name, Kind::Shard, operands),
+            _ => self.session_command(conn, name, operands),
         }
-        _ if subcommand == "help" => introspection::help(name, &mut conn.reply()),
-        _ if command.is_foreign() => commit::run_alone(clients, conn, args),
-        "acl" => acl::run(clients, conn, subcommand, operands),
-        "client" => client::run(clients, conn, subcommand, operands),
-        "cluster" => cluster::run(&clients.router, conn, subcommand, operands),
-        "command" => introspection::command(subcommand, operands, &mut conn.reply()),
-        "config" => config::run(clients, conn, subcommand, operands),
-        "latency" => clients.activity.latency(&clients.router, subcommand, operands, &mut conn.reply()),
-        "memory" => info::describe_memory(clients, conn, subcommand),
-        "monitor" => clients.monitor(conn),
-        "slowlog" => clients.activity.slowlog(&clients.router, subcommand, operands, &mut conn.reply()),
-        "info" => info::run(clients, conn, operands),
-        "role" => sentinel::role(&clients.router, conn.client.mode, &mut conn.reply()),
-        "sentinel" => sentinel::run(&clients.router, subcommand, operands, &mut conn.reply()),
-        "multi" => multi::begin(conn),
-        "exec" => multi::exec(clients, conn),
-        "discard" => multi::discard(conn),
-        "watch" => multi::watch(clients, conn, operands),
-        "subscribe" | "unsubscribe" => clients.change_subscriptions(conn, name, Kind::Channel, operands),
-        "psubscribe" | "punsubscribe" => clients.change_subscriptions(conn, name, Kind::Pattern, operands),
-        "ssubscribe" | "sunsubscribe" => clients.change_subscriptions(conn, name, Kind::Shard, operands),
-        _ => session::run(clients, conn, name, operands),
     }
 }
 

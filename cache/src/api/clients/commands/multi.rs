@@ -11,8 +11,7 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::commit::{ask_commit, crosses_groups, misfit};
-use super::run_here;
+use super::commit::{crosses_groups, misfit};
 use crate::api::clients::Clients;
 use crate::api::clients::activity::{Answered, error_at};
 use crate::api::clients::connection::{Connection, Multi};
@@ -92,216 +91,218 @@ impl Connection {
     }
 }
 
-/// `WATCH`: asks the group of each key for its version, and keeps the versions for `EXEC`.
-pub(super) fn watch(clients: &mut Clients, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
-    if conn.multi.is_some() {
-        return Err("ERR WATCH inside MULTI is not allowed".into());
-    }
-    let db = conn.db;
-    let class = conn.class();
-    let mut keys_of = BTreeMap::<GroupId, Vec<Bytes>>::new();
-    for key in keys {
-        keys_of.entry(clients.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
-    }
-
-    // If slots move while a reply is on its way, the keys are divided and asked again.
-    conn.pending.generation = Some(clients.router.layout.generation());
-    let replies = clients.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
-        let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
-        if class == Class::Durable {
-            return clients.ask_log(conn, DurableRequest::Versions(db, keys));
+impl Clients {
+    /// `WATCH`: asks the group of each key for its version, and keeps the versions for `EXEC`.
+    pub(super) fn watch(&mut self, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
+        if conn.multi.is_some() {
+            return Err("ERR WATCH inside MULTI is not allowed".into());
         }
-        let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
-        clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
-    })?;
+        let db = conn.db;
+        let class = conn.class();
+        let mut keys_of = BTreeMap::<GroupId, Vec<Bytes>>::new();
+        for key in keys {
+            keys_of.entry(self.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
+        }
 
-    for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
-        let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
-        conn.watch_epoch = conn.watch_epoch.or(epoch);
-        conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
-        let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
-        conn.watches.extend(keys.into_iter().zip(reply.versions).map(watch));
-    }
-    conn.reply().ok();
-    Ok(())
-}
+        // If slots move while a reply is on its way, the keys are divided and asked again.
+        conn.pending.generation = Some(self.router.layout.generation());
+        let replies = self.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
+            let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
+            if class == Class::Durable {
+                return clients.ask_log(conn, DurableRequest::Versions(db, keys));
+            }
+            let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
+            clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
+        })?;
 
-/// `EXEC`. The transaction stays open while the handler waits, because each run plans it again.
-pub(super) fn exec(clients: &mut Clients, conn: &mut Connection) -> Result<(), Stop> {
-    authorize_queued(clients, conn);
-    let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
-    let result = if multi.failed {
-        Err("EXECABORT Transaction discarded because of previous errors.".into())
-    } else {
-        let plan = Plan::new(&clients.router.layout.map, conn, multi);
-        run_plan(clients, conn, plan)
-    };
-    if !matches!(result, Err(Stop::Wait)) {
-        conn.multi = None;
-        conn.unwatch();
-    }
-    result
-}
-
-/// Checks the queued commands again if the rights have changed. As in Redis, the allowed ones still run.
-fn authorize_queued(clients: &mut Clients, conn: &mut Connection) {
-    let (Some(multi), Some(login)) = (&conn.multi, &conn.login) else { return };
-    // The plan must stay the same once a part of it has run.
-    if conn.pending.has_run() || !multi.rights_changed {
-        return;
+        for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
+            let epoch = conn.pending.epochs.get(&group).copied().filter(|_| class == Class::Memory);
+            conn.watch_epoch = conn.watch_epoch.or(epoch);
+            conn.watched_key_bytes += keys.iter().map(Bytes::len).sum::<usize>();
+            let watch = |(key, version)| Watched { db: db.into(), key, version, group: group.0, epoch };
+            conn.watches.extend(keys.into_iter().zip(reply.versions).map(watch));
+        }
+        conn.reply().ok();
+        Ok(())
     }
 
-    let mut denied = BTreeMap::new();
-    for (index, (command, args)) in multi.commands.iter().enumerate() {
-        let Err(denial) = login.check(command, &slices(args)) else { continue };
-        clients.log_denial(conn, command, denial);
-        let action = match denial {
-            Denial::Command => "execute the command or subcommand",
-            Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
-            Denial::Channel(..) => "access one of the channels used as arguments",
-        };
-        denied.insert(index, action);
-    }
-    conn.multi.get_or_insert_default().denied = denied;
-}
-
-/// Runs the part that has the keys, and then the rest.
-fn run_plan(clients: &mut Clients, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
-    clients.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
-    let has_run = conn.pending.has_run();
-    let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
-    if is_commit {
-        return run_commit(clients, conn, &plan);
-    }
-
-    // The slots may have moved since the first part ran.
-    conn.pending.group = plan.group().unwrap_or(FIRST);
-    if !has_run && has_void_watch(&clients.router.layout.map, conn) {
-        // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
-        if conn.doubts.calls.is_empty() {
-            conn.reply().null_array()
+    /// `EXEC`. The transaction stays open while the handler waits, because each run plans it again.
+    pub(super) fn exec(&mut self, conn: &mut Connection) -> Result<(), Stop> {
+        self.authorize_queued(conn);
+        let multi = conn.multi.as_ref().ok_or("ERR EXEC without MULTI")?;
+        let result = if multi.failed {
+            Err("EXECABORT Transaction discarded because of previous errors.".into())
         } else {
-            clients.close_in_doubt(conn)
+            let plan = Plan::new(&self.router.layout.map, conn, multi);
+            self.run_plan(conn, plan)
+        };
+        if !matches!(result, Err(Stop::Wait)) {
+            conn.multi = None;
+            conn.unwatch();
         }
-        return Ok(());
+        result
     }
 
-    let (first, second) =
-        if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
-    run_part(clients, conn, first, plan.part(first)).map_err(discarded)?;
-    if plan.part(first).reply.status() == Status::WatchFailed {
-        conn.reply().null_array();
-        return Ok(());
-    }
-    finish(clients, conn, plan, second)
-}
+    /// Checks the queued commands again if the rights have changed. As in Redis, the allowed ones still run.
+    fn authorize_queued(&mut self, conn: &mut Connection) {
+        let (Some(multi), Some(login)) = (&conn.multi, &conn.login) else { return };
+        // The plan must stay the same once a part of it has run.
+        if conn.pending.has_run() || !multi.rights_changed {
+            return;
+        }
 
-/// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
-fn run_commit(clients: &mut Clients, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
-    // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
-    if clients.router.awaits_first_owner() && !conn.pending.has_run() {
-        conn.pending.group = FIRST;
-        clients.require_leader(conn).map_err(discarded)?;
+        let mut denied = BTreeMap::new();
+        for (index, (command, args)) in multi.commands.iter().enumerate() {
+            let Err(denial) = login.check(command, &slices(args)) else { continue };
+            self.log_denial(conn, command, denial);
+            let action = match denial {
+                Denial::Command => "execute the command or subcommand",
+                Denial::Key(..) | Denial::SortOption(_) => "touch the specified keys",
+                Denial::Channel(..) => "access one of the channels used as arguments",
+            };
+            denied.insert(index, action);
+        }
+        conn.multi.get_or_insert_default().denied = denied;
     }
 
-    let Some(multi) = &conn.multi else { return Ok(()) };
-    let map = &clients.router.layout.map;
-    let (mut plan, commands) = Plan::for_commit(map, conn, multi);
-    if !conn.pending.has_run() {
-        // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
-        if !conn.doubts.calls.is_empty() {
-            clients.close_in_doubt(conn);
+    /// Runs the part that has the keys, and then the rest.
+    fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
+        self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
+        let has_run = conn.pending.has_run();
+        let is_commit = if has_run { conn.pending.is_commit } else { plan.needs_commit() };
+        if is_commit {
+            return self.run_commit(conn, &plan);
+        }
+
+        // The slots may have moved since the first part ran.
+        conn.pending.group = plan.group().unwrap_or(FIRST);
+        if !has_run && has_void_watch(&self.router.layout.map, conn) {
+            // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
+            if conn.doubts.calls.is_empty() {
+                conn.reply().null_array()
+            } else {
+                self.close_in_doubt(conn)
+            }
             return Ok(());
         }
-        // A guard that is left out would let the other commands run unguarded.
-        if let Some(action) = multi.denied.values().next() {
-            return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
-        }
-        // The channels of `SPUBLISH` have slots too.
-        plan.group()?;
-        if has_void_watch(map, conn) {
+
+        let (first, second) =
+            if plan.durable.has_keys { (Class::Durable, Class::Memory) } else { (Class::Memory, Class::Durable) };
+        self.run_part(conn, first, plan.part(first)).map_err(discarded)?;
+        if plan.part(first).reply.status() == Status::WatchFailed {
             conn.reply().null_array();
             return Ok(());
         }
-        for (db, args) in &commands {
-            let args = slices(args);
-            let command = Command::resolve(&args)?;
-            let is_script_across_groups = command.is_scripting() && divided.group().is_err();
-            if crosses_groups(map, command, &args) || is_script_across_groups {
-                return Err(CROSS_SLOT.into());
-            }
-            if let Some(reason) = misfit(command, *db, conn.classes) {
-                return Err(discarded(reason.into()));
-            }
-        }
+        self.finish_multi(conn, plan, second)
     }
 
-    plan.durable.reply = ask_commit(clients, conn, commands, conn.watches.clone()).map_err(discarded)?;
-    if plan.durable.reply.status() == Status::WatchFailed {
-        conn.reply().null_array();
-        return Ok(());
+    /// Sends the data commands and those of other stores to the embedder, in place of the batches of `divided`.
+    fn run_commit(&mut self, conn: &mut Connection, divided: &Plan) -> Result<(), Stop> {
+        // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
+        if self.router.awaits_first_owner() && !conn.pending.has_run() {
+            conn.pending.group = FIRST;
+            self.require_leader(conn).map_err(discarded)?;
+        }
+
+        let Some(multi) = &conn.multi else { return Ok(()) };
+        let map = &self.router.layout.map;
+        let (mut plan, commands) = Plan::for_commit(map, conn, multi);
+        if !conn.pending.has_run() {
+            // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
+            if !conn.doubts.calls.is_empty() {
+                self.close_in_doubt(conn);
+                return Ok(());
+            }
+            // A guard that is left out would let the other commands run unguarded.
+            if let Some(action) = multi.denied.values().next() {
+                return Err(discarded(format!("{RULES_CHANGED}: no permission to {action}").into()));
+            }
+            // The channels of `SPUBLISH` have slots too.
+            plan.group()?;
+            if has_void_watch(map, conn) {
+                conn.reply().null_array();
+                return Ok(());
+            }
+            for (db, args) in &commands {
+                let args = slices(args);
+                let command = Command::resolve(&args)?;
+                let is_script_across_groups = command.is_scripting() && divided.group().is_err();
+                if crosses_groups(map, command, &args) || is_script_across_groups {
+                    return Err(CROSS_SLOT.into());
+                }
+                if let Some(reason) = misfit(command, *db, conn.classes) {
+                    return Err(discarded(reason.into()));
+                }
+            }
+        }
+
+        plan.durable.reply = self.ask_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+        if plan.durable.reply.status() == Status::WatchFailed {
+            conn.reply().null_array();
+            return Ok(());
+        }
+        // The watches have passed. The owner that publishes must not compare their term with its own.
+        conn.unwatch();
+        conn.pending.group = plan.group().unwrap_or(FIRST);
+        self.finish_multi(conn, plan, Class::Memory)
     }
-    // The watches have passed. The owner that publishes must not compare their term with its own.
-    conn.unwatch();
-    conn.pending.group = plan.group().unwrap_or(FIRST);
-    finish(clients, conn, plan, Class::Memory)
+
+    /// Runs the part of the `second` class and the connection commands, and writes all replies.
+    fn finish_multi(&mut self, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
+        // The first part has run, so a failure now is reported for each command that it leaves without a reply.
+        let late_error = match self.run_part(conn, second, plan.part(second)) {
+            Err(Stop::Wait) => return Err(Stop::Wait),
+            Err(Stop::Error(text)) => text,
+            Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
+        };
+
+        // `multi` stays set, which tells the handlers that they must not wait.
+        let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
+        conn.reply().array(commands.len());
+        for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
+            if let Some(action) = denied.get(&index) {
+                conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
+                continue;
+            }
+            let start = conn.output.len();
+            let args = &slices(args);
+            match source.map(|(class, index)| plan.part(class).reply.part(index)) {
+                Some(Some(reply)) => conn.reply().raw(reply),
+                Some(None) => conn.reply().error(&late_error),
+                None => {
+                    if let Err(Stop::Error(text)) = self.run_here(conn, command, args) {
+                        conn.reply().error(text);
+                    }
+                }
+            }
+            self.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
+        }
+        // A `SUBSCRIBE` may have lost its right while the batch was in flight.
+        if !conn.may_keep_subscriptions() {
+            self.close(conn, Flow::Finish);
+        }
+        Ok(())
+    }
+
+    /// Sends the batch of one class, unless it is empty, and stores its reply in `part`.
+    fn run_part(&mut self, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
+        if part.count > 0 || part.has_keys {
+            let db = conn.any_database(class).into();
+            let watches = mem::take(&mut part.watches);
+            let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
+            part.reply = if part.has_scripts {
+                self.ask_scripts(conn, class, batch)?
+            } else {
+                self.ask(conn, class, batch, part.writes)?
+            };
+        }
+        Ok(())
+    }
 }
 
 /// Whether a watched key has changed its class or its group. Its versions are then not comparable.
 fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
     conn.has_void_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
-}
-
-/// Runs the part of the `second` class and the connection commands, and writes all replies.
-fn finish(clients: &mut Clients, conn: &mut Connection, mut plan: Plan, second: Class) -> Result<(), Stop> {
-    // The first part has run, so a failure now is reported for each command that it leaves without a reply.
-    let late_error = match run_part(clients, conn, second, plan.part(second)) {
-        Err(Stop::Wait) => return Err(Stop::Wait),
-        Err(Stop::Error(text)) => text,
-        Ok(()) => b"ERR the owner of the cache does not support this command".to_vec(),
-    };
-
-    // `multi` stays set, which tells the handlers that they must not wait.
-    let Multi { commands, denied, .. } = conn.multi.as_mut().map(mem::take).unwrap_or_default();
-    conn.reply().array(commands.len());
-    for (index, ((command, args), source)) in commands.iter().zip(mem::take(&mut plan.sources)).enumerate() {
-        if let Some(action) = denied.get(&index) {
-            conn.reply().error(format!("{RULES_CHANGED}: no permission to {action}"));
-            continue;
-        }
-        let start = conn.output.len();
-        let args = &slices(args);
-        match source.map(|(class, index)| plan.part(class).reply.part(index)) {
-            Some(Some(reply)) => conn.reply().raw(reply),
-            Some(None) => conn.reply().error(&late_error),
-            None => {
-                if let Err(Stop::Error(text)) = run_here(clients, conn, command, args) {
-                    conn.reply().error(text);
-                }
-            }
-        }
-        clients.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
-    }
-    // A `SUBSCRIBE` may have lost its right while the batch was in flight.
-    if !conn.may_keep_subscriptions() {
-        clients.close(conn, Flow::Finish);
-    }
-    Ok(())
-}
-
-/// Sends the batch of one class, unless it is empty, and stores its reply in `part`.
-fn run_part(clients: &mut Clients, conn: &mut Connection, class: Class, part: &mut Part) -> Result<(), Stop> {
-    if part.count > 0 || part.has_keys {
-        let db = conn.any_database(class).into();
-        let watches = mem::take(&mut part.watches);
-        let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
-        part.reply = if part.has_scripts {
-            clients.ask_scripts(conn, class, batch)?
-        } else {
-            clients.ask(conn, class, batch, part.writes)?
-        };
-    }
-    Ok(())
 }
 
 impl Plan {

@@ -11,142 +11,149 @@ use crate::model::acl::DEFAULT_USER;
 use crate::model::error::printable;
 use crate::{Class, Protocol, parse_int};
 
-pub(super) fn run(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
-    match (name, operands) {
-        ("hello", _) => hello(clients, conn, operands)?,
-        ("ping", [] | [_]) if conn.is_resp2_subscriber() => {
-            let mut out = conn.reply();
-            out.array(2);
-            out.bulk(b"pong");
-            out.bulk(operands.first().copied().unwrap_or_default());
-        }
-        ("ping", []) => conn.reply().simple("PONG"),
-        ("ping" | "echo", [message]) => conn.reply().bulk(message),
-        ("ping", _) => return Err("ERR wrong number of arguments for 'ping' command".into()),
-        ("time", _) => {
-            let mut out = conn.reply();
-            out.array(2);
-            out.bulk((clients.router.time.day_ms() / 1000).to_string().as_bytes());
-            out.bulk((clients.router.time.day_ms() % 1000 * 1000).to_string().as_bytes());
-        }
-        ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
-        // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
-        ("wait", [replicas, timeout_ms]) => {
-            integer(replicas)?;
-            integer(timeout_ms)?;
-            conn.reply().int(0);
-        }
-        ("waitaof", [local, replicas, timeout_ms]) => {
-            let wants_disk = integer(local)? != 0;
-            let is_durable = conn.class() == Class::Durable;
-            integer(replicas)?;
-            integer(timeout_ms)?;
-            if wants_disk && !is_durable {
-                return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
+impl Clients {
+    pub(super) fn session_command(
+        &mut self,
+        conn: &mut Connection,
+        name: &str,
+        operands: &[&[u8]],
+    ) -> Result<(), Stop> {
+        match (name, operands) {
+            ("hello", _) => self.hello(conn, operands)?,
+            ("ping", [] | [_]) if conn.is_resp2_subscriber() => {
+                let mut out = conn.reply();
+                out.array(2);
+                out.bulk(b"pong");
+                out.bulk(operands.first().copied().unwrap_or_default());
             }
-            let mut out = conn.reply();
-            out.array(2);
-            out.int(is_durable.into());
-            out.int(0);
+            ("ping", []) => conn.reply().simple("PONG"),
+            ("ping" | "echo", [message]) => conn.reply().bulk(message),
+            ("ping", _) => return Err("ERR wrong number of arguments for 'ping' command".into()),
+            ("time", _) => {
+                let mut out = conn.reply();
+                out.array(2);
+                out.bulk((self.router.time.day_ms() / 1000).to_string().as_bytes());
+                out.bulk((self.router.time.day_ms() % 1000 * 1000).to_string().as_bytes());
+            }
+            ("lolwut", _) => conn.reply().verbatim(format!("Redis ver. {REDIS_VERSION}\n").as_bytes()),
+            // There are no replicas in Redis' sense. A durable write has reached a quorum before its reply.
+            ("wait", [replicas, timeout_ms]) => {
+                integer(replicas)?;
+                integer(timeout_ms)?;
+                conn.reply().int(0);
+            }
+            ("waitaof", [local, replicas, timeout_ms]) => {
+                let wants_disk = integer(local)? != 0;
+                let is_durable = conn.class() == Class::Durable;
+                integer(replicas)?;
+                integer(timeout_ms)?;
+                if wants_disk && !is_durable {
+                    return Err("ERR WAITAOF cannot be used when numlocal is set in a memory database.".into());
+                }
+                let mut out = conn.reply();
+                out.array(2);
+                out.int(is_durable.into());
+                out.int(0);
+            }
+            // Every durable write is saved before its reply.
+            ("lastsave", _) => conn.reply().int((self.router.time.day_ms() / 1000).cast_signed()),
+            ("module", _) => conn.reply().array(0),
+            ("reset", _) => {
+                self.unsubscribe_all(conn);
+                self.tracking.stop(conn);
+                conn.unwatch();
+                conn.name.clear();
+                conn.reply_mode = ReplyMode::On;
+                conn.is_evicted_last = false;
+                conn.no_touch = false;
+                self.activity.monitors.remove(&conn.id);
+                conn.login = Login::initial(&self.users, &conn.client);
+                conn.multi = None;
+                conn.protocol = Protocol::Resp2;
+                conn.db = conn.initial_db;
+                conn.readonly = false;
+                conn.reply().simple("RESET");
+            }
+            _ => {
+                self.change_session(conn, name, operands)?;
+                conn.reply().ok();
+            }
         }
-        // Every durable write is saved before its reply.
-        ("lastsave", _) => conn.reply().int((clients.router.time.day_ms() / 1000).cast_signed()),
-        ("module", _) => conn.reply().array(0),
-        ("reset", _) => {
-            clients.unsubscribe_all(conn);
-            clients.tracking.stop(conn);
-            conn.unwatch();
-            conn.name.clear();
-            conn.reply_mode = ReplyMode::On;
-            conn.is_evicted_last = false;
-            conn.no_touch = false;
-            clients.activity.monitors.remove(&conn.id);
-            conn.login = Login::initial(&clients.users, &conn.client);
-            conn.multi = None;
-            conn.protocol = Protocol::Resp2;
-            conn.db = conn.initial_db;
-            conn.readonly = false;
-            conn.reply().simple("RESET");
-        }
-        _ => {
-            change_state(clients, conn, name, operands)?;
-            conn.reply().ok();
-        }
+        Ok(())
     }
-    Ok(())
-}
 
-/// Runs the commands whose only reply is `OK`.
-fn change_state(clients: &mut Clients, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
-    match (name, operands) {
-        ("select", [index]) => conn.db = conn.initial_db + conn.client.mode.database(index)?,
-        ("auth", [password]) => {
-            if clients.users.by_name.get(DEFAULT_USER).is_some_and(|user| !clients.users.needs_password(user)) {
-                return Err(NO_PASSWORD.into());
+    /// Runs the commands whose only reply is `OK`.
+    fn change_session(&mut self, conn: &mut Connection, name: &str, operands: &[&[u8]]) -> Result<(), Stop> {
+        match (name, operands) {
+            ("select", [index]) => conn.db = conn.initial_db + conn.client.mode.database(index)?,
+            ("auth", [password]) => {
+                if self.users.by_name.get(DEFAULT_USER).is_some_and(|user| !self.users.needs_password(user)) {
+                    return Err(NO_PASSWORD.into());
+                }
+                self.log_in(conn, DEFAULT_USER.as_bytes(), password)?;
             }
-            clients.log_in(conn, DEFAULT_USER.as_bytes(), password)?;
+            ("auth", [user, password]) => self.log_in(conn, user, password)?,
+            ("quit", _) => self.close(conn, Flow::Finish),
+            ("unwatch", _) => conn.unwatch(),
+            ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
+            // `ASKING` matters only after an `ASK`, which this server never sends.
+            ("asking", _) => {}
+            _ => return Err(SYNTAX.into()),
         }
-        ("auth", [user, password]) => clients.log_in(conn, user, password)?,
-        ("quit", _) => clients.close(conn, Flow::Finish),
-        ("unwatch", _) => conn.unwatch(),
-        ("readonly" | "readwrite", _) => conn.readonly = name == "readonly",
-        // `ASKING` matters only after an `ASK`, which this server never sends.
-        ("asking", _) => {}
-        _ => return Err(SYNTAX.into()),
+        Ok(())
     }
-    Ok(())
-}
 
-/// `HELLO [protocol [AUTH user password] [SETNAME name]]`. Nothing changes unless the login succeeds.
-fn hello(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-    let protocol = match operands.first().map(|version| parse_int(version)) {
-        None => conn.protocol,
-        Some(Some(2)) => Protocol::Resp2,
-        Some(Some(3)) => Protocol::Resp3,
-        Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
-        Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
-    };
-
-    let mut options = operands.get(1..).unwrap_or_default();
-    let mut credentials = None;
-    let mut new_name = None;
-    while let [option, values @ ..] = options {
-        options = match (keyword(option).as_str(), values) {
-            ("auth", [user, password, rest @ ..]) => {
-                credentials = Some((user, password));
-                rest
-            }
-            ("setname", [name, rest @ ..]) => {
-                new_name = Some(client_name("Client names", name)?);
-                rest
-            }
-            _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
+    /// `HELLO [protocol [AUTH user password] [SETNAME name]]`. Nothing changes unless the login succeeds.
+    fn hello(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+        let protocol = match operands.first().map(|version| parse_int(version)) {
+            None => conn.protocol,
+            Some(Some(2)) => Protocol::Resp2,
+            Some(Some(3)) => Protocol::Resp3,
+            Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
+            Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
         };
-    }
 
-    match credentials {
-        Some((user, password)) => clients.log_in(conn, user, password)?,
-        None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
-        None => {}
-    }
-    if let Some(name) = new_name {
-        conn.name = name;
-    }
-    conn.protocol = protocol;
+        let mut options = operands.get(1..).unwrap_or_default();
+        let mut credentials = None;
+        let mut new_name = None;
+        while let [option, values @ ..] = options {
+            options = match (keyword(option).as_str(), values) {
+                ("auth", [user, password, rest @ ..]) => {
+                    credentials = Some((user, password));
+                    rest
+                }
+                ("setname", [name, rest @ ..]) => {
+                    new_name = Some(client_name("Client names", name)?);
+                    rest
+                }
+                _ => return Err(format!("ERR Syntax error in HELLO option '{}'", printable(option)).into()),
+            };
+        }
 
-    let id = conn.id;
-    let mode = conn.client.mode;
-    let out = &mut conn.reply();
-    out.map(7);
-    text_field(out, "server", "redis");
-    text_field(out, "version", REDIS_VERSION);
-    integer_field(out, "proto", if protocol == Protocol::Resp3 { 3 } else { 2 });
-    integer_field(out, "id", id.0.cast_signed());
-    text_field(out, "mode", if mode == Mode::Cluster { "cluster" } else { "standalone" });
-    text_field(out, "role", if clients.router.is_replica(mode) { "replica" } else { "master" });
-    out.bulk(b"modules");
-    out.array(0);
-    Ok(())
+        match credentials {
+            Some((user, password)) => self.log_in(conn, user, password)?,
+            None if conn.login.is_none() => return Err(HELLO_NEEDS_LOGIN.into()),
+            None => {}
+        }
+        if let Some(name) = new_name {
+            conn.name = name;
+        }
+        conn.protocol = protocol;
+
+        let id = conn.id;
+        let mode = conn.client.mode;
+        let out = &mut conn.reply();
+        out.map(7);
+        text_field(out, "server", "redis");
+        text_field(out, "version", REDIS_VERSION);
+        integer_field(out, "proto", if protocol == Protocol::Resp3 { 3 } else { 2 });
+        integer_field(out, "id", id.0.cast_signed());
+        text_field(out, "mode", if mode == Mode::Cluster { "cluster" } else { "standalone" });
+        text_field(out, "role", if self.router.is_replica(mode) { "replica" } else { "master" });
+        out.bulk(b"modules");
+        out.array(0);
+        Ok(())
+    }
 }
 
 const HELLO_NEEDS_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \

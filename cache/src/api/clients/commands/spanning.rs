@@ -16,112 +16,116 @@ use crate::model::hash::Rng;
 use crate::model::partition::GROUPS_MAX;
 use crate::{Batch, Class, Command, encode_request};
 
-/// Runs a command in each group that the port shows, and joins the replies.
-pub(crate) fn run_spanning(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    command: &Command,
-    args: &[&[u8]],
-) -> Result<(), Stop> {
-    let groups = clients.router.groups_shown(conn.client.mode);
-    match command.name {
-        "swapdb" => return Err(CROSS_SLOT.into()),
-        "scan" => return scan(clients, conn, &groups, args),
-        "cluster|slot-stats" => return slot_stats(clients, conn, &groups, args),
-        _ => {}
-    }
-
-    let replies = ask_groups(clients, conn, &groups, (conn.db, args), command.is_write())?;
-    let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
-    let total = parts().filter_map(|(number, _)| number).sum::<u64>() as usize;
-    let mut out = conn.reply();
-    match command.name {
-        "dbsize" => out.count(total),
-        "keys" => {
-            out.array(total);
-            for (_, keys) in parts() {
-                out.raw(keys);
-            }
+impl Clients {
+    /// Runs a command in each group that the port shows, and joins the replies.
+    pub(crate) fn run_spanning(
+        &mut self,
+        conn: &mut Connection,
+        command: &Command,
+        args: &[&[u8]],
+    ) -> Result<(), Stop> {
+        let groups = self.router.groups_shown(conn.client.mode);
+        match command.name {
+            "swapdb" => return Err(CROSS_SLOT.into()),
+            "scan" => return self.scan_groups(conn, &groups, args),
+            "cluster|slot-stats" => return self.slot_stats(conn, &groups, args),
+            _ => {}
         }
-        "randomkey" => {
-            let keys: Vec<_> = parts().filter_map(|(length, rest)| rest.get(..length? as usize)).collect();
-            out.optional(keys.get(Rng(clients.router.sequence).below(keys.len().max(1))).copied());
-        }
-        _ => out.ok(),
-    }
-    Ok(())
-}
 
-/// `FLUSHALL` in both classes. The durable class goes first, because only it can refuse.
-pub(crate) fn flush_all(clients: &mut Clients, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
-    for class in [Class::Durable, Class::Memory] {
-        ask_groups(clients, conn, &clients.router.layout.map.groups(), (conn.any_database(class), args), true)?;
-    }
-    conn.reply().ok();
-    Ok(())
-}
-
-/// `SCAN` over several groups. A cursor has the map's generation, a group, and 32 bits for that group. The scan starts
-/// over when slots have moved, which repeats keys but misses none.
-fn scan(clients: &mut Clients, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
-    let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
-    let generation = clients.router.layout.generation() % GENERATIONS;
-    let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
-    let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
-    let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else { unreachable!("a port shows a group") };
-
-    let inner = current.map_or(0, |_| cursor as u32).to_string();
-    let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
-    for reply in ask_groups(clients, conn, &[*group], (conn.db, &args), false)? {
-        // The reply's third line is the group's cursor, and the rest is the array of keys.
-        let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
-        let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
-            None | Some(0) => later.first().map_or(0, start_of),
-            Some(inner) => start_of(group) | inner,
-        };
+        let replies = self.ask_groups(conn, &groups, (conn.db, args), command.is_write())?;
+        let parts = || replies.iter().map(|reply| split_header(&reply.bytes));
+        let total = parts().filter_map(|(number, _)| number).sum::<u64>() as usize;
         let mut out = conn.reply();
-        out.array(2);
-        out.bulk(next.to_string().as_bytes());
-        out.raw(lines.next().unwrap_or_default());
-    }
-    Ok(())
-}
-
-/// `CLUSTER SLOT-STATS` over several groups. Each group answers the same request, because a slot that the whole reply
-/// has is also in the reply of its own group.
-fn slot_stats(clients: &mut Clients, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
-    let query = SlotQuery::parse(args)?;
-    let replies = ask_groups(clients, conn, groups, (conn.db, args), false)?;
-    let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
-    let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
-    let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));
-    query.reply(counts.collect(), &mut conn.reply());
-    Ok(())
-}
-
-/// Sends one command to each of `groups` in turn, and returns their replies. Stops at the first error.
-fn ask_groups(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    groups: &[GroupId],
-    (db, args): (u8, &[&[u8]]),
-    writes: bool,
-) -> Result<Vec<Reply>, Stop> {
-    let mut commands = Vec::new();
-    encode_request(args, &mut commands);
-    let batch = Batch { db: db.into(), ..conn.batch(commands) };
-    let class = conn.classes.of(db);
-    conn.pending.generation = Some(clients.router.layout.generation());
-    clients.ask_each(conn, class, groups.iter().copied(), |clients, conn| {
-        let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
-        let reply = clients.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
-        // A group has changed, so an error for a later one could not say that nothing has happened.
-        conn.pending.in_doubt |= writes;
-        match &*reply.bytes {
-            [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
-            _ => Ok(reply),
+        match command.name {
+            "dbsize" => out.count(total),
+            "keys" => {
+                out.array(total);
+                for (_, keys) in parts() {
+                    out.raw(keys);
+                }
+            }
+            "randomkey" => {
+                let keys: Vec<_> = parts().filter_map(|(length, rest)| rest.get(..length? as usize)).collect();
+                out.optional(keys.get(Rng(self.router.sequence).below(keys.len().max(1))).copied());
+            }
+            _ => out.ok(),
         }
-    })
+        Ok(())
+    }
+
+    /// `FLUSHALL` in both classes. The durable class goes first, because only it can refuse.
+    pub(crate) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
+        for class in [Class::Durable, Class::Memory] {
+            self.ask_groups(conn, &self.router.layout.map.groups(), (conn.any_database(class), args), true)?;
+        }
+        conn.reply().ok();
+        Ok(())
+    }
+
+    /// `SCAN` over several groups. A cursor has the map's generation, a group, and 32 bits for that group. The scan
+    /// starts over when slots have moved, which repeats keys but misses none.
+    fn scan_groups(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
+        let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
+        let generation = self.router.layout.generation() % GENERATIONS;
+        let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
+        let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
+        let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else {
+            unreachable!("a port shows a group")
+        };
+
+        let inner = current.map_or(0, |_| cursor as u32).to_string();
+        let args: Vec<_> = [b"scan", inner.as_bytes()].into_iter().chain(args.iter().skip(2).copied()).collect();
+        for reply in self.ask_groups(conn, &[*group], (conn.db, &args), false)? {
+            // The reply's third line is the group's cursor, and the rest is the array of keys.
+            let mut lines = reply.bytes.splitn(4, |byte| *byte == b'\n');
+            let next = match lines.nth(2).and_then(|line| number(line.trim_ascii_end())) {
+                None | Some(0) => later.first().map_or(0, start_of),
+                Some(inner) => start_of(group) | inner,
+            };
+            let mut out = conn.reply();
+            out.array(2);
+            out.bulk(next.to_string().as_bytes());
+            out.raw(lines.next().unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// `CLUSTER SLOT-STATS` over several groups. Each group answers the same request, because a slot that the whole
+    /// reply has is also in the reply of its own group.
+    fn slot_stats(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
+        let query = SlotQuery::parse(args)?;
+        let replies = self.ask_groups(conn, groups, (conn.db, args), false)?;
+        let lines = replies.iter().flat_map(|reply| reply.bytes.split(|byte| *byte == b'\n'));
+        let numbers: Vec<_> = lines.filter_map(|line| number(line.strip_prefix(b":")?.trim_ascii_end())).collect();
+        let counts = numbers.as_chunks().0.iter().map(|[slot, keys]| (*slot as u16, *keys as usize));
+        query.reply(counts.collect(), &mut conn.reply());
+        Ok(())
+    }
+
+    /// Sends one command to each of `groups` in turn, and returns their replies. Stops at the first error.
+    fn ask_groups(
+        &mut self,
+        conn: &mut Connection,
+        groups: &[GroupId],
+        (db, args): (u8, &[&[u8]]),
+        writes: bool,
+    ) -> Result<Vec<Reply>, Stop> {
+        let mut commands = Vec::new();
+        encode_request(args, &mut commands);
+        let batch = Batch { db: db.into(), ..conn.batch(commands) };
+        let class = conn.classes.of(db);
+        conn.pending.generation = Some(self.router.layout.generation());
+        self.ask_each(conn, class, groups.iter().copied(), |clients, conn| {
+            let slots_digest = clients.router.layout.map.slots_of(conn.pending.group).digest();
+            let reply = clients.ask(conn, class, Batch { slots_digest, ..batch.clone() }, writes)?;
+            // A group has changed, so an error for a later one could not say that nothing has happened.
+            conn.pending.in_doubt |= writes;
+            match &*reply.bytes {
+                [b'-', error @ ..] => Err(error.trim_ascii_end().into()),
+                _ => Ok(reply),
+            }
+        })
+    }
 }
 
 /// Returns the number in a reply's first line, and what follows that line.

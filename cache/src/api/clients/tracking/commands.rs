@@ -23,75 +23,72 @@ pub(super) struct Options {
     pub(super) prefixes: Vec<Bytes>,
 }
 
-/// `CLIENT TRACKING`.
-pub(crate) fn set_tracking(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    switch: &[u8],
-    options: &[&[u8]],
-) -> Result<(), Stop> {
-    // The handler runs again after each owner's answer, and must not reply twice.
-    if !conn.pending.withholds_output {
-        let options = parse_tracking_options(clients, options)?;
-        match &*keyword(switch) {
-            b"on" => start_tracking(clients, conn, options)?,
-            b"off" => clients.tracking.stop(conn),
-            _ => return Err(Error::SYNTAX.into()),
-        }
-        conn.reply().ok();
-    }
-    if conn.multi.is_some() || !clients.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
-        return Ok(());
-    }
-    // A client in broadcast mode may read through any member next, so the owners must report changes by then.
-    // Without an owner, the client drops its cache when the next one is known.
-    clients.await_owners(conn)
-}
-
-fn parse_tracking_options(clients: &Clients, mut args: &[&[u8]]) -> Result<Options, Stop> {
-    let mut options = Options::default();
-    while let Some(option) = args.split_off_first() {
-        let mut value = || args.split_off_first().ok_or(Error::SYNTAX);
-        match &*keyword(option) {
-            b"bcast" => options.broadcast = true,
-            b"optin" => options.opt_in = true,
-            b"optout" => options.opt_out = true,
-            b"noloop" => options.no_loop = true,
-            b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
-            b"redirect" => {
-                let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
-                if options.redirect.is_some() {
-                    return Err("ERR A client can only redirect to a single other client".into());
-                }
-                if !clients.connections.contains_key(&id) {
-                    return Err("ERR The client ID you want redirect to does not exist".into());
-                }
-                options.redirect = Some(id);
+impl Clients {
+    /// `CLIENT TRACKING`.
+    pub(crate) fn set_tracking(&mut self, conn: &mut Connection, switch: &[u8], options: &[&[u8]]) -> Result<(), Stop> {
+        // The handler runs again after each owner's answer, and must not reply twice.
+        if !conn.pending.withholds_output {
+            let options = self.parse_tracking_options(options)?;
+            match &*keyword(switch) {
+                b"on" => self.start_tracking(conn, options)?,
+                b"off" => self.tracking.stop(conn),
+                _ => return Err(Error::SYNTAX.into()),
             }
-            _ => return Err(Error::SYNTAX.into()),
+            conn.reply().ok();
         }
+        if conn.multi.is_some() || !self.tracking.of(conn).is_some_and(|tracker| tracker.options.broadcast) {
+            return Ok(());
+        }
+        // A client in broadcast mode may read through any member next, so the owners must report changes by then.
+        // Without an owner, the client drops its cache when the next one is known.
+        self.await_owners(conn)
     }
-    Ok(options)
-}
 
-fn start_tracking(clients: &mut Clients, conn: &mut Connection, mut options: Options) -> Result<(), Stop> {
-    let before = clients.tracking.tracker(conn).map(|tracker| &tracker.options);
-    options.check_mode(before.unwrap_or(&options))?;
-    options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
-
-    let number = clients.router.next_number();
-    let id = *conn.tracker.get_or_insert(Hasher(clients.router.settings.seed).long(&number.to_le_bytes()));
-    for prefix in &options.prefixes {
-        clients.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
+    fn parse_tracking_options(&self, mut args: &[&[u8]]) -> Result<Options, Stop> {
+        let mut options = Options::default();
+        while let Some(option) = args.split_off_first() {
+            let mut value = || args.split_off_first().ok_or(Error::SYNTAX);
+            match &*keyword(option) {
+                b"bcast" => options.broadcast = true,
+                b"optin" => options.opt_in = true,
+                b"optout" => options.opt_out = true,
+                b"noloop" => options.no_loop = true,
+                b"prefix" => options.prefixes.push(Bytes::copy_from_slice(value()?)),
+                b"redirect" => {
+                    let id = ConnectionId(parse_int(value()?).ok_or(Error::NOT_INTEGER)?.cast_unsigned());
+                    if options.redirect.is_some() {
+                        return Err("ERR A client can only redirect to a single other client".into());
+                    }
+                    if !self.connections.contains_key(&id) {
+                        return Err("ERR The client ID you want redirect to does not exist".into());
+                    }
+                    options.redirect = Some(id);
+                }
+                _ => return Err(Error::SYNTAX.into()),
+            }
+        }
+        Ok(options)
     }
-    let tracker = clients.tracking.trackers.entry(id).or_default();
-    tracker.conn = Some(conn.id);
-    tracker.options = options;
-    tracker.is_redirect_broken = false;
 
-    clients.follow_changes();
-    clients.tracking.invalidate_multi(conn);
-    Ok(())
+    fn start_tracking(&mut self, conn: &mut Connection, mut options: Options) -> Result<(), Stop> {
+        let before = self.tracking.tracker(conn).map(|tracker| &tracker.options);
+        options.check_mode(before.unwrap_or(&options))?;
+        options.add_prefixes(before.map_or(&[], |before| &before.prefixes))?;
+
+        let number = self.router.next_number();
+        let id = *conn.tracker.get_or_insert(Hasher(self.router.settings.seed).long(&number.to_le_bytes()));
+        for prefix in &options.prefixes {
+            self.tracking.prefixes.entry(prefix.clone()).or_default().insert(id);
+        }
+        let tracker = self.tracking.trackers.entry(id).or_default();
+        tracker.conn = Some(conn.id);
+        tracker.options = options;
+        tracker.is_redirect_broken = false;
+
+        self.follow_changes();
+        self.tracking.invalidate_multi(conn);
+        Ok(())
+    }
 }
 
 impl Tracking {

@@ -27,9 +27,7 @@ use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
 use self::commands::Options;
-pub(crate) use self::commands::set_tracking;
 use self::resume::History;
-pub(crate) use self::resume::resume_tracking;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;

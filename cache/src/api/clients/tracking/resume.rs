@@ -71,62 +71,64 @@ impl Tracking {
     }
 }
 
-/// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
-pub(crate) fn resume_tracking(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-    if conn.tracker.is_none() {
-        return Err("ERR CLIENT RESUME can be called only when the client is in tracking mode".into());
-    }
-    let missed = match operands {
-        [] => None,
-        [ticket, received] => {
-            let received = parse_int(received).and_then(|count| usize::try_from(count).ok());
-            take_over(clients, conn, ticket, received.ok_or(crate::Error::NOT_INTEGER)?)
+impl Clients {
+    /// `CLIENT RESUME [ticket received]` replies with a new ticket and the keys to drop, or null for all keys.
+    pub(crate) fn resume_tracking(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+        if conn.tracker.is_none() {
+            return Err("ERR CLIENT RESUME can be called only when the client is in tracking mode".into());
         }
-        _ => return Err(crate::Error::SYNTAX.into()),
-    };
+        let missed = match operands {
+            [] => None,
+            [ticket, received] => {
+                let received = parse_int(received).and_then(|count| usize::try_from(count).ok());
+                self.take_over_tracker(conn, ticket, received.ok_or(crate::Error::NOT_INTEGER)?)
+            }
+            _ => return Err(crate::Error::SYNTAX.into()),
+        };
 
-    let number = clients.router.next_number();
-    let secret = Hasher(clients.router.settings.seed).long(&number.to_le_bytes());
-    let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
-    let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
+        let number = self.router.next_number();
+        let secret = Hasher(self.router.settings.seed).long(&number.to_le_bytes());
+        let ticket = format!("{:x}-{secret:x}", conn.tracker.unwrap_or_default());
+        let missed = missed.map(|keys| keys.into_iter().filter(|key| may_see(conn, key)).collect::<Vec<_>>());
 
-    let mut out = conn.reply();
-    out.array(2);
-    out.bulk(ticket.as_bytes());
-    out.or_null(missed, |out, keys| out.bulks(keys));
-    if let Some(tracker) = clients.tracking.of(conn) {
-        tracker.history = Some(History { ticket, user: conn.user().to_owned(), ..History::default() });
-    }
-    Ok(())
-}
-
-/// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed. Returns
-/// `None`, and changes nothing, if the ticket is not valid here or any key may have changed.
-fn take_over(clients: &mut Clients, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
-    let ticket = str::from_utf8(ticket).ok()?;
-    let old_id = TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?;
-    let new_id = conn.tracker?;
-    let old = clients.tracking.trackers.get(&old_id)?;
-    let new = clients.tracking.trackers.get(&new_id)?;
-
-    let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
-    if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
-        return None;
-    }
-    let missed = history.keys_after(received)?;
-    let options = new.options.clone();
-    // The client may have noticed the end of its old connection before the server has.
-    if let Some(old_conn) = old.conn {
-        clients.with_connection(old_conn, |clients, conn| clients.close(conn, Flow::Abort));
+        let mut out = conn.reply();
+        out.array(2);
+        out.bulk(ticket.as_bytes());
+        out.or_null(missed, |out, keys| out.bulks(keys));
+        if let Some(tracker) = self.tracking.of(conn) {
+            tracker.history = Some(History { ticket, user: conn.user().to_owned(), ..History::default() });
+        }
+        Ok(())
     }
 
-    let tracker = clients.tracking.trackers.get_mut(&old_id)?;
-    tracker.conn = Some(conn.id);
-    tracker.options = options;
-    conn.tracker = Some(old_id);
-    clients.tracking.parked.retain(|(_, id)| *id != old_id);
-    clients.tracking.remove(new_id);
-    Some(missed)
+    /// Replaces the connection's unused tracker with the ticket's, and returns the keys that the client has missed.
+    /// Returns `None`, and changes nothing, if the ticket is not valid here or any key may have changed.
+    fn take_over_tracker(&mut self, conn: &mut Connection, ticket: &[u8], received: usize) -> Option<BTreeSet<Bytes>> {
+        let ticket = str::from_utf8(ticket).ok()?;
+        let old_id = TrackerId::from_str_radix(ticket.split_once('-')?.0, 16).ok()?;
+        let new_id = conn.tracker?;
+        let old = self.tracking.trackers.get(&old_id)?;
+        let new = self.tracking.trackers.get(&new_id)?;
+
+        let history = old.history.as_ref().filter(|history| history.ticket == ticket && history.user == conn.user())?;
+        if old_id == new_id || new.has_read || old.options.prefixes != new.options.prefixes {
+            return None;
+        }
+        let missed = history.keys_after(received)?;
+        let options = new.options.clone();
+        // The client may have noticed the end of its old connection before the server has.
+        if let Some(old_conn) = old.conn {
+            self.with_connection(old_conn, |clients, conn| clients.close(conn, Flow::Abort));
+        }
+
+        let tracker = self.tracking.trackers.get_mut(&old_id)?;
+        tracker.conn = Some(conn.id);
+        tracker.options = options;
+        conn.tracker = Some(old_id);
+        self.tracking.parked.retain(|(_, id)| *id != old_id);
+        self.tracking.remove(new_id);
+        Some(missed)
+    }
 }
 
 const HISTORY_BYTES_MAX: usize = 256 << 10;

@@ -9,7 +9,6 @@ mod parameters;
 use std::collections::BTreeMap;
 
 use self::parameters::{PARAMETERS, Parameter};
-use super::info::reset_statistics;
 use super::{SYNTAX, keyword, text_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
@@ -45,56 +44,58 @@ impl Assignments {
     }
 }
 
-pub(super) fn run(
-    clients: &mut Clients,
-    conn: &mut Connection,
-    subcommand: &str,
-    operands: &[&[u8]],
-) -> Result<(), Stop> {
-    match subcommand {
-        "get" => config_get(clients, conn, operands),
-        "set" => config_set(clients, conn, operands)?,
-        "resetstat" => reset_statistics(clients, conn)?,
-        _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
+impl Clients {
+    pub(super) fn config_command(
+        &mut self,
+        conn: &mut Connection,
+        subcommand: &str,
+        operands: &[&[u8]],
+    ) -> Result<(), Stop> {
+        match subcommand {
+            "get" => self.config_get(conn, operands),
+            "set" => self.config_set(conn, operands)?,
+            "resetstat" => self.reset_statistics(conn)?,
+            _ => return Err("ERR CONFIG REWRITE is not supported; edit the configuration of each member".into()),
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-fn config_get(clients: &Clients, conn: &mut Connection, patterns: &[&[u8]]) {
-    let patterns: Vec<_> = patterns.iter().map(|pattern| keyword(pattern)).collect();
-    let is_wanted = |name: &&str| patterns.iter().any(|glob| glob_match(glob.as_bytes(), name.as_bytes()));
-    let mut found = Vec::new();
-    for parameter in PARAMETERS {
-        found.extend(
-            parameter.names().filter(is_wanted).map(|name| (name, parameter.get(&clients.router.settings, conn))),
-        );
-    }
-    let out = &mut conn.reply();
-    out.map(found.len());
-    for (name, value) in &found {
-        text_field(out, name, value);
-    }
-}
-
-/// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
-fn config_set(clients: &mut Clients, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-    // The handler runs again after each owner's answer, and must not assign twice.
-    if conn.multi.is_some() || !conn.pending.withholds_output {
-        for (name, value) in validate(clients.router.settings.clone(), conn, operands)? {
-            let next = clients.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
-            clients.on_assignment(Assignment {
-                version: next.max(clients.router.time.unix_ms),
-                name: name.into(),
-                value,
-            });
+    fn config_get(&self, conn: &mut Connection, patterns: &[&[u8]]) {
+        let patterns: Vec<_> = patterns.iter().map(|pattern| keyword(pattern)).collect();
+        let is_wanted = |name: &&str| patterns.iter().any(|glob| glob_match(glob.as_bytes(), name.as_bytes()));
+        let mut found = Vec::new();
+        for parameter in PARAMETERS {
+            found.extend(
+                parameter.names().filter(is_wanted).map(|name| (name, parameter.get(&self.router.settings, conn))),
+            );
+        }
+        let out = &mut conn.reply();
+        out.map(found.len());
+        for (name, value) in &found {
+            text_field(out, name, value);
         }
     }
-    if conn.multi.is_none() {
-        conn.pending.optional = true;
-        clients.await_owners(conn)?;
+
+    /// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
+    fn config_set(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
+        // The handler runs again after each owner's answer, and must not assign twice.
+        if conn.multi.is_some() || !conn.pending.withholds_output {
+            for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
+                let next = self.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
+                self.on_assignment(Assignment {
+                    version: next.max(self.router.time.unix_ms),
+                    name: name.into(),
+                    value,
+                });
+            }
+        }
+        if conn.multi.is_none() {
+            conn.pending.optional = true;
+            self.await_owners(conn)?;
+        }
+        conn.reply().ok();
+        Ok(())
     }
-    conn.reply().ok();
-    Ok(())
 }
 
 /// Tries all pairs on a copy of the settings, and returns them in their canonical form.
